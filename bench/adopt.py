@@ -5,8 +5,10 @@ The exit status is 1 if a script cannot be run or if one of the three comparison
 
     same_results          The script prints the same losses and metrics.
     same_file_names       The script leaves the same files.
-    same_tensors          All saved tensors, including the final parameters of every rank, are bitwise identical.
-    seconds_vs_torchrun   The duration of the whole command divided by torchrun's. It has no limit: the runs are short.
+    same_tensors          All saved tensors, including the final parameters of every rank, are
+                          bitwise identical.
+    seconds_vs_torchrun   The duration of the whole command divided by torchrun's. It has no limit:
+                          the runs are short.
 """
 
 from __future__ import annotations
@@ -112,7 +114,7 @@ def measure(name: str, clones: Path) -> dict[str, Any]:
 
 
 def misses(records: dict[str, dict[str, Any]]) -> list[str]:
-    """Return a message for each script that was not compared, and for each comparison that failed."""
+    """Return a message for each script that was not compared, or whose comparison failed."""
     found = []
     for name, record in records.items():
         if "error" in record:

@@ -1,4 +1,4 @@
-"""Measures the training stall and latency of checkpoints: `python bench/checkpoint.py --mb 400 --json`.
+"""Measures the training stall and latency of checkpoints.
 
 The same model and Adam optimizer train in one process in both modes of reknit, and in plain loops
 that save with `torch.distributed.checkpoint.async_save` (DCP), `torch.save` and safetensors. Each
@@ -7,9 +7,10 @@ system runs in a new process.
     stall_ms       Total extra time of the steps after a save.
     durable_ms     Time from the end of the saved step until the checkpoint is complete on disk.
     restore_s      Time to load the model from files that are not in the page cache.
-    overhead_pct   Throughput lost to a checkpoint every 10 steps, for the transformer of `throughput.py`, with a
-                   core left free for writing (two workers, or one on a 2-core machine). `overhead_by_workers`
-                   has both cases, and the CPU time that the hypervisor took (`steal_pct`).
+    overhead_pct   Throughput lost to a checkpoint every 10 steps, for the transformer of
+                   `throughput.py`, with a core left free for writing (two workers, or one on a
+                   2-core machine). `overhead_by_workers` has both cases, and the CPU time that the
+                   hypervisor took (`steal_pct`).
 
 All values are medians over all saves of all rounds.
 """

@@ -1,4 +1,4 @@
-"""Applies the same disturbances to a job in restart mode and to a job under torchrun, and compares the outcomes.
+"""Compares the effects of the same disturbances on restart mode and on torchrun.
 
 Both launchers get the same torchrun flags and keep their default timeouts. Each node is a network
 namespace with one rank. Under torchrun, the script does not use reknit, and saves its own

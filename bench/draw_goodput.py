@@ -1,4 +1,4 @@
-"""Draws the progress of each system during the spot-instance trace as an SVG, from a report of goodput.py.
+"""Draws the progress of each system on spot instances as an SVG, from the stored result.
 
     python bench/goodput.py --json > goodput.json
     python bench/draw_goodput.py goodput.json docs/images/goodput.svg
@@ -52,12 +52,16 @@ def draw(report: dict[str, Any]) -> str:
             f'<g fill="none" stroke-width="2" {style}><polyline points="{points}"/>'
             f'<path d="M{RIGHT + 20} {legend - 4}h24"/></g>'
             f'<text x="{RIGHT + 52}" y="{legend}">{label}</text>'
-            f'<text x="{WIDTH - 10}" y="{legend}" text-anchor="end" font-weight="bold">{share:.0%}</text>'
+            f'<text x="{WIDTH - 10}" y="{legend}" text-anchor="end" '
+            f'font-weight="bold">{share:.0%}</text>'
         )
 
     body = [
         f'<path d="M{LEFT} {TOP}V{BOTTOM}H{RIGHT}" fill="none" stroke="{GRAY}"/>',
-        f'<text transform="translate(14 {(TOP + BOTTOM) // 2}) rotate(-90)" text-anchor="middle">{Y_LABEL}</text>',
+        (
+            f'<text transform="translate(14 {(TOP + BOTTOM) // 2}) rotate(-90)" '
+            f'text-anchor="middle">{Y_LABEL}</text>'
+        ),
         f'<text x="{WIDTH - 10}" y="{TOP}" text-anchor="end">share of the failure-free rate</text>',
     ]
     for tick in range(0, int(trace.seconds) + 1, TICK):
@@ -70,7 +74,8 @@ def draw(report: dict[str, Any]) -> str:
         label, color = EVENTS[event.kind]
         body.append(f'<path d="M{x(event.at)} {TOP - 6}V{BOTTOM}" stroke="{color}" opacity="0.4"/>')
         body.append(
-            f'<text x="{x(event.at)}" y="{TOP - 12}" text-anchor="middle" fill="{color}">{label}</text>'
+            f'<text x="{x(event.at)}" y="{TOP - 12}" text-anchor="middle" '
+            f'fill="{color}">{label}</text>'
         )
     body.append(
         curve(
@@ -98,8 +103,10 @@ def draw(report: dict[str, Any]) -> str:
             )
         )
     return (
-        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {HEIGHT}" font-family="sans-serif" '
-        f'font-size="12" fill="{GRAY}" role="img" aria-label="Useful work of each system while nodes are preempted">\n'
+        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {HEIGHT}" '
+        f'font-family="sans-serif" '
+        f'font-size="12" fill="{GRAY}" role="img" '
+        f'aria-label="Useful work of each system while nodes are preempted">\n'
         + "\n".join(body)
         + "\n</svg>\n"
     )

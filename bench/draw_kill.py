@@ -1,4 +1,4 @@
-"""Draws the timeline of a worker kill as an SVG, from the logs that the recovery benchmark has kept.
+"""Draws the timeline of a worker kill as an SVG, from the logs of the recovery benchmark.
 
     python bench/recovery.py --systems reknit,torchrun --keep DIR --json > kill.json
     python bench/draw_kill.py kill.json DIR docs/images/kill.svg
@@ -92,10 +92,12 @@ def draw(document: dict[str, Any], directory: Path) -> str:
         y = end + 14
     kill = x_position(0)
     return (
-        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {y + 18:.0f}" font-family="sans-serif" '
+        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {y + 18:.0f}" '
+        f'font-family="sans-serif" '
         'font-size="12" color="#1f6feb" fill="#888" role="img" '
         'aria-label="Steps committed by each worker before and after one is killed">\n'
-        f'<text x="{kill:.1f}" y="12" text-anchor="middle" fill="#d1242f">a worker is killed</text>\n'
+        f'<text x="{kill:.1f}" y="12" text-anchor="middle" '
+        f'fill="#d1242f">a worker is killed</text>\n'
         + "\n".join(body)
         + "\n"
         + "".join(

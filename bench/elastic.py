@@ -1,4 +1,4 @@
-"""Checks that every optimizer step has the same samples while nodes join, are drained and are killed.
+"""Checks that every optimizer step has the same samples while nodes join and leave.
 
     python bench/elastic.py --json
     python bench/elastic.py --only trainer
@@ -144,7 +144,7 @@ class History:
 
 
 def run_elastic(script: Path, directory: Path, records: Records) -> tuple[int, list[str]]:
-    """Run a script through the history, and return the intended number of steps and the problems of its resumes."""
+    """Run a script through the history, and return its intended length and any wrong resumes."""
     copy = marked_scripts.install(script, MODULES, directory, with_reknit=True)
     (directory / PACE_FILE).touch()
     # By default, the second growth would wait for several restart times.
@@ -173,7 +173,7 @@ def run_elastic(script: Path, directory: Path, records: Records) -> tuple[int, l
 
 
 def run_reference(script: Path, directory: Path, steps: int) -> Records:
-    """Run a script without reknit's lines under torchrun, at the world size with which the elastic job starts."""
+    """Run a script without reknit's lines under torchrun, at the initial world size."""
     directory.mkdir()
     copy = marked_scripts.install(script, MODULES, directory, with_reknit=False)
     write_length(directory, steps)

@@ -1,4 +1,4 @@
-"""Checks that the final weights are bitwise identical under any failures: `python bench/exact.py --json`.
+"""Checks that the final weights are bitwise identical under any failures.
 
 A small model (dropout, batch norm, Adam, a short last batch) is trained under different fault
 scenarios, called histories. Some are predefined: different worker counts, kills, freezes, joins,
@@ -10,7 +10,7 @@ finished, and that each sample was used exactly once per epoch.
 
     python bench/exact.py --random 30 --seed 100               # Seeds 100 to 129.
     python bench/exact.py --only none --random 1 --seed 117    # Repeat the faults of seed 117.
-    python bench/exact.py --noise                              # Adapt the batch size to the gradient noise.
+    python bench/exact.py --noise                              # Use an adaptive batch size.
 
 The exit status is 1 if the hashes differ or an intended fault did not occur.
 """
@@ -211,7 +211,7 @@ def measured(
 
 
 def misses(found: dict[str, Any]) -> list[str]:
-    """Return a message for each scenario that did not run as intended, and one if the final hashes differ."""
+    """Return a message for each scenario that did not run as intended, and for unequal hashes."""
     report = [f"the scenario did not run as intended: {name}" for name in found["not_contained"]]
     if found["distinct_hashes"] != 1:
         report.append(f"{found['distinct_hashes']} distinct hashes")
@@ -219,7 +219,7 @@ def misses(found: dict[str, Any]) -> list[str]:
 
 
 def replay(seed: int) -> str:
-    """Return the command that repeats the scenario of a seed and compares it with a failure-free run."""
+    """Return the command that compares the scenario of a seed with a failure-free run."""
     return f"python bench/exact.py --only alone --random 1 --seed {seed}"
 
 

@@ -1,4 +1,4 @@
-"""Checks that scripts for training frameworks resume exactly, at little cost, and as fast late in an epoch as early.
+"""Checks that scripts for training frameworks resume exactly, quickly and at little cost.
 
     python bench/frameworks.py --json
 
@@ -62,7 +62,7 @@ class FrameworkJob(SingleNodeJob):
         super().__init__(sandbox, [*launcher, "train.py"], variables)
 
     def steps(self) -> list[tuple[int, float]]:
-        """Return the number and the end time of each step that rank 0 has completed, including repeated ones."""
+        """Return the number and the end time of each step of rank 0, including repeated steps."""
         log = self.directory / "steps"
         lines = log.read_text().split("\n")[:-1] if log.exists() else []
         return [(int(step), float(at)) for step, at in map(str.split, lines)]
@@ -86,7 +86,7 @@ def measure_resume(stack: contextlib.ExitStack, script: str) -> dict[str, Any]:
 
 
 def measure_throughput(stack: contextlib.ExitStack, script: str) -> dict[str, Any]:
-    """Let both jobs take turns on the machine, and compare their speed in several rounds after a warmup."""
+    """Time-slice both jobs, and compare their speed in several rounds after a warmup."""
     jobs = [
         FrameworkJob(stack, script, 2, ours=ours, PAUSED_CLOCK="1" * ours, **LARGE)
         for ours in (True, False)
@@ -114,7 +114,7 @@ def measure_throughput(stack: contextlib.ExitStack, script: str) -> dict[str, An
 
 
 def measure_late(stack: contextlib.ExitStack, script: str) -> dict[str, Any]:
-    """Compare the times from the end of the script's imports to its first step, after an early and a late kill."""
+    """Compare the times from the imports to the first step, after an early and a late kill."""
     expected = FrameworkJob(stack, script, 2, ours=False, **SLOW_DATA).results()
     job = FrameworkJob(stack, script, 2, ours=True, KILL_AT=f"{EARLY},{LATE}", **SLOW_DATA)
     identical = job.results() == expected

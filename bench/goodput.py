@@ -1,4 +1,4 @@
-"""Measures goodput on spot instances, compared with torchrun and torchft: `python bench/goodput.py --json`.
+"""Measures goodput on spot instances, compared with torchrun and torchft.
 
 Goodput is the number of useful samples per second, as a share of the same system's failure-free
 rate. Repeated steps are not useful. The systems run one after another on four nodes with one worker
@@ -19,9 +19,12 @@ would speed up the other nodes.
 The results for each system are:
 
     goodput             Useful samples per second, divided by the failure-free rate.
-    events              For each event, the stall of the whole job and the time until a new node trained.
-    useful_seconds      For each second of the trace, the progress in seconds of failure-free training.
-    unexpected_exits    Launchers that exited by themselves. The benchmark restarts them immediately.
+    events              For each event, the stall of the whole job and the time until a new node
+                        trained.
+    useful_seconds      For each second of the trace, the progress in seconds of failure-free
+                        training.
+    unexpected_exits    Launchers that exited by themselves. The benchmark restarts them
+                        immediately.
 
 The exit status is 1 unless both modes of reknit have a higher goodput than both peers, ring mode
 has at least as many useful samples per second as torchft, and restart mode keeps at least 73 %.
@@ -72,7 +75,7 @@ GLOBAL_BATCH = spot_systems.MICRO_BATCHES * spot_systems.MICRO_BATCH
 
 
 def replay(system: SpotSystem, trace: Trace, start: float) -> int:
-    """Replay a trace from the wall-clock time `start`, and return the number of launchers that exited unexpectedly."""
+    """Replay a trace from the wall-clock time `start`, and count the unexpected exits."""
     pending, present, unexpected_exits = trace.actions(), set(range(trace.nodes)), 0
     while (now := time.time() - start) < trace.seconds:
         while pending and pending[0].at <= now:
@@ -100,7 +103,7 @@ def replay(system: SpotSystem, trace: Trace, start: float) -> int:
 
 
 def summary(records: list[Step], trace: Trace, start: float) -> dict[str, Any]:
-    """Return the results of one system, given that its replay started at the wall-clock time `start`."""
+    """Return the results of a system whose replay started at the wall-clock time `start`."""
     steps = useful_steps(records)
     baseline = [step for step in steps if start - BASELINE_SECONDS <= step.time <= start]
     rate = steps_per_second(steps, start - BASELINE_SECONDS, start)
@@ -117,7 +120,7 @@ def summary(records: list[Step], trace: Trace, start: float) -> dict[str, Any]:
 
 
 def measure(name: str, trace: Trace, directory: Path) -> dict[str, Any]:
-    """Run one system through the warmup, the failure-free period and the trace, and return its results."""
+    """Run one system through the warmup, the failure-free period and the trace."""
     with workspace(directory) as sandbox:
         system = SYSTEMS[name](sandbox, trace)
 
@@ -150,7 +153,7 @@ def measure(name: str, trace: Trace, directory: Path) -> dict[str, Any]:
 
 
 def misses(systems: dict[str, dict[str, Any]]) -> list[str]:
-    """Return a message for each system without a result, and for each mode of reknit that does not beat a peer."""
+    """Return a message for each system without a result, and for each missed target."""
     goodput = {
         name: results["goodput"] for name, results in systems.items() if "goodput" in results
     }

@@ -1,12 +1,14 @@
-"""Measures the control plane's load with 1,000 workers: `python bench/heartbeats.py --workers 1000 --json`.
+"""Measures the control plane's load with 1,000 workers.
 
 The broker, the services and the job are real; the workers and agents are simulated (see
-benchlib/simulated_members.py). Each has its own connection, registers, subscribes to the same subjects as a real
-one, and sends heartbeats at the same rate.
+benchlib/simulated_members.py). Each has its own connection, registers, subscribes to the same
+subjects as a real one, and sends heartbeats at the same rate.
 
-    cpu            The fraction of a core that the broker and each service use while no membership changes.
-    delivered_ms   Time from publishing a worker's exit until each other member receives the new membership.
-                   With 20 exits and 1,000 workers, the p99 is computed over 20,000 deliveries.
+    cpu            The fraction of a core that the broker and each service use while no membership
+                   changes.
+    delivered_ms   Time from publishing a worker's exit until each other member receives the new
+                   membership. With 20 exits and 1,000 workers, the p99 is computed over 20,000
+                   deliveries.
     first_ms       Time until the first member receives the new membership.
 
 These times exclude the receiver's processing, which would run in parallel on real hosts.
@@ -67,7 +69,7 @@ PAUSE = 1.0
 
 @dataclass(frozen=True)
 class Event:
-    """The measurements of one worker exit and the resulting membership change, in milliseconds after the exit.
+    """The times of the membership change after a worker's exit, in milliseconds after the exit.
 
     Attributes:
         stages_ms: Times at which the exit was stored, the membership was published, and it was
@@ -247,7 +249,7 @@ def exits(cluster: SimulatedJob, victims: Sequence[str]) -> tuple[list[Event], l
 
 
 def stages_ms(log: Log, start_time: float) -> tuple[float, float, float]:
-    """Return the milliseconds until the latest exit was stored, and until its membership was published and stored."""
+    """Return when the latest exit was stored, and when its membership was published and stored."""
     ended = next(r for r in reversed(log.received) if isinstance(r.event, WorkerExited))
     world = next(r for r in reversed(log.received) if isinstance(r.event, WorldChanged))
     exit_, published, stored = (

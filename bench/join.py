@@ -4,8 +4,8 @@ Workers train a model with 25 M parameters and Adam. The benchmark repeatedly sc
 one worker and back down. Every worker, including the joining one, needs its own core, so by default
 only one worker trains. For each join:
 
-    gap_s           The longest time between two steps of an existing worker, from the request until one second
-                    after the new worker is active, minus the median step time.
+    gap_s           The longest time between two steps of an existing worker, from the request until
+                    one second after the new worker is active, minus the median step time.
     calm_gap_s      The same measure in the seconds before the request, which shows the noise.
     active_after_s  Time from the fork of the new worker to the first step that it contributed to.
 
@@ -208,7 +208,7 @@ def join_of(
 
 
 def stages_of(log: Sequence[Received], requested_at: float) -> dict[str, float]:
-    """Return the seconds from the scale-up request to each stage of the new worker's join, from the event log."""
+    """Return the seconds from the scale-up request to each stage of the new worker's join."""
     found: dict[str, float] = {}
     new_worker, generation = "", 0
     for received in (r for r in log if r.time >= requested_at):

@@ -1,4 +1,4 @@
-"""Compares the peak memory of ring mode and of DDP while they fine-tune distilgpt2: `python bench/memory.py --json`.
+"""Compares the peak memory of ring mode and of DDP while they fine-tune distilgpt2.
 
 Memory is the proportional set size (PSS) of the whole process tree, including the launcher and the
 control plane. Both systems train for a few steps and save a checkpoint. The block size is the
@@ -36,7 +36,7 @@ RING_RUNS = {
 
 
 def peak_memory(command: list[str]) -> dict[str, float]:
-    """Run a Python module, and return the peak PSS in GB of its process tree and of the largest process in it."""
+    """Run a Python module, and return the peak PSS of its process tree and largest process."""
     total = largest = 0
     with workspace() as sandbox:
         process = sandbox.spawn(

@@ -1,4 +1,4 @@
-"""Measures how long a fault interrupts training: `python bench/recovery.py --event kill-worker --json`.
+"""Measures how long a fault interrupts training.
 
 Three single-threaded workers train an MLP with 1.0 M parameters and a global batch of 64, and log
 the time of each step. A fault is injected into a random worker, and the job is then restored to its
@@ -7,20 +7,22 @@ the least affected workers. The faults (`--event`) are:
 
     kill-worker   SIGKILL of a worker process.
     kill-node     SIGKILL of a node's launcher, agent and worker. A new node replaces it.
-    silent-host   All of a host's packets are dropped, without resets (each node has its own network namespace).
-                  A new node replaces it.
+    silent-host   All of a host's packets are dropped, without resets (each node has its own network
+                  namespace). A new node replaces it.
     freeze        SIGSTOP of a worker process. It is resumed after the other workers have recovered.
     drain         A node is asked to leave gracefully. A new node replaces it.
 
 The results for each fault are:
 
-    recover_s       Time until the *last* survivor has completed a step in a new generation. For systems that
-                    restart all ranks, the time until the *first* new process has completed a step.
-    gap_s           The longest pause between steps of any survivor around the fault, minus a normal step.
+    recover_s       Time until the *last* survivor has completed a step in a new generation. For
+                    systems that restart all ranks, the time until the *first* new process has
+                    completed a step.
+    gap_s           The longest pause between steps of any survivor around the fault, minus a normal
+                    step.
     steps_lost      Completed steps that had to be repeated.
     pids_kept       Whether the survivors are still the same processes.
-    whole_again_s   Time until all workers, including the replacement, are training. Only a worker's first fault
-                    in a run counts, because later restarts are delayed by backoff.
+    whole_again_s   Time until all workers, including the replacement, are training. Only a worker's
+                    first fault in a run counts, because later restarts are delayed by backoff.
 
 The system `reknit` is ring mode. The other systems are measured with the faults that they support:
 torchrun (DDP over gloo), NVIDIA's ft_launcher and restart mode with the same script, ring mode with
@@ -33,11 +35,13 @@ restart_comparison.py), and reports the results under `restart_mode`. If ft_laun
 it runs the same four scripts, without a target. `--parts` selects among:
 
     plain, transformers, lightning, side-effects
-                 The script without further imports, with a framework, or with a package that starts a thread, opens a
-                 device file and reads RANK on import. The times end when all ranks have completed a step:
-                 `first_step_s` from the launch, `early_recovery_s` from a kill right after the first step, and
-                 `recovery_s` from a kill with ready standbys (the median). `added_pss_mb` is the memory beyond that of
-                 torchrun. `plain` also measures `background_cpu_percent`, the CPU use of everything but the ranks.
+                 The script without further imports, with a framework, or with a package that starts
+                 a thread, opens a device file and reads RANK on import. The times end when all
+                 ranks have completed a step: `first_step_s` from the launch, `early_recovery_s`
+                 from a kill right after the first step, and `recovery_s` from a kill with ready
+                 standbys (the median). `added_pss_mb` is the memory beyond that of torchrun.
+                 `plain` also measures `background_cpu_percent`, the CPU use of everything but the
+                 ranks.
     resize       The recovery of the transformers script after the loss of a node. It has no target.
     throughput   Steps per second without failures.
 """

@@ -5,19 +5,24 @@ In the first two sections, four workers with one slot each and four servers run 
 enough that two cores are not the bottleneck. Workers cannot share memory across namespaces, so all
 gradients cross these links.
 
-allreduce   The ring, gloo, four servers, four servers with bf16, and a single server, which is slower than the ring.
-            The systems alternate, and each ratio is the median over the rounds. The report also shows what
-            `--reduction auto` chooses with four servers and with one.
-training    Steps per second of a small transformer in real jobs, and with DDP over gloo. Each worker computes a single
-            sequence per step, so the links dominate the step time. A job that computes more per step gains less.
-            The ring and the servers run with and without `--overlap`. Each round runs DDP and all `--jobs`, and
-            `ratios_vs_ddp` has each job's median ratio to the DDP of the same round.
-recovery    The delay of the next step after a server or a worker is killed, alternately in one job over loopback.
+allreduce   The ring, gloo, four servers, four servers with bf16, and a single server, which is
+            slower than the ring. The systems alternate, and each ratio is the median over the
+            rounds. The report also shows what `--reduction auto` chooses with four servers and with
+            one.
+training    Steps per second of a small transformer in real jobs, and with DDP over gloo. Each
+            worker computes a single sequence per step, so the links dominate the step time. A job
+            that computes more per step gains less. The ring and the servers run with and without
+            `--overlap`. Each round runs DDP and all `--jobs`, and `ratios_vs_ddp` has each job's
+            median ratio to the DDP of the same round.
+recovery    The delay of the next step after a server or a worker is killed, alternately in one job
+            over loopback.
 
-    ratio_vs_ring, ratio_vs_gloo   The speedup of the all-reduce with four servers. The targets are 1.6 and 1.3.
+    ratio_vs_ring, ratio_vs_gloo   The speedup of the all-reduce with four servers. The targets are
+                                   1.6 and 1.3.
     ratio_bf16                     The further speedup with bf16 gradients. The target is 1.7.
     training.ratios_vs_ddp         The speedup of a training step. The target for `servers` is 1.2.
-    identical                      Whether all sums of reknit are bitwise identical to a left-to-right sum in torch.
+    identical                      Whether all sums of reknit are bitwise identical to a
+                                   left-to-right sum in torch.
 
 The exit status is 1 if a target is missed, a sum or a final hash differs, a server carries no
 chunks, or a killed server delays the next step longer than a killed worker does.
@@ -84,7 +89,7 @@ IDLE_TIMEOUT = 10.0
 
 
 class ServersNotUsed(Exception):
-    """Raised if the workers do not use all reduction servers, which would invalidate a measurement."""
+    """The workers do not use all reduction servers, which would invalidate a measurement."""
 
 
 @contextlib.contextmanager
@@ -116,7 +121,7 @@ def _limited_network(mbit: float) -> Iterator[tuple[Sandbox, Path, Hosts]]:
 
 
 def expected_hash(floats: int, *, bf16: bool) -> str:
-    """Return the hash of the left-to-right sum of all slots, computed with torch and without reknit's code."""
+    """Return the hash of the left-to-right sum of all slots, computed without reknit's code."""
     import torch
 
     digest = hashlib.sha256()
@@ -135,7 +140,7 @@ def expected_hash(floats: int, *, bf16: bool) -> str:
 
 
 def warm_up(group: Group, floats: int, servers: int) -> ReductionSelected:
-    """Run all-reduces until the peers have measured the bandwidth of `servers` servers, and return their choice."""
+    """Run all-reduces until the peers have measured all servers, and return their choice."""
     for _ in range(WARMUP_ATTEMPTS):
         group.measure(floats, ALL_REDUCES)
         selected: ReductionSelected | None = group.reports()[0]["selected"]
@@ -157,7 +162,7 @@ def describe_choice(selected: ReductionSelected) -> dict[str, Any]:
 
 
 def measure_allreduce(args: argparse.Namespace) -> dict[str, Any]:
-    """Measure the all-reduce of all systems on the same hosts, and return that section of the report."""
+    """Measure the all-reduce of all systems on the same hosts."""
     expected = {bf16: expected_hash(args.floats, bf16=bf16) for bf16 in (False, True)}
     with _limited_network(args.mbit) as (sandbox, directory, network), ExitStack() as stack:
         hosts = [network.add() for _ in range(WORKERS)]
@@ -228,7 +233,7 @@ def measure_allreduce(args: argparse.Namespace) -> dict[str, Any]:
 
 
 def summarize_times(ms: dict[str, list[float]]) -> dict[str, Any]:
-    """Return the speedups and the median times, given each system's milliseconds per all-reduce in each round."""
+    """Return the speedups and the median times, given each system's time in each round."""
 
     def speedup(system: str, baseline: str) -> float:
         return round(
@@ -356,7 +361,7 @@ def measure_training(args: argparse.Namespace) -> dict[str, Any]:
 def summarize_training(
     seconds: dict[str, list[float]], hashes: dict[str, list[str]]
 ) -> dict[str, Any]:
-    """Return the training section, given each system's seconds per step and each job's final hash in each round."""
+    """Return the training section, given the step times and the final hashes of each round."""
     ratios = {
         job: [round(ddp / own, 3) for ddp, own in zip(seconds["ddp"], seconds[job], strict=True)]
         for job in hashes
@@ -384,7 +389,7 @@ def summarize_training(
 
 
 def second_step_at(done: Sequence[Step], pids: Collection[int], since: float) -> float | None:
-    """Return the time by which all of these workers had completed two steps after `since`, or None if one has not."""
+    """Return when all of these workers had completed two steps after `since`, if they have."""
     times = [
         sorted(record.time for record in done if record.pid == pid and record.time > since)
         for pid in pids
@@ -395,7 +400,7 @@ def second_step_at(done: Sequence[Step], pids: Collection[int], since: float) ->
 def next_step_delay(
     workers: WorkerProcesses, killed_at: float, survivors: Collection[int]
 ) -> float:
-    """Wait for the steps after a kill, and return by how many seconds the longest one exceeds a normal step.
+    """Wait for the steps after a kill, and return by how much the longest exceeds a normal step.
 
     Two steps count, because the all-reduce of the first one may already have been complete at the
     time of the kill.
@@ -432,7 +437,7 @@ def measure_recovery(args: argparse.Namespace) -> dict[str, Any]:
         with job.listening() as (_bus, log):
 
             def train_undisturbed() -> dict[str, set[int]]:
-                """Let all workers train with all servers for a moment, and return the PIDs by worker name."""
+                """Let all workers train with all servers, and return the PIDs by worker."""
                 since = time.time()
 
                 def is_complete() -> bool:

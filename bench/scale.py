@@ -1,4 +1,4 @@
-"""Measures the costs that could grow with the number of ranks or with time: `python bench/scale.py --json`.
+"""Measures the costs that could grow with the number of ranks or with time.
 
 The benchmark runs reknit's own functions on synthetic descriptions of a model with 70 billion
 parameters, and real agents with trivial ranks. Its targets are bytes, counts and ratios. The topics
@@ -37,7 +37,7 @@ def _send_costs(topic: str, results: Connection) -> None:
 
 
 def measure(topic: str) -> list[Cost]:
-    """Measure a topic in a new process, so that the memory and threads of other topics do not affect it."""
+    """Measure a topic in a new process, so that other topics cannot affect it."""
     receiver, sender = multiprocessing.Pipe(duplex=False)
     process = multiprocessing.get_context("fork").Process(target=_send_costs, args=(topic, sender))
     with sender:

@@ -1,4 +1,4 @@
-"""Runs a job under random, overlapping faults, and compares the result with that of a run without failures.
+"""Runs a job under random, overlapping faults, and compares it with a run without failures.
 
 Three nodes, three brokers, the four services, two reduction servers and the object store each run
 in their own network namespace, with credentials. The faults occur in bursts. After each burst, all
@@ -155,7 +155,7 @@ async def measure(cluster: Cluster, timeline: Timeline, args: argparse.Namespace
 def growth(
     series: dict[str, list[float]], limit: float, what: str
 ) -> tuple[float | None, list[str]]:
-    """Return the largest growth of any series, and a description of the problem if it is too large or unknown."""
+    """Return the largest growth of any series, and a problem if it is too large or unknown."""
     largest = checks.largest_growth(series)
     if largest is None:
         return None, [f"the run was too short to measure the growth of the {what}"]

@@ -1,4 +1,4 @@
-"""Compares scripts that use `reknit.State` with the same scripts without it under torchrun: results and speed.
+"""Compares the results and the speed of scripts with `reknit.State` and under plain torchrun.
 
     python bench/state.py --json
     python bench/state.py --only resume --scripts ema fsdp
@@ -76,7 +76,7 @@ def kill_ranks(run: Run, steps: int, kills: int, rng: random.Random) -> list[tup
 
 
 def measure_recovery(run: Run, sent: list[tuple[int, float]]) -> dict[str, Any]:
-    """Compute the recovery metrics of a finished run with kills, from the steps that its ranks logged."""
+    """Compute the recovery metrics of a finished run from the steps that its ranks logged."""
     attempts = collections.defaultdict(list)
     for rank in range(RANKS):
         for record in run.steps(rank):

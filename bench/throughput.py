@@ -1,4 +1,4 @@
-"""Compares throughput with PyTorch DDP over gloo: `python bench/throughput.py --model all --workers 2,4 --json`.
+"""Compares throughput with PyTorch DDP over gloo.
 
 There are three models: an MLP with 1.0 M parameters, a compute-heavy CNN with 0.55 M, and a
 transformer with 25 M. Both systems use the same dataset, micro-batches and global batch, and one
@@ -14,8 +14,8 @@ The warmup excludes the preparation of reknit's standby processes, and most redu
 of the first steps. The transformer's steps are so long that its measurement includes some of them,
 such as those of steps 32 and 64.
 
-    ratio_vs_ddp    For each worker count, reknit's samples per second divided by DDP's, with one micro-batch per
-                    worker. This is the lowest ratio over all measured models.
+    ratio_vs_ddp    For each worker count, reknit's samples per second divided by DDP's, with one
+                    micro-batch per worker. This is the lowest ratio over all measured models.
     models          The ratios and detailed measurements of each model.
 """
 
@@ -81,7 +81,7 @@ class Setting:
 
 
 def turn(system: str, setting: Setting) -> Metered:
-    """Train with one system until all workers have reported, and return the mean of their measurements.
+    """Train with one system, and return the mean of its workers' measurements.
 
     Raises:
         WaitFailed: If the workers do not finish the measurement in time.
@@ -140,7 +140,7 @@ def rounds(setting: Setting, count: int) -> Iterator[dict[str, Metered]]:
 
 
 def compare(measured: list[dict[str, Metered]]) -> dict[str, Any]:
-    """Return the throughput ratios and each system's measurements, as medians over the undisturbed rounds."""
+    """Return the ratios and each system's measurements, as medians over the undisturbed rounds."""
     quiet = [
         entry
         for entry in measured

@@ -1,4 +1,4 @@
-"""The interface through which a fault scenario observes a running job and injects faults into it."""
+"""Lets a fault scenario observe a running job and inject faults into it."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class FaultDriver:
         return self.log.of(WorldChanged)[-1]
 
     def trains(self, workers: int) -> WorldChanged:
-        """Wait until the job has exactly `workers` members and all of them have contributed to a committed step."""
+        """Wait until exactly `workers` members have all contributed to a committed step."""
 
         def check() -> WorldChanged | None:
             world = self.log.of(WorldChanged)[-1] if self.log.of(WorldChanged) else None

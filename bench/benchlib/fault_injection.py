@@ -100,13 +100,13 @@ class System(Protocol):
         """Wait until the system has reached its steady state, with all workers training."""
 
     def victims(self) -> dict[str, set[int]]:
-        """Return the possible targets of the next fault, each with the PIDs of the workers that it would affect."""
+        """Return the possible targets of the next fault, each with its workers' PIDs."""
 
     def inject(self, victim: str) -> float:
         """Inject the fault, and return the wall-clock time just before that."""
 
     def recovered_at(self, before: set[int], survivors: set[int], at: float) -> float | None:
-        """Return the wall-clock time at which training recovered, or None if it has not recovered yet."""
+        """Return the wall-clock time at which training recovered, if it has."""
 
     def restore(self, victim: str) -> None:
         """Replace the lost worker or node, if the system does not do that itself."""
@@ -196,7 +196,7 @@ def inject_fault(
 
 
 def until_whole(system: System, sandbox: Sandbox, workers: int, since: float) -> float:
-    """Wait until all workers are training in the same generation, and return the time at which that started.
+    """Wait until all workers train in one generation, and return when that started.
 
     Raises:
         WaitFailed: If that does not happen before the timeout.

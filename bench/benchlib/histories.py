@@ -1,4 +1,4 @@
-"""The predefined fault scenarios of `exact.py`, each with a check of the event log that its faults occurred."""
+"""The predefined fault scenarios of `exact.py`, with checks that their faults occurred."""
 
 from __future__ import annotations
 
@@ -64,11 +64,11 @@ class History:
     tries: int = TRIES
 
 
-# ---------------------------------------------------------------------------------------------------- Fault injection
+# Fault injection
 
 
 def _kill_twice(driver: FaultDriver) -> None:
-    """Kill a worker, and kill a second one as soon as the membership without the first is published."""
+    """Kill a worker, and kill a second worker as soon as the first has been evicted."""
     world = driver.trains(5)
     first, second = world.members[1], world.members[3]
     done = driver.at_event(
@@ -203,7 +203,7 @@ def _frozen(driver: FaultDriver) -> None:
 
 
 def _kill_broker(driver: FaultDriver) -> None:
-    """Kill a worker together with the broker, and then another worker together with the membership service."""
+    """Kill a worker with the broker, and then a second worker with the membership service."""
     world = driver.trains(3)
     driver.kill(world.members[2])
     driver.kill_part("broker")

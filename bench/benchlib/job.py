@@ -193,7 +193,7 @@ class BenchJob(Job):
         return self._home.up.endpoint() or self._home.job(NAME).endpoint()
 
     def processes(self) -> list[ProcessId]:
-        """Return the job's launchers and their child processes (agents, broker and services), as listed in run.json."""
+        """Return the launchers, agents, broker and services that run.json lists."""
         runs = self._home.job(NAME).runs()
         return [mark for node in runs.nodes.values() for mark in (*node.children, node.launcher)]
 
@@ -209,7 +209,7 @@ class BenchJob(Job):
 
     @contextlib.contextmanager
     def listening(self) -> Iterator[tuple[BusThread, Log]]:
-        """Subscribe to the job's events from the beginning, and yield the connection and the collected events."""
+        """Subscribe to all events of the job, and yield the connection and the events."""
         log = Log()
         with self.connected() as bus:
             bus.follow(log.record, job=NAME)

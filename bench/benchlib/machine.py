@@ -1,4 +1,4 @@
-"""Describes the machine on which a benchmark runs, and measures the CPU use of unrelated processes."""
+"""Describes the benchmark's machine, and measures the CPU use of unrelated processes."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def load() -> float:
 
 @dataclass(frozen=True, slots=True)
 class Busy:
-    """A sample of the CPU seconds used by the whole machine and by each of the benchmark's processes."""
+    """The CPU seconds that the whole machine and each process of the benchmark have used."""
 
     at: float
     total: float
@@ -66,7 +66,7 @@ class Busy:
         )
 
     def others_since(self, before: Busy) -> float:
-        """Return the fraction of the machine's CPU time, from 0 to 1, that other processes used since `before`.
+        """Return the fraction of the CPU time that other processes have used since `before`.
 
         The time of a benchmark process that has exited in between is attributed to other processes.
         """
@@ -76,7 +76,7 @@ class Busy:
 
 
 def wait_until_quiet(at_most: float) -> None:
-    """Wait until the machine has been idle for half a second, or until `at_most` seconds have passed."""
+    """Wait up to `at_most` seconds until the machine has been idle for half a second."""
     deadline = time.monotonic() + at_most
     while time.monotonic() < deadline:
         before = Busy.now()

@@ -1,4 +1,4 @@
-"""Derives a reference from a training script, in which each line that was added for reknit ends with `# reknit`."""
+"""Derives a reference from a training script by removing the lines that end with `# reknit`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def lines_added(script: Path) -> int:
 
 
 def install(script: Path, modules: Iterable[Path], directory: Path, *, with_reknit: bool) -> Path:
-    """Copy a script to `train.py` in a directory, link the modules that it imports, and return the copy."""
+    """Copy a script to `train.py` in a directory, link its modules, and return the copy."""
     lines = [
         line for line in script.read_text().splitlines() if with_reknit or not line.endswith(_MARK)
     ]

@@ -62,7 +62,7 @@ class Environment:
     install: Callable[[Path, str], None]
 
     def python(self, chosen: Path | None = None) -> Path:
-        """Return the path of a Python interpreter that has the peer, installing the peer if necessary.
+        """Return a Python interpreter that has the peer, and install the peer if necessary.
 
         Args:
             chosen: An interpreter that the user provided instead of the cached environment.
@@ -136,7 +136,7 @@ def _install_torchft(python: Path, release: str) -> None:
 
 
 def _install_ft_launcher(python: Path, release: str) -> None:
-    """Install the wheel for Python 3.12 and glibc 2.39, because older versions of either have no wheel.
+    """Install the wheel for Python 3.12 and glibc 2.39, because older versions have no wheel.
 
     The wheel's only compiled module is a GPU profiler, which the launcher does not import.
     """

@@ -1,4 +1,4 @@
-"""Generates random fault scenarios from a seed: the faults, their targets, their order and whether they overlap.
+"""Generates the faults of a scenario, with their targets, order and overlap, from a seed.
 
 The same seed always gives the same faults. Their timing within a step depends on the machine, so
 reproducing a failure may take several runs.
@@ -237,7 +237,7 @@ def _restore(driver: FaultDriver, act: Act) -> Callable[[], object]:
 
 
 def _nothing() -> None:
-    """A no-op check for actions that verify themselves, or that the resulting worker count verifies."""
+    """Check nothing, because the action itself or the worker count verifies the action."""
 
 
 _ACTS: dict[What, Callable[[FaultDriver, Act], Callable[[], object]]] = {

@@ -22,7 +22,7 @@ class NoAnswer(Exception):
 
 
 class Group:
-    """The connected peer processes of one all-reduce implementation, on loopback or each on one of `hosts`.
+    """The connected peers of one all-reduce implementation, on loopback or on `hosts`.
 
     `flags` are passed to bench/workloads/reduce_peer.py. Two groups of the same system need
     different directories.

@@ -70,7 +70,7 @@ HEADLINES = {
 
 
 def verdict(current: Sequence[float | None], other: Sequence[float | None]) -> str:
-    """Return why the current ratios are a clear regression or allow no conclusion, or else an empty string.
+    """Describe a clear regression or a lack of results. Otherwise, return an empty string.
 
     A regression is clear if every current round is worse than every other round, and the medians
     differ by more than `TOLERANCE`. With three rounds each, noise alone separates the rounds like
@@ -112,7 +112,7 @@ def compare(
     run: Callable[[tuple[str, ...], Path, float], Any],
     seconds: float,
 ) -> dict[str, dict[str, list[float | None]]]:
-    """Measure each headline for each source in alternating order, for as many whole rounds as fit into `seconds`.
+    """Measure the sources in alternating order, for as many rounds as fit into `seconds`.
 
     `run` receives a benchmark's command, the directory from which reknit is imported and a timeout,
     and returns the benchmark's report.

@@ -57,7 +57,8 @@ def step_sample_problems(
             if extra or (missing and execution.is_complete):
                 return [
                     (
-                        f"step {step} had {extra} extra and {missing} missing samples at world size "
+                        f"step {step} had {extra} extra and {missing} missing samples "
+                        f"at world size "
                         f"{size}"
                     )
                 ]
@@ -84,7 +85,8 @@ def resume_problems(before: Attempt, after: Attempt, *, planned: bool) -> list[s
         return []
     return [
         (
-            f"the resize from {before.size} to {after.size} before step {next_step} resumed at step "
+            f"the resize from {before.size} to {after.size} before step {next_step} "
+            f"resumed at step "
             f"{after.steps[0]}"
         )
     ]

@@ -1,4 +1,4 @@
-"""Compares restart mode with torchrun and ft_launcher on one node: the start, restarts, and the added resources.
+"""Compares the start, the restarts and the resources of reknit, torchrun and ft_launcher.
 
 Each script starts three times under each launcher, in alternation, and the median time to the first
 step is reported. In the last run, one rank is killed right after the first step. Further kills
@@ -225,7 +225,7 @@ def _cpu_seconds(pid: int) -> float:
 
 
 def _has_imported_before(system: Restarted | Torchrun, at: float) -> bool:
-    """Return whether each running rank imported `_PACKAGE` before a given time, and with its own `RANK`."""
+    """Return whether each rank imported `_PACKAGE` before a given time, with its own `RANK`."""
     packages = system.directory / "site-packages"
     files = {worker: packages / f"imported-by-{pid}" for worker, (pid,) in system.workers().items()}
     return all(

@@ -1,4 +1,4 @@
-"""Measures the failure-free throughput of restart mode and torchrun, which alternate on the machine (time_slicing.py)."""
+"""Measures the failure-free throughput of restart mode and torchrun with time slicing."""
 
 from __future__ import annotations
 
@@ -39,6 +39,6 @@ def steps_per_second(workers: int) -> dict[str, float]:
 
 
 def rate(done: list[Step], run: Contender, since: float, until: float) -> float:
-    """Return the steps per second between `since` and `until`, excluding the time in which the run was paused."""
+    """Return the steps per second between `since` and `until`, excluding the run's pauses."""
     steps = {record.step for record in done if since <= record.time <= until}
     return round(len(steps) / (run.own_time(until) - run.own_time(since)), 2)

@@ -5,7 +5,7 @@ Example:
     ids = members.connected()
     members.send({"generation": 1})       # Heartbeats report this generation from now on.
     members.send({"end": "n0-1"})         # Close this member's connection.
-    members.arrivals(after=812)           # The time at which each member received the next membership.
+    members.arrivals(after=812)           # When each member received the next membership.
 """
 
 from __future__ import annotations
@@ -82,14 +82,14 @@ class SimulatedMembers:
             self._messages.put(json.loads(line))
 
     def connected(self) -> dict[str, int]:
-        """Wait until all simulated members are connected, and return their broker client IDs by name."""
+        """Wait until all members are connected, and return their client IDs by name."""
         found: dict[str, int] = {}
         for _ in self._processes:
             found |= self._receive("connected", WITHIN)["connected"]
         return found
 
     def send(self, command: dict[str, Any]) -> None:
-        """Send a command to all helper processes, or for `end` only to the one that hosts the named member."""
+        """Send a command to all processes, or for `end` only to that of the named member."""
         chosen = (
             [self._process_of[command["end"]]] if "end" in command else range(len(self._processes))
         )

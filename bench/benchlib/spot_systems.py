@@ -1,4 +1,4 @@
-"""Configures the systems of the recovery benchmark for the goodput benchmark, with one worker on each node."""
+"""Configures the systems of the goodput benchmark, with one worker on each node."""
 
 from __future__ import annotations
 

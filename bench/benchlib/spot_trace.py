@@ -19,7 +19,7 @@ Kind = Literal["kill", "notice", "return"]
 
 @dataclass(frozen=True)
 class Event:
-    """A preemption without notice (`kill`), a preemption notice, or the return of a node, `at` seconds into a trace."""
+    """A kill, a preemption notice or the return of a node, `at` seconds into a trace."""
 
     at: float
     kind: Kind
@@ -65,7 +65,7 @@ class Trace:
         return self.nodes + sum(change[action.kind] for action in self.actions() if action.at <= at)
 
     def capacity(self, until: float) -> float:
-        """Return the seconds of failure-free training that the existing nodes could complete by a time."""
+        """Return the seconds of training that the existing nodes could complete by a time."""
         times = [0.0, *(action.at for action in self.actions() if action.at < until), until]
         return (
             sum((end - start) * self.available(start) for start, end in itertools.pairwise(times))
@@ -149,13 +149,13 @@ def progress(records: Sequence[Step], since: float, until: float) -> int:
 
 
 def steps_per_second(steps: Sequence[UsefulStep], since: float, until: float) -> float:
-    """Return the rate between the first and the last step in a time window, or 0 if it has fewer than two steps."""
+    """Return the rate of the steps in a time window, or 0 if it has fewer than two steps."""
     times = [step.time for step in steps if since <= step.time <= until]
     return (len(times) - 1) / (times[-1] - times[0]) if len(times) > 1 else 0.0
 
 
 def normal_step_seconds(steps: Sequence[UsefulStep], nodes: int) -> dict[int, float]:
-    """Return the undisturbed duration of a step for each number of nodes, given that some steps had all `nodes`."""
+    """Return the normal step time for each node count. Some steps must have had all `nodes`."""
     durations: dict[int, list[float]] = defaultdict(list)
     for previous, step in itertools.pairwise(steps):
         durations[step.nodes].append(step.time - previous.time)

@@ -1,4 +1,4 @@
-"""Launches `workloads/state_workloads.py`, and measures its throughput with `State` against torchrun without it.
+"""Measures the throughput of `workloads/state_workloads.py` with and without `State`.
 
 The three contenders are reknit, torchrun, and a second torchrun that shows the noise. Each starts
 once. After the warmup, they take turns on the machine (time_slicing.py). A pause lasts about one
@@ -65,7 +65,7 @@ class Run(SingleNodeJob):
         ]
 
     def warm_up(self) -> int:
-        """Wait for the first snapshot that ends the `WARMUP`, and return the index of the step after it."""
+        """Wait for the snapshot that ends the `WARMUP`, and return the next step's index."""
         self.wait_for(
             lambda: standbys.have_announced(self.launcher.shown), "ready standbys", TIMEOUT, 0.2
         )
@@ -77,7 +77,7 @@ class Run(SingleNodeJob):
 def blocked_share(
     run: Run, first: int, last: int, clock: Callable[[float], float] = float
 ) -> float:
-    """Return the share of the time between steps, from the step with the index `first` to that with the index `last`.
+    """Return the share of the time that is spent between steps, from step `first` to `last`.
 
     The time counts from the moment at which the slowest rank ends a step until the slowest rank
     starts the next one.
@@ -97,7 +97,7 @@ def blocked_share(
 
 
 def round_boundaries(snapshots: Sequence[tuple[int, float]]) -> list[int]:
-    """Group snapshot intervals into rounds of at least `ROUND_SECONDS`, given the step and time of each snapshot."""
+    """Group snapshots, given as step and time, into rounds of at least `ROUND_SECONDS`."""
     boundaries = [snapshots[0]]
     for step, at in snapshots:
         if at - boundaries[-1][1] >= ROUND_SECONDS:
@@ -106,7 +106,7 @@ def round_boundaries(snapshots: Sequence[tuple[int, float]]) -> list[int]:
 
 
 def measure_throughput(script: str) -> dict[str, Any]:
-    """Return the throughput of a script with `State` under reknit, relative to that without it under torchrun."""
+    """Compare a script with `State` under reknit with the plain script under torchrun."""
     with contextlib.ExitStack() as stack:
 
         def start(launcher: Callable[..., list[str]], mode: str) -> Run:

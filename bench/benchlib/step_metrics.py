@@ -22,7 +22,7 @@ def latest_steps(done: Iterable[Step]) -> dict[int, Step]:
 
 
 def whole(done: Iterable[Step], alive: Collection[int], workers: int, since: float) -> bool:
-    """Return whether exactly `workers` running processes contributed to a step of one generation after `since`."""
+    """Return whether exactly `workers` processes have trained in one generation after `since`."""
     last = [record for pid, record in latest_steps(done).items() if pid in alive]
     together = len({record.generation for record in last}) == 1
     return (
@@ -33,7 +33,7 @@ def whole(done: Iterable[Step], alive: Collection[int], workers: int, since: flo
 
 
 def whole_at(done: Sequence[Step], alive: Collection[int], since: float) -> float:
-    """Return the time by which all running processes had contributed to a step of the latest generation."""
+    """Return the time by which all running processes had trained in the latest generation."""
     newer = [
         record
         for record in done
@@ -50,7 +50,7 @@ def whole_at(done: Sequence[Step], alive: Collection[int], since: float) -> floa
 def recovery_time(
     done: Sequence[Step], survivors: Collection[int], killed_at: float
 ) -> float | None:
-    """Return the time by which all survivors had completed a step of a newer generation, or None if one has not."""
+    """Return when all survivors had completed a step of a newer generation, if they have."""
     before = max(
         (
             record.generation
@@ -71,7 +71,7 @@ def recovery_time(
 
 
 def restarted_at(done: Sequence[Step], before: Collection[int], killed_at: float) -> float | None:
-    """Return the time at which a process started after the kill first completed a step, or None if none has."""
+    """Return when a process that started after the kill first completed a step, if any has."""
     return min(
         (record.time for record in done if record.pid not in before and record.time > killed_at),
         default=None,
@@ -81,7 +81,7 @@ def restarted_at(done: Sequence[Step], before: Collection[int], killed_at: float
 def steps_lost(
     done: Sequence[Step], survivors: Collection[int], killed_at: float, until: float
 ) -> int:
-    """Count the steps that a survivor had completed before the kill and that were repeated after it.
+    """Count the steps that a survivor had completed before the kill and that were repeated.
 
     A step is repeated if a new process computes it, or a process that had already completed it. A
     survivor that finishes a step which other workers completed just before the kill does not repeat
@@ -103,7 +103,7 @@ def steps_lost(
 
 
 def active_at(done: Iterable[Step], pid: int, after: int = -1) -> float | None:
-    """Return the time at which a process first completed a step that it contributed to, or None if it has not.
+    """Return when a process first completed a step that it contributed to, if it has.
 
     Args:
         done: The step records of all workers.
@@ -121,7 +121,7 @@ def active_at(done: Iterable[Step], pid: int, after: int = -1) -> float | None:
 
 
 def longest_gap(done: Sequence[Step], pids: Collection[int], since: float, until: float) -> float:
-    """Return the longest pause in seconds between two steps of any of these processes in a time window.
+    """Return the longest pause between two steps of any of these processes in a time window.
 
     A pause that ends in the window counts in full, even if it started before `since`. A pause that
     is still ongoing at `until` counts up to that time.
@@ -137,14 +137,14 @@ def longest_gap(done: Sequence[Step], pids: Collection[int], since: float, until
 def excess_gap(
     done: Sequence[Step], pids: Collection[int], since: float, until: float, normal: float
 ) -> float:
-    """Return how many seconds the longest pause in a time window exceeds a normal step, or 0 if it does not."""
+    """Return by how many seconds the longest pause in a time window exceeds a normal step."""
     return max(0.0, longest_gap(done, pids, since, until) - normal)
 
 
 def gaps_over(
     done: Sequence[Step], pids: Collection[int], since: float, until: float, seconds: float
 ) -> list[tuple[float, float]]:
-    """Return `(end, length)` of each pause between steps that ends in a time window and is longer than `seconds`."""
+    """Return `(end, length)` of each pause longer than `seconds` that ends in a time window."""
     pairs = (pair for times in _times(done, pids) for pair in itertools.pairwise(times))
     return sorted((b, b - a) for a, b in pairs if since < b <= until and b - a > seconds)
 
@@ -152,7 +152,7 @@ def gaps_over(
 def step_seconds(
     done: Sequence[Step], pids: Collection[int], since: float, until: float
 ) -> float | None:
-    """Return the median step time of these processes in a time window, or None if there are too few steps."""
+    """Return the median step time in a time window, or None if there are too few steps."""
     took = [
         b - a
         for times in _times(done, pids)

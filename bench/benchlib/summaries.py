@@ -27,16 +27,3 @@ def quantiles(values: Sequence[float], at: Sequence[float], digits: int = 1) -> 
         round(ordered[math.ceil(part * len(ordered)) - 1], digits) if ordered else None
         for part in at
     ]
-
-
-def slope(x: Sequence[float], y: Sequence[float]) -> float:
-    """Return the least-squares slope of `y` over `x`, or 0 if `x` has fewer than two distinct values.
-
-    Raises:
-        ValueError: If the lengths of `x` and `y` differ.
-    """
-    if len(x) != len(y):
-        raise ValueError(f"got {len(x)} x values for {len(y)} y values")
-    if len(set(x)) < 2:
-        return 0.0
-    return statistics.linear_regression(x, y).slope

@@ -79,7 +79,7 @@ class Reknit(WorkerProcesses):
         )
 
     def inject(self, victim: str) -> float:
-        """Inject the fault into a worker or node, and return the wall-clock time just before that."""
+        """Inject the fault, and return the wall-clock time just before that."""
         if self.event == "kill-worker":
             return self.signal(victim, signal.SIGKILL)
         if self.event == "freeze":
@@ -117,7 +117,7 @@ class Reknit(WorkerProcesses):
         self.job.replace_node(victim)
 
     def stages(self, faults: list[FaultResult]) -> list[FaultResult]:
-        """Add the times of the fault's detection, the membership change and the rebuilt ring from the event log."""
+        """Add the times of the detection, the membership change and the rebuilt ring."""
         if not faults:
             return faults
         with self.job.listening() as (_bus, log):
@@ -129,7 +129,7 @@ class Reknit(WorkerProcesses):
 
 
 class Importing(Reknit):
-    """`reknit run` in ring mode with a script that also imports transformers, measured with ready standbys."""
+    """Ring mode with a script that also imports transformers, measured with ready standbys."""
 
     events = ("kill-worker",)
     settings = "the same script, which imports transformers.trainer first"
@@ -181,7 +181,7 @@ class Restarted(Reknit):
 
 
 def stages(log: Sequence[Received], at: float) -> dict[str, float]:
-    """Return the seconds from a fault to each recovery stage that appears in the job's event log."""
+    """Return the seconds from a fault to each recovery stage in the job's event log."""
     found: dict[str, float] = {}
     for received in (r for r in log if r.time > at):
         event, seconds = received.event, round(received.time - at, 4)

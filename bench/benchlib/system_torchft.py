@@ -95,7 +95,7 @@ class Torchft(WorkerProcesses):
         return recovery_time(self.reader.read(), survivors, at)
 
     def stages(self, faults: list[FaultResult]) -> list[FaultResult]:
-        """Return the measurements unchanged, because torchft reports no comparable recovery stages."""
+        """Return the measurements unchanged, because torchft reports no recovery stages."""
         return faults
 
     def stop(self) -> None:

@@ -73,7 +73,7 @@ class Torchrun(WorkerProcesses):
         return {node: self.on_node(node) for node in self.nodes[1:]}
 
     def inject(self, victim: str) -> float:
-        """Inject the fault into a worker or node, and return the wall-clock time just before that."""
+        """Inject the fault, and return the wall-clock time just before that."""
         if self.event == "kill-node":
             return self.sandbox.kill(victim)
         return self.signal(victim, signal.SIGSTOP if self.event == "freeze" else signal.SIGKILL)
@@ -84,7 +84,7 @@ class Torchrun(WorkerProcesses):
             self._start_node(victim)
 
     def launcher_command(self) -> list[str]:
-        """Return the command that starts the launcher, without the options that describe the job."""
+        """Return the launcher's command, without the options that describe the job."""
         return TORCHRUN
 
     def _start_node(self, node: str) -> None:

@@ -1,4 +1,4 @@
-"""Time-slices the runs that a benchmark compares: each runs for one second while all others are stopped.
+"""Time-slices the runs that a benchmark compares, so that only one of them runs at a time.
 
 The speed of a virtual machine can drift by 20% within a minute, so consecutive runs cannot resolve
 a 5% difference. Timer-driven work, such as heartbeats and snapshots, becomes due during each pause
@@ -67,7 +67,7 @@ class ClockedContender(Contender):
             file.write(struct.pack("d", sum(end - start for start, end in self.stops)))
 
     def speed(self, step_ends: Sequence[float], since: float, until: float) -> float:
-        """Return the steps per second of its own time, over the whole steps between two wall-clock times."""
+        """Return the steps per second between two wall-clock times, excluding the pauses."""
         ends = [end for end in step_ends if since <= end <= until]
         return (len(ends) - 1) / (self.own_time(ends[-1]) - self.own_time(ends[0]))
 

@@ -1,4 +1,4 @@
-"""Prints the CPU seconds that rank 0 of version 0.3.0, which must be on PYTHONPATH, spends on a checkpoint's index.
+"""Prints the CPU seconds that rank 0 of version 0.3.0 (on PYTHONPATH) spends on an index.
 
 Standard input has the header and the description of each rank's part. The result is a lower bound
 for the whole commit, which also checked every file.
@@ -30,9 +30,9 @@ def main() -> None:
     )
     started = time.process_time()
     plan = old.ChunkPlan(parts, old.CHUNK_BYTES)
-    old.Checkpoints._write_index(
+    old.Checkpoints._write_index(  # noqa: SLF001
         checkpoints, old.Snapshot(1, 0, 0, None, memoryview(b"")), "c", gathered, plan
-    )  # noqa: SLF001
+    )
     print(time.process_time() - started)
 
 

@@ -1,4 +1,4 @@
-"""Text classification with a `Trainer`, following the transformers quick tour: `classify_texts.py EPOCHS`.
+"""Text classification after the transformers quick tour: `classify_texts.py EPOCHS`.
 
 The quick tour has no runnable script. This version uses a small model of the same architecture and
 synthetic texts.

@@ -139,7 +139,7 @@ class _Event:
 
 
 class FakeDeviceGroup(GlooGroup):
-    """A process group that transfers tensors between fake devices without a copy to the host, as NCCL does."""
+    """A process group that, like NCCL, transfers tensors without a copy to the host."""
 
     def exchange(self, out: Sequence[torch.Tensor], into: Sequence[torch.Tensor]) -> None:
         super().exchange([_unwrap(tensor) for tensor in out], [_unwrap(tensor) for tensor in into])

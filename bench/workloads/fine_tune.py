@@ -1,4 +1,4 @@
-"""The training script of `bench/memory.py`: fine-tunes distilgpt2 with AdamW, in ring mode or with DDP."""
+"""Fine-tunes distilgpt2 with AdamW, in ring mode or with DDP, for `bench/memory.py`."""
 
 from __future__ import annotations
 

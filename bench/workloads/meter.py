@@ -10,7 +10,7 @@ from pathlib import Path
 
 
 class Meter:
-    """Measures a training loop's throughput after a warmup period, and writes the result to a file once.
+    """Measures a training loop's throughput after a warmup, and writes the result to a file.
 
     Args:
         directory: The directory of the result file.

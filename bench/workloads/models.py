@@ -50,7 +50,7 @@ def mlp() -> nn.Module:
 
 
 def wide() -> nn.Module:
-    """Return a 1024-4096-4096-1000 MLP with 25.1 M parameters, which needs little compute for its size."""
+    """Return an MLP with 25.1 M parameters, which needs little computation for its size."""
     torch.manual_seed(0)
     return nn.Sequential(
         nn.Linear(1024, 4096), nn.ReLU(), nn.Linear(4096, 4096), nn.ReLU(), nn.Linear(4096, 1000)
@@ -74,7 +74,7 @@ def vectors(samples: int = 8192) -> TensorDataset:
 
 
 def conv() -> nn.Module:
-    """Return a compute-heavy CNN with 0.55 M parameters: three convolutions with batch norm and two linear layers."""
+    """Return a compute-heavy CNN with batch norm and 0.55 M parameters."""
     torch.manual_seed(0)
     layers: list[nn.Module] = []
     for channels, wider in ((3, 32), (32, 64), (64, 128)):

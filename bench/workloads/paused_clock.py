@@ -1,4 +1,4 @@
-"""A clock for scripts that take turns on the machine; see `ClockedContender` in benchlib/time_slicing.py."""
+"""A clock for time-sliced scripts; see `ClockedContender` in benchlib/time_slicing.py."""
 
 import mmap
 import time
@@ -6,7 +6,7 @@ from pathlib import Path
 
 
 def exclude_pauses_from_clock():
-    """Make `time.monotonic` stand still while the benchmark has stopped this process to let other jobs run."""
+    """Make `time.monotonic` stand still while the benchmark has stopped this process."""
     with Path("paused").open("r+b") as file:
         paused = memoryview(mmap.mmap(file.fileno(), 0)).cast("d")
     real = time.monotonic

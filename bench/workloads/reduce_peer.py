@@ -75,7 +75,7 @@ def filled(slot: int, floats: int) -> Buffer:
 
 
 class RingPeer:
-    """A peer that uses reknit's ordered all-reduce, at position `args.rank` in a ring of `args.size` workers."""
+    """A peer of reknit's ordered all-reduce, at position `args.rank` in the ring."""
 
     def __init__(self, args: argparse.Namespace, control: Connection) -> None:
         rank, size, each = args.rank, args.size, args.slots_each
@@ -173,12 +173,12 @@ class RingPeer:
         return seconds
 
     def check(self) -> None:
-        """Verify that the last result, which must be fp32 without a trailer, is bitwise the ordered sum."""
+        """Verify that the last result, in fp32 without a trailer, is bitwise the ordered sum."""
         self._drain()
         _check(self._last, self._slots, tolerance=0.0)
 
     def report(self) -> dict[str, Any]:
-        """Return the hash of the last result and the latest choice of servers, which only the first peer knows.
+        """Return the hash of the last result and, on the first peer, the choice of servers.
 
         This also clears the results, so that an all-reduce that skips a chunk cannot pass with an
         earlier sum.

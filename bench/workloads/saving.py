@@ -1,4 +1,4 @@
-"""The training script of `bench/checkpoint.py`, which saves its state periodically with one of several systems.
+"""The training script of `bench/checkpoint.py`, which saves with one of several systems.
 
 It records when each step ended and when each save became durable. With `--restore`, it loads a
 checkpoint instead.
@@ -57,7 +57,7 @@ def whole(model: nn.Module, optimizer: Optimizer) -> dict[str, Any]:
 
 
 def flat(model: nn.Module, optimizer: Optimizer) -> dict[str, Tensor]:
-    """Return the model and optimizer state as a flat dictionary of tensors, as safetensors requires."""
+    """Return the model and optimizer state as the flat dictionary that safetensors requires."""
     moments = {
         f"{n}.{name}": t
         for n, one in optimizer.state_dict()["state"].items()
@@ -205,7 +205,7 @@ def train_alone(
 def restore(
     workload: Workload, optimizer_of: Callable[..., Optimizer], args: argparse.Namespace
 ) -> None:
-    """Time the loading of a checkpoint that is not in the page cache into an initialized model and optimizer."""
+    """Time the loading of an uncached checkpoint into an initialized model and optimizer."""
     model, path = workload.model(), Path(args.restore)
     optimizer = optimizer_of(model.parameters())
     for parameter in model.parameters():

@@ -1,14 +1,15 @@
 """Simulates many workers and agents in one process, each with its own broker connection.
 
-Run as `python simulated_member.py '<json>'`, with the keys `host`, `port`, `user`, `password`, `job`,
-`names` (agents are written as `@node`), `nodes` (the workers of each node) and `beat` (the
+Run as `python simulated_member.py '<json>'`, with the keys `host`, `port`, `user`, `password`,
+`job`, `names` (agents are written as `@node`), `nodes` (the workers of each node) and `beat` (the
 heartbeat interval in seconds). The members subscribe to the same subjects as real ones. The process
 exchanges JSON lines with its parent:
 
     out  {"connected": {name: client id}}
     in   {"generation": 3}              Report this generation in all further heartbeats.
     in   {"end": "n7-3"}                Close this worker's connection, as if it had died.
-    out  {"seq": 812, "at": [...]}      All members have received a `world.changed`, at these monotonic times.
+    out  {"seq": 812, "at": [...]}      All members have received a `world.changed`, at these
+                                        monotonic times.
 
 This file implements a minimal NATS client, because the client library would take ten times as much
 CPU time away from the broker and the services being measured.
@@ -45,7 +46,7 @@ _WORLD = kind_of(WorldChanged(generation=0, run="", status="running"))
 
 
 class Client(asyncio.Protocol):
-    """A minimal NATS client that logs in, subscribes, and parses as little of each message as possible."""
+    """A minimal NATS client that parses as little of each message as possible."""
 
     def __init__(self, crowd: SimulatedMembers, name: str, areas: tuple[str, ...]) -> None:
         self.name = name
@@ -160,7 +161,7 @@ class SimulatedMembers:
         print(json.dumps(fields), flush=True)
 
     async def run(self) -> None:
-        """Connect all members, send their heartbeats, and execute commands from stdin until it is closed."""
+        """Connect all members, send their heartbeats, and execute the commands from stdin."""
         loop = asyncio.get_running_loop()
         for name in self._names:
             areas = AGENT_AREAS if name.startswith("@") else WORKER_AREAS
@@ -242,7 +243,7 @@ class SimulatedMembers:
         )
 
     def arrived(self, client: Client, head: bytes) -> None:
-        """Record that a member received a membership event, and report the times once all members have."""
+        """Record that a member received a membership, and report the times once all have."""
         now = time.monotonic()
         seq = int(head.partition(b"Nats-Sequence: ")[2].partition(b"\r\n")[0])
         at = self._arrivals.setdefault(seq, [])

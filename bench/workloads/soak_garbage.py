@@ -37,7 +37,7 @@ def payloads(rng: random.Random) -> list[bytes]:
 
 
 def served_ports(pids: list[int]) -> set[tuple[socket.SocketKind, str, int]]:
-    """Return the socket type, address and port of each listening TCP socket and each unconnected UDP socket."""
+    """Return the type, address and port of each listening TCP or unconnected UDP socket."""
     ports = set()
     for pid in pids:
         with contextlib.suppress(psutil.Error):

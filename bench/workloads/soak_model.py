@@ -11,7 +11,7 @@ from torch.utils.data import TensorDataset
 
 
 def build() -> tuple[TensorDataset, nn.Module, torch.optim.Optimizer]:
-    """Return a dataset of (input, target, index), a model with dropout, and an optimizer with state."""
+    """Return a dataset of (input, target, index), a model with dropout, and an optimizer."""
     torch.set_num_threads(1)
     torch.manual_seed(0)
     data = TensorDataset(torch.randn(SAMPLES, 8), torch.randn(SAMPLES, 2), torch.arange(SAMPLES))

@@ -1,4 +1,4 @@
-"""The soak test's reference for ring mode: gradient accumulation in one process, without reknit's all-reduce.
+"""The soak test's reference for ring mode: gradient accumulation in one process.
 
 The loop takes only the sample order and the seed of each micro-batch from reknit. The argument is
 the directory for records.

@@ -48,7 +48,7 @@ class Recorder:
         self._write("samples", step=step, samples=samples)
 
     def weights(self, step: int, digest: str | None) -> None:
-        """Record that a step has updated the weights, and their digest if they are compared bitwise."""
+        """Record a completed step, with the weights' digest if they are compared bitwise."""
         self._write("weights", step=step, digest=digest)
 
     def snapshot(self) -> None:

@@ -21,7 +21,7 @@ import reknit
 
 
 class SnapshotMarker:
-    """An item of the state that records each snapshot, and prolongs it so that a fault can interrupt it."""
+    """A state item that records each snapshot, and prolongs it so that a fault can hit it."""
 
     def __init__(self, recorder: Recorder, seconds: float) -> None:
         self._recorder, self._seconds = recorder, seconds

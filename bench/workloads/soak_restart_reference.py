@@ -1,4 +1,4 @@
-"""The soak test's reference for restart mode: one process computes the steps of all ranks, without reknit.
+"""The soak test's reference for restart mode: one plain process computes for all ranks.
 
 The samples of each step come from torch's sampler at a fixed size. Dropout and rounding depend on
 the world size, so the weights are computed for each size at which the run has completed the step.

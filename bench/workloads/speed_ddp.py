@@ -1,4 +1,4 @@
-"""The DDP training script of `bench/throughput.py`: a static gloo group that accumulates gradients with `no_sync`.
+"""The DDP script of `bench/throughput.py`, which accumulates gradients with `no_sync`.
 
 The model, data, micro-batches and global batch are the same as for reknit. Each of W workers
 computes slots / W micro-batches per step.

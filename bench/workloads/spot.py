@@ -58,7 +58,7 @@ class Training:
         return self.data[first : first + self.args.micro_batch]
 
     def ddp_step(self, model: DistributedDataParallel, step: int) -> int:
-        """Run one DDP step with gradient accumulation, and return the number of this rank's micro-batches."""
+        """Run one DDP step, and return the number of this rank's micro-batches."""
         indices = range(dist.get_rank(), self.args.micro_batches, dist.get_world_size())
         self.optimizer.zero_grad()
         for index in indices:
@@ -145,7 +145,7 @@ def with_torchrun(training: Training, args: argparse.Namespace) -> None:
 
 
 def save(training: Training, checkpoint: Path, step: int) -> float:
-    """Save a checkpoint, and return the seconds until the next one according to the Young/Daly formula."""
+    """Save a checkpoint, and return the Young/Daly interval until the next checkpoint."""
     started = time.monotonic()
     new = checkpoint.with_suffix(".new")
     torch.save({**training.state_dict(), "step": step}, new)

@@ -32,7 +32,7 @@ rank = dist.get_rank()
 
 
 class Trap:
-    """A state item that kills its rank in the middle of a snapshot or a restore when the benchmark requests it."""
+    """A state item that kills its rank during a snapshot or a restore, on request."""
 
     snapshots = 0
 

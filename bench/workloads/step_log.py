@@ -20,7 +20,7 @@ class StepLog:
         self._file = (Path(directory) / f"{worker}.{self._pid}.jsonl").open("a", buffering=1)
 
     def completed(self, step: int, generation: int, slots: int) -> None:
-        """Log a completed optimizer step, and the number of its micro-batches that this worker computed."""
+        """Log a completed step, and the number of micro-batches that this worker computed."""
         line = {
             "step": step,
             "generation": generation,

@@ -1,4 +1,4 @@
-"""The torchft training script of the recovery benchmark: one replica with its own store and manager.
+"""The torchft script of the recovery benchmark: one replica with its store and manager.
 
 The gradients are passed to `manager.allreduce` as one flat tensor. torchft's DDP wrapper is not
 used, because in version 0.2.0 the survivors of a kill occasionally crash in it. Only steps that the

@@ -1,4 +1,4 @@
-"""The torchrun training script of the recovery benchmark: DDP over gloo with a checkpoint every 20 steps.
+"""The torchrun script of the recovery benchmark: DDP with a checkpoint every 20 steps.
 
 As in PyTorch's fault tolerance tutorial, rank 0 saves with an atomic rename, and all ranks load the
 checkpoint at startup.

@@ -144,7 +144,10 @@ add("event", event, *EVENTS, zlib.compress(EVENTS[0]))
 add(
     "headers",
     headers,
-    b"\r\nNats-Subject: a\r\nNats-Sequence: 2\r\nNats-Last-Sequence: 1\r\nNats-Time-Stamp: 2026-01-01T00:00:00Z",
+    (
+        b"\r\nNats-Subject: a\r\nNats-Sequence: 2\r\nNats-Last-Sequence: 1"
+        b"\r\nNats-Time-Stamp: 2026-01-01T00:00:00Z"
+    ),
 )
 VALUES = [
     torch.ones(2),
@@ -252,7 +255,9 @@ add("gossip", gossip, codec.pack(example(Packet)))
 add("page", actions.read, json.dumps(example(actions.ActionRequest)).encode())
 for url, response in {
     "/latest/meta-data/": b'{"action": "stop", "time": "2026-01-01T00:00:00Z"}',
-    "/metadata/scheduledevents": b'{"Events": [{"EventType": "Preempt", "NotBefore": "19 Sep 2016 18:29:47 GMT"}]}',
+    "/metadata/scheduledevents": (
+        b'{"Events": [{"EventType": "Preempt", "NotBefore": "19 Sep 2016 18:29:47 GMT"}]}'
+    ),
 }.items():
     add(
         url,

@@ -3,7 +3,8 @@ itself.
 
 Example:
     with WorkerGroup(endpoint, directory, "support.cases:train", case="digits") as group:
-        group.start("w0", "w1", hold={"w1": (3, 1)})  # w1 blocks in its second micro-batch of step 3.
+        # w1 blocks in its second micro-batch of step 3.
+        group.start("w0", "w1", hold={"w1": (3, 1)})
         group.world("w0", "w1")
         group.held("w1")
         group.kill("w1")

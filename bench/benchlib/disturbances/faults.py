@@ -73,13 +73,13 @@ async def link_down(job: DisturbedJob, seconds: float) -> None:
 
 
 async def reset_control_connections(job: DisturbedJob) -> None:
-    """Reset the last node's connections to the rendezvous endpoint, as a firewall that loses its state does."""
+    """Reset the last node's connections to the rendezvous endpoint, as a firewall might."""
     reset = run(*job.machines[-1].host.wrap, "ss", "--kill", "-Htn", f"dport = :{RENDEZVOUS_PORT}")
     _verify(bool(reset.strip()), "no connection was reset")
 
 
 async def slow_dns(job: DisturbedJob, delay: float, seconds: float) -> None:
-    """Delay all DNS replies, and kill a rank, because a job looks up names only when it connects."""
+    """Delay all DNS replies, and kill a rank so that the job has to look up names."""
     server = job.cluster.name_server
     addresses = [machine.host.address for machine in job.machines]
     server.delays.update(dict.fromkeys(addresses, delay))
@@ -230,7 +230,7 @@ def _verify(has_effect: bool, problem: str) -> None:
 
 
 async def _expect_stall(job: DisturbedJob, seconds: float) -> None:
-    """Wait, and verify that the current attempt completes only the steps that were already under way."""
+    """Wait, and verify that the current attempt completes only steps that had already started."""
     before = job.steps()
     pids = {record.pid for record in before}
     await asyncio.sleep(seconds)

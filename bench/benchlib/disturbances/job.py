@@ -1,4 +1,4 @@
-"""Runs the same command line under reknit or torchrun, on machines and file systems that belong to that job alone."""
+"""Runs one command line under reknit or torchrun, on private machines and file systems."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ class Cluster:
 
 
 class DisturbedJob(abc.ABC):
-    """A job that is observed only through its script's step log, its checkpoints and its exit codes.
+    """A job that is observed only through its step log, its checkpoints and its exit codes.
 
     Attributes:
         machines: The nodes. The first one is the rendezvous endpoint, and so has the broker or
@@ -187,7 +187,7 @@ class DisturbedJob(abc.ABC):
         self._cleanup.close()
 
     def steps(self) -> list[Step]:
-        """Return the steps that rank 0 has completed in all attempts, in the order of their completion."""
+        """Return the steps that rank 0 has completed in all attempts, in chronological order."""
         records = [record for record in self._reader.read() if record.worker == "rank0"]
         return sorted(records, key=lambda record: record.time)
 

@@ -35,7 +35,7 @@ class NameServer(asyncio.DatagramProtocol):
         self._records: dict[bytes, dict[int, bytes]] = {}
 
     async def start(self, directory: Path) -> None:
-        """Listen on the bridge, and become the resolver of this mount namespace, which must be a private one."""
+        """Listen on the bridge, and become the resolver of this private mount namespace."""
         loop = asyncio.get_running_loop()
         self._transport, _ = await loop.create_datagram_endpoint(
             lambda: self, local_addr=(LOCAL_ADDRESS, 53)

@@ -77,7 +77,7 @@ class Target:
 
 
 def steps_rolled_back(steps: Sequence[int]) -> int:
-    """Count the steps that were undone, given the numbers of the completed steps in the order of their completion."""
+    """Count the steps that were undone, given the completed steps in chronological order."""
     return sum(max(0, before + 1 - after) for before, after in itertools.pairwise(steps))
 
 

@@ -131,7 +131,7 @@ class Runner:
                 job.close()
 
     async def _measure(self, kind: type[DisturbedJob], case: Case, jobs: _Jobs) -> Outcome | None:
-        """Apply a case to the launcher's job in `jobs` or to a new one, and leave the job there if it is unharmed."""
+        """Apply a case to a job in `jobs` or to a new job, and keep the job if it is unharmed."""
         outcome = None
         try:
             if kind not in jobs:
@@ -160,7 +160,7 @@ class Runner:
 
 
 async def _wait_for_middle_of_interval(job: DisturbedJob) -> None:
-    """Wait until a failure would cost torchrun's script the average number of steps, so that luck decides nothing."""
+    """Wait until a failure would cost torchrun's script the average number of steps."""
     # A return to step 0 must cost more than that.
     earliest = max(job.steps()[-1].step, SAVE_EVERY_STEPS)
     middle = earliest + (SAVE_EVERY_STEPS // 2 - 1 - earliest) % SAVE_EVERY_STEPS

@@ -128,7 +128,7 @@ def _written_parts(ranks: int, layers: int) -> list[WrittenPart]:
 
 
 def _commit(group: _Rank, agent: socket.socket, context: RunContext, part: WrittenPart) -> Commit:
-    """Measure rank 0, and then undo its commit, but leave as many earlier manifests as retention keeps."""
+    """Measure rank 0 and undo its commit, but leave the manifests that retention would keep."""
     checkpoints = Checkpoints(group, agent, context)
     read_before = psutil.Process().io_counters().read_chars
     started = time.process_time()

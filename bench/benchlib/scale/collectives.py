@@ -1,4 +1,4 @@
-"""The data that the ranks exchange for reknit, and the time of the functions that each rank runs over all ranks.
+"""The data that the ranks exchange for reknit, and the time that each rank needs to process it.
 
 Real processes run the real collectives over gloo at two world sizes, and the results are
 extrapolated linearly. The bytes are those of all tensors that a rank passes to `torch.distributed`.
@@ -97,7 +97,7 @@ def _buckets(rank: int, shards: int, step: int) -> list[sharing.Bucket]:
 
 
 def _snapshot_files(node: int, size: int) -> dict[str, SnapshotFile]:
-    """Return the files of a node, without their data: two snapshots of its own ranks, and as many replicas."""
+    """Return a node's files without their data: two snapshots, and as many replicas."""
     files = {}
     values = random.Random(node)
     for index in range(2 * _RANKS_PER_NODE):

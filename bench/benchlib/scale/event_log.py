@@ -50,13 +50,14 @@ import reknit, torch
 
 model = torch.nn.Linear(1, 1)
 with reknit.join(reknit.State(model=model)) as ring:
-    for step in ring.steps(torch.utils.data.TensorDataset(torch.zeros(640, 1)), micro_batch=1, slots=64):
+    data = torch.utils.data.TensorDataset(torch.zeros(640, 1))
+    for step in ring.steps(data, micro_batch=1, slots=64):
         pass
 """
 
 
 def measure(nodes: int = NODES) -> list[Cost]:
-    """Return the ratio between a start after a month and a start after an hour, for each process and mode."""
+    """Compare a start after a month with a start after an hour, for each process and mode."""
     costs = []
     for mode in ("restart", "ring"):
         hour = _measure_starts(mode, nodes, HOUR)

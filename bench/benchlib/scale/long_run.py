@@ -29,7 +29,7 @@ _UNACKNOWLEDGED = 200
 
 
 class LongRun:
-    """A run with one step per second, 12 checkpoints per hour, and a killed worker and its alert every 8 hours.
+    """A run with a step per second, 12 checkpoints per hour, and a killed worker every 8 hours.
 
     In ring mode, the run also has a ledger record per step and an evaluation per hour.
     """
@@ -190,7 +190,7 @@ class LongRun:
 
 
 class UnsyncedBroker(Broker):
-    """The embedded broker without an `fsync` for each event, so that it can store a month in seconds."""
+    """The embedded broker without `fsync`, so that it can store a month of events in seconds."""
 
     def _config(self, port: int, credentials: Credentials) -> str:
         config = json.loads(super()._config(port, credentials))

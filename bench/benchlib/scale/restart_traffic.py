@@ -1,4 +1,4 @@
-"""Measures the traffic of restarts with real launchers and agents, which reach their broker through a proxy."""
+"""Measures the traffic of restarts through a proxy between real nodes and their broker."""
 
 from __future__ import annotations
 

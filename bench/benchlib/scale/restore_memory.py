@@ -1,4 +1,4 @@
-"""The peak resident memory of real ranks that restore a model with FSDP2 and AdamW, as the kernel reports it.
+"""The peak resident memory of real ranks that restore a model with FSDP2 and AdamW.
 
 Most weights are frozen. On a CPU, the restored moments would otherwise hide a copy of the weights
 that is freed before they are allocated, whereas a job on GPUs would need host memory for it. No
@@ -196,7 +196,7 @@ def _from_checkpoint(path: Path, items: Items, group: Group) -> None:
 
 
 def _through_host_copy(path: Path, items: Items, group: Group) -> None:
-    """Restore a model that must receive new tensors, as an EMA on the CPU or a DeepSpeed engine does."""
+    """Restore a model that needs new tensors, like an EMA on the CPU or a DeepSpeed engine."""
     _restore(CheckpointSource(path), items, group, unchecked=["model"])
 
 
@@ -241,7 +241,7 @@ def _initialize(path: Path, items: Items, group: Group) -> None:
 def _observe(
     load: Callable[[Items, Group], None], items: Items, group: Group
 ) -> tuple[float, float]:
-    """Return the peak memory in MiB besides the moments, and the bytes read relative to the rank's state."""
+    """Return the peak MiB without the moments, and the bytes read relative to the state."""
     Path("/proc/self/clear_refs").write_text("5")  # Resets the peak to the current size.
     memory_before = _peak_mib()
     read_before = bytes_read()

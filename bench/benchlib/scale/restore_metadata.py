@@ -1,4 +1,4 @@
-"""The bytes that the worst rank reads to find its shards of the 70B model, and the size of those shards.
+"""The bytes that the worst rank reads to find and to load its shards of the 70B model.
 
 All layers have the same shapes, so a model with one layer identifies the worst rank. That rank then
 opens a checkpoint of the whole model, which lacks only the tensor data, while the kernel counts the
@@ -167,7 +167,7 @@ def _needed_bytes(source: Source, mesh: Mesh, rank: int) -> int:
 
 
 def _read_from_checkpoint(snapshot: _Metadata, mesh: Mesh, rank: int) -> int:
-    """Return the bytes that a rank reads to list the checkpoints, and to find its shards in the latest one."""
+    """Return the bytes that a rank reads to list the checkpoints and to find its shards."""
     index = msgpack_codec.encode(snapshot.parts)
     digest = xxhash.xxh3_128_hexdigest(index)
     files = [StoredFile(INDEX_NUMBER, len(index), digest, "rank0-abcd")]
@@ -205,7 +205,7 @@ def _read_from_checkpoint(snapshot: _Metadata, mesh: Mesh, rank: int) -> int:
 
 
 def _read_from_memory(snapshot: _Metadata, mesh: Mesh, rank: int) -> int:
-    """Return the bytes of the metadata that a rank reads, of one journal, and of all headers before compression."""
+    """Return the bytes of a rank's metadata, of one journal, and of all uncompressed headers."""
     snapshot.close()
     _needed_bytes(snapshot, mesh, rank)
     copies = [

@@ -1,4 +1,4 @@
-"""Runs the reducers of the membership service and of the monitor with the events of synthetic agents."""
+"""Runs the reducers of the membership service and of the monitor with synthetic agents."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ class SyntheticJob:
         return self.states["membership"].log_state.attempts.latest
 
     def restart(self) -> None:
-        """Kill the last rank, so that all other ranks fail in a collective, and start the next attempt."""
+        """Kill the last rank, so that all ranks fail, and start the next attempt."""
         self._reset_costs()
         failed = self._attempt
         self._publish(

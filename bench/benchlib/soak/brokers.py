@@ -1,4 +1,4 @@
-"""Configures a secured cluster of three NATS brokers from infra/nats/cluster.conf, and checks their health."""
+"""Configures three secured brokers from infra/nats/cluster.conf, and checks their health."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _ROUTE_PASSWORD = "soak"  # noqa: S105 - The routes exist only in the soak test'
 
 
 def configure(brokers: Sequence[Machine], secure: Path) -> None:
-    """Create a certificate authority and credentials in the directory `secure`, and set the brokers' commands."""
+    """Create a certificate authority and credentials in `secure`, and set the commands."""
     url = ",".join(f"nats://{broker.host.address}:4222" for broker in brokers)
     authority.create(secure)
     with authority.editing(secure) as keys:
@@ -55,7 +55,7 @@ def configure(brokers: Sequence[Machine], secure: Path) -> None:
 
 
 async def connect(secure: Path) -> Bus:
-    """Create the event log, and return a read-only connection, which cannot take over any duty of the services."""
+    """Create the event log, and return a read-only connection, which cannot act as a service."""
     service, reader = (
         broker_lookup.given(str(key_path(secure, key)), COUNT) for key in (SERVICE_KEY, _READER_KEY)
     )

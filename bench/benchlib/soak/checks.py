@@ -57,7 +57,7 @@ def sample_problems(
 
 
 def largest_growth(series: Mapping[str, Sequence[float]]) -> tuple[float, str] | None:
-    """Return the largest growth of any series and the name of that series, or None if all series are too short.
+    """Return the largest growth and the name of its series, or None if all series are too short.
 
     The growth is the median of the last third minus the median of the first third, which ignores
     temporary peaks.

@@ -57,7 +57,7 @@ _EXIT_TIMEOUT = 45.0
 
 
 class Cluster:
-    """Starts the machines, restarts the programs that exit, and replaces lost and quarantined nodes.
+    """Starts the machines, restarts their programs, and replaces lost and quarantined nodes.
 
     Attributes:
         targets: The targets of faults that this kind of cluster has.

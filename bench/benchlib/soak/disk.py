@@ -43,7 +43,7 @@ class Disk:
                 self._resize(_SIZE)
 
     def unmount(self) -> None:
-        """Replace the file system with an ordinary directory that has the same files, for later inspection."""
+        """Replace the file system with an ordinary directory that has the same files."""
         if not self._mounted:
             return
         self._mounted = False

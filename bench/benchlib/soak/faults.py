@@ -25,7 +25,7 @@ _RESTART_TIMEOUT = 20.0
 
 
 class NotDelivered(Exception):
-    """Raised if a fault could not be injected, for example because another fault has killed its target."""
+    """A fault could not be injected, for example because its target had been killed."""
 
 
 def _processes(cluster: Cluster, machine: Machine, target: str) -> list[int]:
@@ -37,7 +37,7 @@ def _processes(cluster: Cluster, machine: Machine, target: str) -> list[int]:
 
 
 def _select(cluster: Cluster, fault: Fault) -> tuple[Machine, list[int]]:
-    """Return the machine that a fault picks, or the next one if its target is not running, and the target's PIDs."""
+    """Return the first machine from the fault's pick on that runs the target, and the PIDs."""
     machines = cluster.with_role(
         "node" if fault.target in {"worker", "standby", "agent"} else fault.target
     )
@@ -162,7 +162,7 @@ async def _garbage(cluster: Cluster, fault: Fault) -> AsyncIterator[str]:
 
 @contextlib.asynccontextmanager
 async def _corrupt_checkpoint(cluster: Cluster, fault: Fault) -> AsyncIterator[str]:
-    """Corrupt the latest checkpoint, and kill all nodes, because the job would otherwise never read it."""
+    """Corrupt the latest checkpoint, and kill all nodes so that the job has to read it."""
     try:
         file = await asyncio.to_thread(cluster.store.corrupt_latest_checkpoint, fault.pick)
     except FileNotFoundError as error:

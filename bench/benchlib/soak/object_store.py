@@ -70,7 +70,7 @@ class ObjectStore:
         list_manifests(storage_path(URL), NAME)
 
     def corrupt_latest_checkpoint(self, pick: int) -> str:
-        """Flip a bit in the latest checkpoint, and return the path of the file, or an empty string if none was changed.
+        """Flip a bit in the latest checkpoint, and return the file's path, or an empty string.
 
         The previous checkpoint must be intact, because a run rightly fails if all of its
         checkpoints are corrupted.

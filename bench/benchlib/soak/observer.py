@@ -1,4 +1,4 @@
-"""Follows the job's events and its workers' records, and detects the moments at which faults are injected."""
+"""Follows the job's events and records, and detects the moments at which faults are injected."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Computes what the soak test's run is compared with: a run without failures, and reknit's own ledger."""
+"""Computes the soak test's references: a run without failures, and the sample ledger."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Injects bursts of faults into a running job, checks that the job recovers from each, and then ends the run."""
+"""Injects bursts of faults into a job, checks each recovery, and then ends the run."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ class Scenario:
         self.start_time = 0.0
 
     async def run(self, seconds: float) -> None:
-        """Inject faults into a job that is just starting, until the run has completed after about `seconds`.
+        """Inject faults from the start of a job until it completes after about `seconds`.
 
         Raises:
             Stalled: If the job does not recover from a burst, or does not end.

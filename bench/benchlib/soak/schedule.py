@@ -88,7 +88,7 @@ Burst = tuple[Fault, ...]
 
 
 def select_kinds(patterns: Collection[str], targets: Collection[str] = TARGETS) -> list[str]:
-    """Return the kinds of faults that match any of the given actions, targets or kinds, or all kinds if none is given.
+    """Return the kinds of faults that match the given actions, targets or kinds, by default all.
 
     Only kinds with one of the `targets` are considered.
 
@@ -106,7 +106,7 @@ def select_kinds(patterns: Collection[str], targets: Collection[str] = TARGETS) 
 
 
 def edge_burst(seed: int, kinds: Sequence[str], moment: Literal["startup", "end"]) -> Burst:
-    """Return the faults for the start or the end of the run, which do not depend on the length of the run."""
+    """Return the faults for the start or the end of a run of any length."""
     rng = random.Random(f"{seed}/{moment}")
     return tuple(_draw(rng, kinds, moment) for _ in range(4))
 

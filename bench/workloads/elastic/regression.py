@@ -1,4 +1,4 @@
-"""The float64 model and the data of the elastic scripts, and the records that the benchmark reads."""
+"""The float64 model, the data and the records of the elastic scripts."""
 
 import json
 import os

@@ -179,7 +179,7 @@ class Worker:
             yield lambda: self.inbox
             self.send(self.inbox.popleft())
 
-    # --------------------------------------------------------------------------------------------- Training thread
+    # Training thread
 
     def _train(self) -> Thread:
         while True:
@@ -236,7 +236,7 @@ class Worker:
                 assert self.weights == WEIGHTS[self.state.log.total], "the final weights are wrong"
                 self.exit("interrupted" if self.state.log.interrupted else "done")
 
-    # ------------------------------------------------------------------------------------------------- Ring thread
+    # Ring thread
 
     def _run_ring(self) -> Thread:
         while True:
@@ -366,7 +366,7 @@ class Worker:
                 self._transmit((total, decision))
         return ev.AllReduceFinished(decision, _digest((operation.chain, total)), total, SHAPE)
 
-    # ---------------------------------------------------------------------------------------------- State transfer
+    # State transfer
 
     def _observations(self) -> Observations:
         clients = (
@@ -492,7 +492,7 @@ class Cluster:
     def events(self, kind: type) -> list[Any]:
         return [event for event in self.log if isinstance(event, kind)]
 
-    # ------------------------------------------------------------------------------------------------------ Faults
+    # Faults
 
     def kill(self, names: str) -> None:
         """Kill workers.
@@ -548,7 +548,7 @@ class Cluster:
             for s in others
         )
 
-    # ------------------------------------------------------------------------------------------ Membership service
+    # Membership service
 
     def _publish(self, members: list[Member], *, planned: bool = False) -> None:
         if self.worlds:
@@ -609,7 +609,7 @@ class Cluster:
                     ev.PlanReceived(Plan(len(self.worlds), self._plans, split(SLOTS, ready)))
                 )
 
-    # --------------------------------------------------------------------------------------------------- Scheduler
+    # Scheduler
 
     def advance(self) -> bool:
         """Run one random thread until it waits again. Returns False if no thread can run."""
@@ -674,7 +674,7 @@ class Cluster:
             )
         return "\n".join(lines)
 
-    # -------------------------------------------------------------------------------------------------- Invariants
+    # Invariants
 
     def check_all_reduce(self, worker: Worker, operation: op.AllReduce) -> None:
         for member in worker.served.members:

@@ -13,7 +13,7 @@ from harness.waiting import TIMEOUT, until
 
 SLOTS = 8
 SCRIPT = '''
-"""Trains with batch norm, dropout, Adam and an incomplete last batch, and logs each completed step."""
+"""Trains with batch norm, dropout, Adam and an incomplete last batch, and logs each step."""
 
 import json
 import os
@@ -28,11 +28,15 @@ from torch.utils.data import TensorDataset
 
 import reknit
 
-directory, pace, epochs, most = pathlib.Path(sys.argv[1]), float(sys.argv[2]), int(sys.argv[3]), int(sys.argv[4])
+directory = pathlib.Path(sys.argv[1])
+pace = float(sys.argv[2])
+epochs = int(sys.argv[3])
+most = int(sys.argv[4])
 torch.set_num_threads(1)
 torch.manual_seed(0)
 data = TensorDataset(torch.randn(499, 16), torch.randint(0, 4, (499,)))
-layers = [nn.Linear(16, 256), nn.BatchNorm1d(256), nn.ReLU(), nn.Dropout(0.2), nn.Linear(256, 256), nn.ReLU()]
+layers = [nn.Linear(16, 256), nn.BatchNorm1d(256), nn.ReLU(), nn.Dropout(0.2)]
+layers += [nn.Linear(256, 256), nn.ReLU()]
 model = nn.Sequential(*layers, nn.Linear(256, 4))
 optimizer = torch.optim.Adam(model.parameters(), lr=1e-3)
 go = directory / "go"
@@ -56,8 +60,9 @@ with reknit.join(reknit.State(model=model, optimizer=optimizer)) as ring:
             step.backward(nn.functional.cross_entropy(model(x), y))
             computed += 1
         optimizer.step()
-        line = {"step": step.index, "generation": step.generation, "time": time.time(), "pid": os.getpid()}
-        log.write(json.dumps({**line, "worker": ring.id, "slots": computed, "digest": digest()}) + "\\n")
+        line = {"step": step.index, "generation": step.generation, "time": time.time()}
+        line |= {"pid": os.getpid(), "worker": ring.id, "slots": computed, "digest": digest()}
+        log.write(json.dumps(line) + "\\n")
         if step.index + 1 == most:
             break
 '''

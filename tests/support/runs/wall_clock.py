@@ -53,7 +53,8 @@ static long long fake_ns(void) {
 }
 
 int clock_gettime(clockid_t id, struct timespec *at) {
-    if (id != CLOCK_REALTIME && id != CLOCK_REALTIME_COARSE) return syscall(SYS_clock_gettime, id, at);
+    if (id != CLOCK_REALTIME && id != CLOCK_REALTIME_COARSE)
+        return syscall(SYS_clock_gettime, id, at);
     long long ns = fake_ns();
     at->tv_sec = ns / 1000000000LL;
     at->tv_nsec = ns % 1000000000LL;
@@ -74,9 +75,11 @@ time_t time(time_t *at) {
 }
 
 /* The kernel waits on the real clock, so convert the deadline. */
-int pthread_mutex_timedlock(pthread_mutex_t *restrict mutex, const struct timespec *restrict until) {
+int pthread_mutex_timedlock(pthread_mutex_t *restrict mutex,
+                            const struct timespec *restrict until) {
     static int (*real)(pthread_mutex_t *, const struct timespec *);
-    if (!real) real = (int (*)(pthread_mutex_t *, const struct timespec *))dlsym(RTLD_NEXT, "pthread_mutex_timedlock");
+    if (!real) real = (int (*)(pthread_mutex_t *, const struct timespec *))
+        dlsym(RTLD_NEXT, "pthread_mutex_timedlock");
     long long ns = until->tv_sec * 1000000000LL + until->tv_nsec - fake_ns() + real_ns();
     struct timespec at = { ns / 1000000000LL, ns % 1000000000LL };
     return real(mutex, &at);

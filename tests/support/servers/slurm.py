@@ -60,7 +60,8 @@ case {python} in /root/*)  # Expose this Python to other users, but nothing else
     mkdir -p {python} && mount --bind python {python}
 esac
 (umask 077; head -c 128 /dev/urandom > key)
-munged -f --key-file={at}/key -S {at}/munge --pid-file={at}/munge.pid --log-file={at}/munge.log --seed-file={at}/seed
+munged -f --key-file={at}/key -S {at}/munge --pid-file={at}/munge.pid \
+    --log-file={at}/munge.log --seed-file={at}/seed
 slurmctld
 for node in n1 n2 n3; do slurmd -N $node; done
 echo up
