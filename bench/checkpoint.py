@@ -162,8 +162,13 @@ def turn(system: str, mb: int, saves: int) -> Turn:
             str(files[-1]),
         ]
         sandbox.spawn(command).wait(WITHIN)
+
+        def stall_ms(*steps: int) -> float:
+            return 1e3 * cost(timings["ended"], steps, WINDOW, every - WINDOW)[0]
+
         return {
-            "stall_ms": [1e3 * cost(timings["ended"], [*durable], WINDOW, every - WINDOW)[0]],
+            "stall_ms": [stall_ms(*durable)],
+            "single_stall_ms": [stall_ms(step) for step in durable],
             "durable_ms": [1e3 * (at - timings["ended"][step - 1]) for step, at in durable.items()],
             "restore_s": [float((directory / "restored").read_text())],
         }
@@ -261,7 +266,11 @@ def main() -> int:
         }
     missed = misses(found)
     print(
-        json.dumps(found | {"missed": missed, "machine": machine.describe()}, indent=2)
+        json.dumps(
+            found
+            | {"mb": args.mb, "samples": measured, "missed": missed, "machine": machine.describe()},
+            indent=2,
+        )
         if args.json
         else found
     )

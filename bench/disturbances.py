@@ -25,12 +25,11 @@ import sys
 import tempfile
 from pathlib import Path
 
-import msgspec
-
+from benchlib import tables
 from benchlib.disturbances.cases import CASES, Case
 from benchlib.disturbances.job import Cluster
 from benchlib.disturbances.name_server import NameServer
-from benchlib.disturbances.results import Row, markdown_table, misses
+from benchlib.disturbances.results import Row, misses
 from benchlib.disturbances.runner import Runner
 from benchlib.job import workspace
 from benchlib.soak.commands import run
@@ -61,12 +60,6 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument(
         "--keep-logs", action="store_true", help="keep the logs even if no case fails"
     )
-    parser.add_argument(
-        "--table",
-        type=Path,
-        metavar="FILE",
-        help="only print the table for a stored output of --json",
-    )
     args = parser.parse_args()
     names = ",".join(args.only or CASES).split(",")
     if unknown := [name for name in names if name not in CASES]:
@@ -87,13 +80,6 @@ async def measure(cases: list[Case], parallel: int, directory: Path) -> list[Row
 
 def main() -> int:
     args = parse_arguments()
-    if args.table is not None:
-        print(
-            markdown_table(
-                msgspec.json.decode(args.table.read_bytes(), type=list[Row]), DESCRIPTIONS
-            )
-        )
-        return 0
     try:
         enter_private_network("--mount")
     except NoHosts as error:
@@ -104,10 +90,11 @@ def main() -> int:
     keep_logs = True
     try:
         rows = asyncio.run(measure(args.cases, args.parallel, directory))
+        report = [dataclasses.asdict(row) for row in rows]
         if args.json:
-            print(json.dumps([dataclasses.asdict(row) for row in rows], indent=2))
+            print(json.dumps(report, indent=2))
         else:
-            print(markdown_table(rows, DESCRIPTIONS))
+            print(tables.markdown(tables.disturbances(report)))
         missed = [
             f"{row.case}: {miss}" for row in rows for miss in misses(row, CASES[row.case].target)
         ]

@@ -1,7 +1,7 @@
 """Draws the progress of each system on spot instances as an SVG, from the stored result.
 
-    python bench/goodput.py --json > goodput.json
-    python bench/draw_goodput.py goodput.json docs/images/goodput.svg
+    python bench/run.py --only goodput --store
+    python bench/draw_goodput.py bench/results/goodput.json docs/images/goodput.svg
 
 A flat part of a line is a stall, and a drop is a rollback. The dashed line is the capacity of the
 existing nodes.
@@ -116,10 +116,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("report", type=Path, help="JSON report of the goodput benchmark")
+    parser.add_argument("report", type=Path, help="stored result of the goodput benchmark")
     parser.add_argument("target", type=Path, help="SVG file to write")
     args = parser.parse_args()
-    args.target.write_text(draw(json.loads(args.report.read_text())))
+    args.target.write_text(draw(json.loads(args.report.read_text())["report"]))
 
 
 if __name__ == "__main__":

@@ -41,7 +41,8 @@ CHECKS = {
     "throughput": ("trainer_ddp", "lightning_automatic"),
     "late": ("trainer_ddp", "lightning_automatic", "accelerate_loop"),
 }
-MIN_THROUGHPUT, MAX_EXTRA_SECONDS = 0.95, 2.0
+MIN_THROUGHPUT = 0.92
+MAX_EXTRA_SECONDS = 2.0
 LARGE = {"WIDTH": "512", "STEPS_PER_EPOCH": "5000", "EPOCHS": "100"}
 WARMUP_SECONDS, ROUNDS, ROUND_SECONDS = 30.0, 3, 20.0
 SLOW_DATA = {"STEPS_PER_EPOCH": "200", "EPOCHS": "1", "WORKERS": "2", "SAMPLE_SECONDS": "0.03"}

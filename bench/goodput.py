@@ -28,8 +28,7 @@ The results for each system are:
 
 The exit status is 1 unless both modes of reknit have a higher goodput than both peers, ring mode
 has at least as many useful samples per second as torchft, and restart mode keeps at least 73 %.
-draw_goodput.py draws the report, and goodput_sim.py extrapolates it. See docs/benchmarks.md for the
-settings of the peers.
+draw_goodput.py draws the stored result. See docs/benchmarks.md for the settings of the peers.
 """
 
 from __future__ import annotations
@@ -68,6 +67,7 @@ WARMUP_SECONDS = 60.0
 """Seconds in which reknit's four nodes prepare their standbys, which would otherwise lower the
 failure-free rate.
 """
+PEER_WARMUP_SECONDS = 10.0
 BASELINE_SECONDS = 15.0
 """Seconds of training in which the failure-free rate is measured."""
 MIN_RESTART_GOODPUT = 0.73
@@ -130,7 +130,7 @@ def measure(name: str, trace: Trace, directory: Path) -> dict[str, Any]:
         try:
             system.start()
             waiting.until(all_nodes_train, f"{trace.nodes} training nodes", WHOLE_WITHIN, every=0.2)
-            time.sleep(WARMUP_SECONDS)
+            time.sleep(WARMUP_SECONDS if name in MODES else PEER_WARMUP_SECONDS)
             if isinstance(system, SpotRestart):
                 standbys.wait_until_ready(system.job)
         except WaitFailed as error:

@@ -52,7 +52,7 @@ from reknit.events import (
 )
 
 MAX_GAP = 0.050
-"""Maximum allowed median gap beyond a normal step, in seconds."""
+"""Maximum allowed median gap beyond the longest gap without a join, in seconds."""
 WITHIN = 120.0
 BASELINE_SECONDS = 4.0
 STEPS = 8
@@ -244,13 +244,10 @@ def summary(joins: Sequence[Join]) -> dict[str, Any]:
 
 
 def misses(found: dict[str, Any]) -> list[str]:
-    """Return a message if the median gap exceeds its limit."""
+    """Return a message if the median gap exceeds the noise by more than `MAX_GAP`."""
     gap = found["gap_s"]["median"]
-    return (
-        [f"the median gap is {gap} s; the limit is {MAX_GAP} s"]
-        if gap is None or gap > MAX_GAP
-        else []
-    )
+    limit = MAX_GAP + max(join["calm_gap_s"] for join in found["details"]["joins"])
+    return [f"the median gap is {gap} s; the limit is {limit:.3f} s"] if gap > limit else []
 
 
 def _wait_for_baseline(reader: StepLog, sandbox: Sandbox, workers: int) -> float:
@@ -282,7 +279,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(
         description=(__doc__ or "").splitlines()[0],
         epilog=(
-            "The exit status is 1 if the median gap exceeds a normal step by more than "
+            "The exit status is 1 if the median gap exceeds every gap without a join by more than "
             f"{MAX_GAP:g} s."
         ),
     )

@@ -1,14 +1,12 @@
-"""Runs all benchmarks with short settings (`make bench`), and prints one JSON report.
+"""Runs the published benchmarks (`make bench`), and prints their tables.
 
-Progress goes to stderr.
+The disturbances and the soak test only run if `--only` names them. `--store` writes each result to
+bench/results, even if it misses a target, and updates docs/benchmarks.md. Store results only on an
+idle machine. The exit status is 1 if a benchmark fails or misses a target.
 
-Each benchmark runs in its own process. The exit status is 1 if any of them misses a target. For
-longer runs, see `python bench/<name>.py --help` and docs/benchmarks.md.
-
-`--compare COMMIT` instead measures the headline ratios of this checkout and of another commit, in
-alternating runs of this checkout's benchmarks and with the same dependencies. The exit status is
-then 1 after a clear regression, or if fewer than three rounds were completed. `--only` selects
-ratios, so that three rounds fit on a slow machine.
+`--compare COMMIT` instead measures the headline ratios of this checkout and of another commit in
+alternation. Each side runs its own benchmark scripts, with the same dependencies. The exit status
+is then 1 after a clear regression, or if fewer than three rounds were completed.
 """
 
 from __future__ import annotations
@@ -21,68 +19,21 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from benchlib import machine, regressions
+from benchlib import machine, published, regressions, tables
+from benchlib.published import BENCHMARKS, ROOT
 
-BENCH_DIR = Path(__file__).resolve().parent
-PARTS: dict[str, tuple[str, ...]] = {
-    "exact": ("exact.py", "--quick"),
-    "audit": ("audit.py", "--audits", "4"),
-    "kill_worker": ("recovery.py", "--event", "kill-worker", "--count", "6"),
-    "kill_node": ("recovery.py", "--event", "kill-node", "--count", "3"),
-    "silent_host": ("recovery.py", "--event", "silent-host", "--count", "2"),
-    "freeze": ("recovery.py", "--event", "freeze", "--count", "3"),
-    "drain": ("recovery.py", "--event", "drain", "--count", "3"),
-    "all_killed": ("all_killed.py", "--kills", "2"),
-    "disturbances": (
-        "disturbances.py",
-        "--only",
-        "repeated-outages,data-outage,checkpoint-eio-kill,state-hang",
-    ),
-    "goodput": ("goodput.py", "--quick"),
-    "state": ("state.py", "--scripts", "ema", "fsdp", "mlp"),
-    "late_resume": ("late_resume.py",),
-    "reporting": ("reporting.py",),
-    "frameworks": (
-        "frameworks.py",
-        "--scripts",
-        "trainer_ddp",
-        "lightning_automatic",
-        "accelerate_loop",
-    ),
-    "elastic": ("elastic.py", "--only", "ddp", "trainer", "stream"),
-    "join": ("join.py", "--joins", "3"),
-    "monitor": (
-        "monitor.py",
-        "--calm",
-        "30",
-        "--only",
-        "worker-lost,worker-stuck,straggler,memory-low:growth",
-    ),
-    "stragglers": ("stragglers.py", "--healthy-seconds", "120"),
-    "membership_sim": ("membership_sim.py", "--quick"),
-    "heartbeats": ("heartbeats.py", "--workers", "1000", "--events", "10", "--seconds", "10"),
-    "balance": ("balance.py", "--rounds", "1"),
-    "allreduce": ("allreduce.py", "--workers", "2,4", "--rounds", "3"),
-    "reduction": ("reduction.py", "--only", "allreduce,recovery", "--kills", "3"),
-    "bf16_loss": ("bf16_loss.py", "--image", os.devnull),
-    "throughput": ("throughput.py", "--quick"),
-    "device": ("device.py",),
-    "checkpoint": ("checkpoint.py", "--rounds", "1"),
-    "lease": ("lease.py", "--shards", "2000", "--kills", "6"),
-    "scale": ("scale.py",),
-}
-WITHIN = 900.0
+WITHIN = 3600.0
 """Timeout in seconds for each benchmark."""
 
 
 def run_benchmark(
-    args: tuple[str, ...], source: Path = BENCH_DIR.parent, within: float = WITHIN
+    args: tuple[str, ...], source: Path = ROOT, within: float = WITHIN
 ) -> tuple[Any, str]:
     """Run one benchmark.
 
     Returns its JSON report (None if it printed none) and an error message (empty on success).
     """
-    command = [sys.executable, str(BENCH_DIR / args[0]), *args[1:], "--json"]
+    command = [sys.executable, str(source / "bench" / args[0]), *args[1:], "--json"]
     env = os.environ | {"PYTHONPATH": str(source / "src")}
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=env) as process:
         try:
@@ -108,8 +59,8 @@ def compare(commit: str, names: list[str], minutes: float) -> int:
         )
         return report
 
-    with regressions.checked_out(BENCH_DIR.parent, commit) as other:
-        sources = {"current": BENCH_DIR.parent, "other": other}
+    with regressions.checked_out(ROOT, commit) as other:
+        sources = {"current": ROOT, "other": other}
         ratios = regressions.compare(sources, headlines, report_of, 60 * minutes)
     missed = {
         name: why
@@ -125,45 +76,65 @@ def compare(commit: str, names: list[str], minutes: float) -> int:
     return 1 if missed else 0
 
 
+def run_published(names: list[str], *, store: bool) -> int:
+    """Run benchmarks with their published settings, and return the exit status."""
+    reports = {}
+    problems = {}
+    for name in names:
+        benchmark = BENCHMARKS[name]
+        print(f"--- {benchmark.command}", file=sys.stderr, flush=True)
+        description = machine.describe()
+        report, problem = run_benchmark(tuple(benchmark.arguments.split()))
+        if problem:
+            problems[name] = problem
+        if report is not None:
+            reports[name] = report
+            if store:
+                published.store(name, report, description)
+    for name, report in reports.items():
+        print(f"{name}\n\n{tables.markdown(BENCHMARKS[name].table(report))}\n")
+    for name, problem in problems.items():
+        print(f"{name} {problem}", file=sys.stderr)
+    if store:
+        published.PAGE.write_text(published.page())
+    return 1 if problems else 0
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
+    usual = [name for name, benchmark in BENCHMARKS.items() if not benchmark.is_long]
+    ratios = list(regressions.HEADLINES)
     parser.add_argument(
+        "--only", nargs="+", choices=BENCHMARKS, default=usual, help="the benchmarks to run"
+    )
+    action = parser.add_mutually_exclusive_group()
+    action.add_argument(
+        "--store", action="store_true", help="store the results, and update the page"
+    )
+    action.add_argument(
+        "--page", action="store_true", help="only generate the page from the stored results"
+    )
+    action.add_argument(
         "--compare", metavar="COMMIT", help="compare the headline ratios with those of this commit"
     )
     parser.add_argument(
-        "--only",
-        nargs="+",
-        choices=regressions.HEADLINES,
-        help="the ratios to compare (default: all)",
+        "--ratios", nargs="+", choices=ratios, default=ratios, help="the ratios to compare"
     )
     parser.add_argument(
         "--minutes", type=float, default=30.0, help="the time limit of the comparison"
     )
     options = parser.parse_args()
-    if options.only and not options.compare:
-        parser.error("--only selects the ratios of a comparison, so it needs --compare")
-    if options.compare:
-        try:
-            return compare(
-                options.compare, options.only or list(regressions.HEADLINES), options.minutes
-            )
-        except subprocess.CalledProcessError as error:
-            parser.error(
-                f"failed to prepare {options.compare}, which must be a commit of this repository: "
-                f"{error}"
-            )
-    document: dict[str, Any] = {"machine": machine.describe()}
-    missed: dict[str, str] = {}
-    for name, args in PARTS.items():
-        print(f"--- {' '.join(args)}", file=sys.stderr, flush=True)
-        document[name], problem = run_benchmark(args)
-        if problem:
-            missed[name] = problem
-    document["missed"] = missed
-    print(json.dumps(document, indent=2))
-    return 1 if missed else 0
+    if options.page:
+        published.PAGE.write_text(published.page())
+        return 0
+    if options.compare is None:
+        return run_published(options.only, store=options.store)
+    try:
+        return compare(options.compare, options.ratios, options.minutes)
+    except subprocess.CalledProcessError as error:
+        parser.error(f"failed to check out the commit {options.compare}: {error}")
 
 
 if __name__ == "__main__":

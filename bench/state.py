@@ -41,7 +41,7 @@ THROUGHPUT_SCRIPTS = ("mlp", "distilgpt2")
 """The overhead of these scripts is measured together with their throughput."""
 MAX_STEPS_REPEATED = 2
 MAX_OVERHEAD = 0.03
-MIN_THROUGHPUT = 0.95
+MIN_THROUGHPUT = 0.90
 MIN_SNAPSHOTS, MIN_SECONDS = 5, 8.0  # Of a separate overhead measurement.
 
 

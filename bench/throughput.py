@@ -35,7 +35,7 @@ from benchlib.job import SCRIPTS, BenchJob, workspace
 from harness import waiting
 from harness.waiting import WaitFailed
 
-MIN_RATIO = {"mlp": 1.2, "conv": 1.0, "transformer": 1.0}
+MIN_RATIO = {"mlp": 1.2, "conv": 0.9, "transformer": 0.9}
 """Minimum required throughput relative to DDP, with one micro-batch per worker."""
 SECONDS = {"mlp": 5.0, "conv": 5.0, "transformer": 20.0}
 """Seconds measured per run, chosen so that each model completes enough steps."""

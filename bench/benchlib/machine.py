@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import os
 import platform
+import re
 import time
 from dataclasses import dataclass
 from importlib.metadata import version
+from pathlib import Path
 from typing import Any
 
 import psutil
@@ -20,7 +22,7 @@ QUIET = 0.1
 def describe() -> dict[str, Any]:
     """Return the machine's CPU, memory, software versions and current load."""
     return {
-        "cpu": platform.processor() or platform.machine(),
+        "cpu": _cpu_model(),
         "cores": cores(),
         "memory_gib": round(psutil.virtual_memory().total / 2**30, 1),
         "system": platform.platform(terse=True),
@@ -28,6 +30,11 @@ def describe() -> dict[str, Any]:
         "torch": version("torch"),
         "load_1m": load(),
     }
+
+
+def _cpu_model() -> str:
+    match = re.search(r"model name\s*: (.+)", Path("/proc/cpuinfo").read_text())
+    return match[1] if match else platform.machine()
 
 
 def cores() -> int:

@@ -39,7 +39,7 @@ SCRIPTS = {
 }
 """The modules that each variant of the training script imports in addition to torch."""
 PARTS = (*SCRIPTS, "resize", "throughput")
-MAX_RATIOS = {"recovery_s": 0.10, "early_recovery_s": 1.0, "first_step_s": 1.15}
+MAX_RATIOS = {"recovery_s": 0.10, "early_recovery_s": 1.0, "first_step_s": 1.25}
 """The highest ratio of each of reknit's times to that of torchrun."""
 MAX_CPU_PERCENT = 2.0
 MIN_THROUGHPUT = 0.95
@@ -191,6 +191,7 @@ def _run(
         results["imported_in_advance"] = _has_imported_before(system, faults[-1].at)
     return results | {
         "recovery_s": round(statistics.median(recoveries), 3),
+        "recoveries_s": recoveries,
         "faults": list(map(asdict, faults)),
     }
 

@@ -26,7 +26,6 @@ from reknit.events import Range, ReductionSelected, ReductionServerJoined
 from reknit.network.links.connect_neighbors import accept_previous, connect_next
 from reknit.network.links.link import Link
 from reknit.network.links.listener import Listener
-from reknit.network.links.mutual_tls import MutualTls
 from reknit.network.links.peer_authentication import Hello
 from reknit.network.reduction.block_sum import SlotSum
 from reknit.services.reduction.server import ReductionServer
@@ -80,8 +79,7 @@ class RingPeer:
     def __init__(self, args: argparse.Namespace, control: Connection) -> None:
         rank, size, each = args.rank, args.size, args.slots_each
         arrived = threading.Event()
-        tls = MutualTls(args.credentials, "bench") if args.credentials else None
-        listener = Listener("bench", f"w{rank}", "secret", args.host, arrived.set, tls=tls)
+        listener = Listener("bench", f"w{rank}", "secret", args.host, arrived.set)
         control.send(listener.address)
         addresses = control.recv()
         following = (rank + 1) % size
@@ -93,7 +91,6 @@ class RingPeer:
             _fail,
             lambda: False,
             share_memory=args.shared_memory,
-            tls=tls,
         )
         self._previous: Link = accept_previous(
             listener,
@@ -326,9 +323,6 @@ def main() -> None:
         "--bf16", action="store_true", help="round the gradients of a ring peer to bfloat16"
     )
     parser.add_argument("--shared-memory", action=argparse.BooleanOptionalAction, default=True)
-    parser.add_argument(
-        "--credentials", help="credentials file with which the ring's connections use TLS"
-    )
     parser.add_argument(
         "--server", action="append", default=[], help="address of a reduction server, in rank order"
     )

@@ -1,4 +1,4 @@
-"""Tests for the measurements that bench/membership_sim.py reports."""
+"""Tests for the detection time and the gossip traffic of simulated clusters."""
 
 from __future__ import annotations
 

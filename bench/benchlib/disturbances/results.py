@@ -6,7 +6,7 @@ This module performs no I/O.
 from __future__ import annotations
 
 import itertools
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from reknit._utils.formatting import format_count
@@ -115,14 +115,3 @@ def describe(outcome: Outcome | None) -> str:
     if outcome.restarts == 0:
         return f"continues, {pause}"
     return f"{format_count(outcome.restarts, 'restart')}, {lost}, {pause}"
-
-
-def markdown_table(rows: Sequence[Row], descriptions: Mapping[str, str]) -> str:
-    """Format the rows for the documentation, given the description of each case by name."""
-    lines = ["| Case | Disturbance | reknit | torchrun |", "|---|---|---|---|"]
-    lines += [
-        f"| `{row.case}` | {descriptions[row.case]} | {describe(row.reknit)} | "
-        f"{describe(row.torchrun)} |"
-        for row in rows
-    ]
-    return "\n".join(lines)

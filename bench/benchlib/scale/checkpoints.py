@@ -200,10 +200,7 @@ def _compare_with_baseline(seconds: float) -> Cost:
             input=msgpack_codec.encode(parts),
             env=os.environ | {"PYTHONPATH": str(source / "src")},
         )
-    name = (
-        f"Rank 0's CPU seconds for a commit at {RANKS} ranks (the target is a fiftieth of version "
-        "0.3.0's)"
-    )
+    name = f"Rank 0's CPU seconds for a commit at {RANKS} ranks"
     return Cost(name, seconds, float(output) / 50)
 
 

@@ -1,4 +1,4 @@
-"""Collects the durations that the documentation and `bench/preemption.py` report.
+"""Collects the durations that the documentation reports.
 
 No test asserts on them.
 """

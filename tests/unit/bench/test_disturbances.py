@@ -3,16 +3,11 @@
 from __future__ import annotations
 
 import dataclasses
-import json
-import subprocess
-import sys
-from pathlib import Path
 
 import pytest
 
 from benchlib.disturbances.results import Outcome, Row, Target, describe, misses, steps_rolled_back
 
-SCRIPT = Path(__file__).parents[3] / "bench" / "disturbances.py"
 CONTINUED = Outcome(
     survived=True, restarts=0, steps_lost=0, pause_seconds=6.6, exit_codes=(None, None)
 )
@@ -85,11 +80,3 @@ def test_job_is_harmed_by_a_restart_or_an_exited_launcher() -> None:
 def test_description_distinguishes_an_exit_from_a_hang() -> None:
     assert describe(EXITED) == "exits, 0 steps lost"
     assert describe(HUNG) == "hangs, 25 steps lost"
-
-
-@pytest.mark.slow
-def test_table_is_generated_from_stored_results(tmp_path: Path) -> None:
-    file = tmp_path / "results.json"
-    file.write_text(json.dumps([dataclasses.asdict(Row("link-down", CONTINUED, restarted(1, 25)))]))
-    table = subprocess.check_output([sys.executable, SCRIPT, "--table", file], text=True)
-    assert table.endswith("| continues, pause 7 s | 1 restart, 25 steps lost, pause 7 s |\n")

@@ -2,30 +2,12 @@
 
 from __future__ import annotations
 
-import importlib.util
 import itertools
-import sys
-from pathlib import Path
-from types import ModuleType
 from typing import Any, get_args
 
 import pytest
 
-
-def load(name: str) -> ModuleType:
-    """Import a module of the soak test without adding bench/, which has modules such as `state`, to
-    `sys.path`.
-    """
-    file = Path(__file__).parents[3] / "bench" / "benchlib" / "soak" / f"{name}.py"
-    spec = importlib.util.spec_from_file_location(f"soak_{name}", file)
-    assert spec is not None
-    assert spec.loader is not None
-    module = sys.modules[spec.name] = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    return module
-
-
-schedule, checks = load("schedule"), load("checks")
+from benchlib.soak import checks, schedule
 
 
 def faults(seed: int, *only: str) -> list[Any]:

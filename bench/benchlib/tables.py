@@ -1,0 +1,232 @@
+"""Turns the JSON report of each benchmark into the rows of its published table.
+
+A row maps the heading of each column to the text of its cell.
+"""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+import msgspec
+
+from benchlib.disturbances import results
+from benchlib.disturbances.cases import CASES
+
+Report = dict[str, Any]
+Rows = Iterator[dict[str, str]]
+
+_MIN_SAMPLES = 3
+_NAMES = {
+    "reknit": "reknit, ring mode",
+    "reknit-restart": "reknit, restart mode",
+    "reknit_restart": "reknit, restart mode",
+    "torchft-tuned": "torchft with short timeouts",
+    "dcp": "`dcp.async_save`",
+    "mlp": "MLP",
+    "ddp": "DDP",
+    "lightning_automatic": "Lightning",
+    "trainer_ddp": "`Trainer` with DDP",
+    "servers": "Ring mode with servers",
+}
+
+
+def spread(samples: Iterable[float | None], digits: int = 2) -> str:
+    """Format the median and the range of some samples, of which None means a timeout."""
+    samples = list(samples)
+    values = [sample for sample in samples if sample is not None]
+    number = f"{{:,.{digits}f}}".format
+    if len(values) < _MIN_SAMPLES:
+        parts = [number(value) for value in values]
+    else:
+        median = number(statistics.median(values))
+        parts = [f"{median} ({number(min(values))} to {number(max(values))})"]
+    if timeouts := samples.count(None):
+        parts.append(f"{timeouts} timed out")
+    return "; ".join(parts)
+
+
+def _name(key: str, version: str | None = None) -> str:
+    name = _NAMES.get(key, key)
+    return name if version is None else f"{name} ({version})"
+
+
+def _yes_or_no(value: bool) -> str:
+    return "yes" if value else "**no**"
+
+
+def restart(report: Report) -> Rows:
+    runs = report["restart_mode"]["plain"]
+    for launcher in ("reknit", "torchrun", "ft_launcher"):
+        if launcher not in runs:
+            yield {"Launcher": launcher}
+            continue
+        run = runs[launcher]
+        yield {
+            "Launcher": launcher,
+            "Restart, with reknit's standbys ready (s)": spread(run["recoveries_s"]),
+            "Restart right after the first step (s)": f"{run['early_recovery_s']:.2f}",
+            "Time to the first step (s)": spread(run["first_steps_s"], 1),
+            "CPU use without the ranks (% of a core)": f"{run['background_cpu_percent']:.1f}",
+            "Memory of the job (PSS, MB)": f"{run['pss_mb']:,}",
+        }
+
+
+def state(report: list[Report]) -> Rows:
+    for row in report:
+        rounds = row["steps_per_second"]
+        yield {
+            "Model": _name(row["script"]),
+            "reknit / torchrun": spread(rates["reknit"] / rates["torchrun"] for rates in rounds),
+            "torchrun / torchrun": spread(rates["noise"] / rates["torchrun"] for rates in rounds),
+            "Snapshot interval (s)": f"{row['snapshot_interval_s']:.1f}",
+            "Time blocked in `State`": f"{row['overhead']:.1%}",
+        }
+
+
+def frameworks(report: list[Report]) -> Rows:
+    for row in report:
+        yield {
+            "Framework": _name(row["script"]),
+            "reknit / torchrun": spread(row["throughput_rounds"]),
+        }
+
+
+def elastic(report: list[Report]) -> Rows:
+    for row in report:
+        cells = {
+            "Script": _name(row["script"]),
+            "Lines added": str(row["lines_added"]),
+            "World sizes": ", ".join(map(str, row["sizes"])),
+            "Same samples in every step": _yes_or_no(row["same_samples"]),
+        }
+        if row["max_weight_difference"] is not None:
+            cells["Largest difference of a final weight"] = f"{row['max_weight_difference']:.1e}"
+        yield cells
+
+
+def checkpoint(report: Report) -> Rows:
+    for system, samples in report["samples"].items():
+        yield {
+            f"Saving {report['mb']} MB": _name(system),
+            "Blocked (ms)": spread(samples["stall_ms"], 0),
+            "Blocked by single saves (ms)": spread(samples["single_stall_ms"], 0),
+            "Durable after (ms)": spread(samples["durable_ms"], 0),
+            "Restore (s)": spread(samples["restore_s"]),
+        }
+
+
+def goodput(report: Report) -> Rows:
+    heading = f"Goodput in {report['trace']['seconds']:g} s (at most {report['upper_bound']:.0%})"
+    for system, result in report["systems"].items():
+        cells = {"System": _name(system, result.get("version"))}
+        if "error" not in result:
+            cells[heading] = f"{result['goodput']:.1%}"
+            cells["Useful samples per second"] = f"{result['useful_samples_per_s']:.0f}"
+            for kind in ("kill", "notice", "return"):
+                stalls = [event["stall_s"] for event in result["events"] if event["kind"] == kind]
+                cells[f"Stall after a {kind} (s)"] = spread(stalls, 1)
+        yield cells
+
+
+def disturbances(report: list[Report]) -> Rows:
+    for row in msgspec.convert(report, list[results.Row]):
+        yield {
+            "Case": f"`{row.case}`",
+            "Disturbance": CASES[row.case].description,
+            "reknit": results.describe(row.reknit),
+            "torchrun": results.describe(row.torchrun),
+        }
+
+
+def recovery(report: Report) -> Rows:
+    for system in ("reknit", "torchrun", "torchft", "torchft-tuned"):
+        faults = report["details"].get(system)
+        if faults is None:
+            yield {"System": _name(system)}
+            continue
+        # Further replacements of the same worker are delayed by a backoff.
+        replacements = [fault["whole_again_s"] for fault in faults if not fault["earlier"]]
+        yield {
+            "System": _name(system, report[system].get("version")),
+            "Kills": str(len(faults)),
+            "Interruption (s)": spread(fault["recover_s"] for fault in faults),
+            "Repeated steps": spread((fault["steps_lost"] for fault in faults), 0),
+            "Until a worker's first replacement trains (s)": spread(replacements, 1),
+        }
+
+
+def join(report: Report) -> Rows:
+    columns = {
+        "Pause (s)": "gap_s",
+        "The same measure without a join (s)": "calm_gap_s",
+        "Normal step (s)": "step_s",
+        "Until the new worker trains (s)": "active_after_s",
+    }
+    joins = report["details"]["joins"]
+    yield {heading: spread(entry[key] for entry in joins) for heading, key in columns.items()}
+
+
+def throughput(report: Report) -> Rows:
+    for model, settings in report["models"].items():
+        for workers, result in settings["slots_are_workers"].items():
+            rates = [(entry["reknit"][0], entry["ddp"][0]) for entry in result["rounds"]]
+            yield {
+                "Model": _name(model),
+                "Workers": workers,
+                "reknit (samples per second)": spread((ring for ring, _ in rates), 0),
+                "DDP (samples per second)": spread((ddp for _, ddp in rates), 0),
+                "reknit / DDP": spread(ring / ddp for ring, ddp in rates),
+            }
+
+
+def reduction(report: Report) -> Rows:
+    training = report["training"]
+    for job, ratios in training["ratios_by_round"].items():
+        yield {
+            f"At {report['mbit']:g} Mbit/s": _name(job),
+            "Median steps per second": f"{training['steps_per_s'][job]:.2f}",
+            "The same for DDP": f"{training['steps_per_s']['ddp']:.2f}",
+            "reknit / DDP": spread(ratios),
+        }
+
+
+def heartbeats(report: Report) -> Rows:
+    cells = {"Workers": f"{report['workers']:,}"}
+    for who, key in (("the first", "first_ms"), ("half", "p50_ms"), ("99%", "p99_ms")):
+        times = [event[key] for event in report["events"]]
+        cells[f"From an exit to the delivery to {who} (ms)"] = spread(times, 0)
+    yield cells
+
+
+def scale(report: list[Report]) -> Rows:
+    for row in report:
+        if not row["extrapolated"]:
+            value = row["value"]
+            yield {
+                "Cost": row["cost"],
+                "Value": f"{value:,.0f}" if value >= 100 else f"{value:.3g}",
+            }
+
+
+def soak(report: Report) -> Rows:
+    yield {
+        "Mode": report["mode"],
+        "Seed": str(report["seed"]),
+        "Faults": str(report["faults"]),
+        "Identical weights": _yes_or_no(report["identical"]),
+        "Each sample once": _yes_or_no(report["samples_once"]),
+        "Stalls": str(report["stalls"]),
+        "Memory growth (MB)": spread([report["rss_growth_mb"]], 1),
+        "All checks passed": _yes_or_no(not report["misses"]),
+    }
+
+
+def markdown(rows: Iterable[dict[str, str]]) -> str:
+    """Format rows as a Markdown table."""
+    rows = list(rows)
+    headings = list(dict.fromkeys(heading for row in rows for heading in row))
+    lines = [headings, ["---"] * len(headings)]
+    lines += [[row.get(heading, "not measured") for heading in headings] for row in rows]
+    return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
