@@ -19,10 +19,7 @@ sampler = DistributedSampler(dataset)
 loader = DataLoader(dataset, MICRO_BATCH, sampler=sampler)
 
 accumulation = GLOBAL_BATCH // MICRO_BATCH
-# reknit
-accumulation = reknit.accumulation_steps(
-    global_batch_size=GLOBAL_BATCH, micro_batch_size=MICRO_BATCH
-)
+accumulation = reknit.accumulation_steps(global_batch_size=GLOBAL_BATCH, micro_batch_size=MICRO_BATCH)  # noqa: E501  # fmt: skip  # reknit
 state = types.SimpleNamespace(pending=0)
 state = reknit.State(model=model, optimizer=optimizer, pending=0, snapshot_every=1)  # reknit
 epochs = range(EPOCHS)
