@@ -1,1 +1,1 @@
-"""Adapters for other training libraries: the Horovod API."""
+"""Integrations with Accelerate's launcher, Horovod, Lightning and transformers."""

@@ -1,4 +1,4 @@
-"""A program that converts a configuration file of ``accelerate launch`` to the environment of the ranks.
+"""A program that converts a configuration of ``accelerate launch`` to environment variables.
 
 The launcher runs it in a separate process, because Accelerate imports torch. Its arguments are the
 configuration file and the path to which it writes the result as JSON.
@@ -22,16 +22,18 @@ _RENDEZVOUS_VARIABLES = ("MASTER_ADDR", "MASTER_PORT")
 
 
 def read(path: str) -> dict[str, Any]:
-    """Return the variables that ``accelerate launch`` would set, and the size of the job that it would start."""
+    """Return the variables and the job size that ``accelerate launch`` would use."""
     args, config = _accelerate_compat.launch_arguments(launch, path)
     if args.tpu or config.compute_environment != utils.ComputeEnvironment.LOCAL_MACHINE:
         raise UsageError("reknit cannot start jobs on TPUs or on SageMaker")
+
     machines = max(1, args.num_machines)
     processes = None  # A file may leave the number to the command line.
     if config.distributed_type == utils.DistributedType.NO:
         processes = 1
     elif config.num_processes > 0:
         processes = max(1, config.num_processes // machines)
+
     environment = {
         name: value
         for name, value in _environment(args).items()
@@ -45,6 +47,7 @@ def _environment(args: Any) -> dict[str, str]:
     args.num_machines = 1
     args.main_process_port = 0
     args.mpirun_hostfile = None
+
     environment: dict[str, str]
     if args.use_deepspeed:
         _, environment = utils.prepare_deepspeed_cmd_env(args)
@@ -53,6 +56,7 @@ def _environment(args: Any) -> dict[str, str]:
     else:
         _, environment = utils.prepare_simple_launcher_cmd_env(args)
         return environment
+
     if not utils.check_cuda_p2p_ib_support():
         environment.setdefault("NCCL_P2P_DISABLE", "1")
         environment.setdefault("NCCL_IB_DISABLE", "1")
@@ -60,4 +64,5 @@ def _environment(args: Any) -> dict[str, str]:
 
 
 if __name__ == "__main__":
-    Path(sys.argv[2]).write_text(json.dumps(read(sys.argv[1])), encoding="utf-8")
+    config_path, result_path = sys.argv[1:]
+    Path(result_path).write_text(json.dumps(read(config_path)), encoding="utf-8")

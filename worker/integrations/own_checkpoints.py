@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import os
 from collections.abc import Callable
+from typing import Any
 
 from reknit._utils.errors import UsageError
 
@@ -21,8 +22,14 @@ class RequestedCheckpoint:
     path: str | None
     is_withheld: bool  # Whether reknit has kept the path from the Trainer.
 
+    @classmethod
+    def from_argument(cls, argument: str, value: Any, *, is_withheld: bool) -> RequestedCheckpoint:
+        """Describe an argument whose value is path-like, or false if there is no checkpoint."""
+        path = os.fspath(value) if value else None
+        return cls(argument, path, is_withheld)
+
     def check_new_run(self) -> None:
-        """Raise ``UsageError`` if the checkpoint was withheld in favor of a state that has turned out to be damaged."""
+        """Raise ``UsageError`` if the checkpoint was withheld in favor of a damaged state."""
         if self.is_withheld and self.path is not None:
             raise UsageError(
                 f"reknit's saved state cannot be read, and the Trainer has not loaded {self.path}",
@@ -39,9 +46,10 @@ class RequestedCheckpoint:
         """
         if self.path is None:
             return
-        is_unchanged = initial_path is not None and os.path.realpath(
-            initial_path
-        ) == os.path.realpath(self.path)
+
+        is_unchanged = False
+        if initial_path is not None:
+            is_unchanged = os.path.realpath(initial_path) == os.path.realpath(self.path)
         if not is_unchanged and not is_latest:
             raise UsageError(
                 f"reknit has a saved state of this run, but {self.argument} selects {self.path}, "

@@ -46,7 +46,8 @@ class _NoCompression:
 class _Float16Compression(_NoCompression):
     @staticmethod
     def compress(tensor: torch.Tensor) -> tuple[torch.Tensor, Any]:
-        return tensor.half() if tensor.is_floating_point() else tensor, tensor.dtype
+        compressed = tensor.half() if tensor.is_floating_point() else tensor
+        return compressed, tensor.dtype
 
 
 class Compression:
@@ -67,7 +68,9 @@ def torch_op(op: ReduceOp) -> Any:
             "reknit.horovod does not implement Adasum",
             hint="use op=hvd.Average, and scale the learning rate by hvd.size()",
         )
-    return dist.ReduceOp.SUM if op is ReduceOp.AVERAGE else getattr(dist.ReduceOp, op.name)
+    if op is ReduceOp.AVERAGE:
+        return dist.ReduceOp.SUM
+    return getattr(dist.ReduceOp, op.name)
 
 
 @torch.no_grad()
@@ -89,10 +92,10 @@ def allreduce_(
         buffer.copy_(buffer * prescale_factor)
     dist.all_reduce(buffer, torch_op(op))
     if op is ReduceOp.AVERAGE:
-        buffer.div_(
-            size(),
-            rounding_mode=None if buffer.is_floating_point() or buffer.is_complex() else "floor",
-        )
+        if buffer.is_floating_point() or buffer.is_complex():
+            buffer.div_(size())
+        else:
+            buffer.div_(size(), rounding_mode="floor")
     if postscale_factor != 1.0:
         buffer.copy_(buffer * postscale_factor)
     return tensor.copy_(buffer)
@@ -116,18 +119,17 @@ def allreduce(
         return allreduce_(value.clone(), average, name, op, prescale_factor, postscale_factor)
 
     compressed, context = compression.compress(tensor)
-    result: torch.Tensor = compression.decompress(
-        _differentiable(compressed, reduce, reduce), context
-    )
+    reduced = _differentiable(compressed, reduce, reduce)
+    result: torch.Tensor = compression.decompress(reduced, context)
     return result
 
 
 def allgather(tensor: torch.Tensor, name: str | None = None) -> torch.Tensor:
-    """Concatenate the tensors of all ranks along the first dimension, whose length may differ between ranks."""
+    """Concatenate the tensors of all ranks along the first dimension, whose length may differ."""
     tensor = torch.atleast_1d(tensor)
-    lengths = allreduce_(
-        torch.tensor([len(tensor) * (one == rank()) for one in range(size())]), op=ReduceOp.SUM
-    )
+    lengths = torch.zeros(size(), dtype=torch.int64)
+    lengths[rank()] = len(tensor)
+    allreduce_(lengths, op=ReduceOp.SUM)
     rows: list[int] = lengths.tolist()
 
     def gather(value: torch.Tensor) -> torch.Tensor:
@@ -137,9 +139,11 @@ def allgather(tensor: torch.Tensor, name: str | None = None) -> torch.Tensor:
         dist.all_gather(parts, padded)
         return torch.cat([part[:length] for part, length in zip(parts, rows, strict=True)])
 
-    return _differentiable(
-        tensor, gather, lambda grad: allreduce_(grad.clone()).split(rows)[rank()]
-    )
+    def scatter_gradient(grad: torch.Tensor) -> torch.Tensor:
+        parts: tuple[torch.Tensor, ...] = allreduce_(grad.clone()).split(rows)
+        return parts[rank()]
+
+    return _differentiable(tensor, gather, scatter_gradient)
 
 
 @torch.no_grad()
@@ -155,11 +159,17 @@ def broadcast(tensor: torch.Tensor, root_rank: int, name: str | None = None) -> 
 
     In the backward pass, that rank gets the mean gradient.
     """
-    return _differentiable(
-        tensor,
-        lambda value: broadcast_(value.clone(), root_rank),
-        lambda grad: allreduce_(grad.clone()) * (rank() == root_rank),
-    )
+
+    def forward(value: torch.Tensor) -> torch.Tensor:
+        return broadcast_(value.clone(), root_rank)
+
+    def backward(grad: torch.Tensor) -> torch.Tensor:
+        mean = allreduce_(grad.clone())
+        if rank() != root_rank:
+            mean *= 0  # Unlike zeros, this keeps an overflow visible to a gradient scaler.
+        return mean
+
+    return _differentiable(tensor, forward, backward)
 
 
 def barrier() -> None:
@@ -182,10 +192,11 @@ def allgather_object(obj: Any, name: str | None = None) -> list[Any]:
 
 
 def broadcast_parameters(params: Mapping[str, Any] | Iterable[Any], root_rank: int) -> None:
-    """Broadcast the tensors of a ``state_dict()``, ``named_parameters()`` or list from ``root_rank`` in place."""
+    """Broadcast the tensors of a ``state_dict()``, ``named_parameters()`` or list in place."""
     items: Iterable[Any] = sorted(params.items()) if isinstance(params, Mapping) else params
     for item in items:
-        broadcast_(item[1] if isinstance(item, tuple) else item, root_rank)
+        tensor = item[1] if isinstance(item, tuple) else item
+        broadcast_(tensor, root_rank)
 
 
 def broadcast_optimizer_state(
@@ -198,13 +209,12 @@ def broadcast_optimizer_state(
     data = broadcast_object(stream.getvalue(), root_rank)
     if rank() != root_rank:
         # Without map_location, every rank would allocate memory on the GPU of the root rank.
-        optimizer.load_state_dict(
-            torch.load(io.BytesIO(data), map_location="cpu", weights_only=True)
-        )
+        state = torch.load(io.BytesIO(data), map_location="cpu", weights_only=True)
+        optimizer.load_state_dict(state)
 
 
 class _Collective(torch.autograd.Function):
-    """Applies one function to a tensor in the forward pass, and another to its gradient in the backward pass."""
+    """Applies one function to a tensor, and another function to its gradient."""
 
     @staticmethod
     def forward(
@@ -225,8 +235,8 @@ _differentiable: Callable[..., torch.Tensor] = _Collective.apply
 
 
 def _select_op(average: bool | None, op: ReduceOp | None) -> ReduceOp:
-    if op is None:
-        return ReduceOp.AVERAGE if average is None or average else ReduceOp.SUM
-    if average is not None:
+    if average is None:
+        return ReduceOp.AVERAGE if op is None else op
+    if op is not None:
         raise ValueError("pass either op or average, not both")
-    return op
+    return ReduceOp.AVERAGE if average else ReduceOp.SUM

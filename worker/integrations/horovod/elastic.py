@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import itertools
+import math
 import random
 import sys
 from collections.abc import Callable, Generator, Iterable, Iterator, Sized
@@ -25,7 +26,7 @@ __all__ = ["ElasticSampler", "TorchState", "run"]
 
 
 class TorchState:
-    """Training state that is rolled back to its latest commit after a failure, like Horovod's ``TorchState``.
+    """Training state that is rolled back to its latest commit after a failure.
 
     Each argument becomes an attribute, and can be anything that ``reknit.State`` accepts.
     Attributes that are added later are not saved.
@@ -50,7 +51,7 @@ class TorchState:
         self._reset_callbacks.extend(callbacks)
 
     def commit(self) -> None:
-        """Save the training state to memory, so that training can resume from this point after a failure.
+        """Save the training state to memory, so that training resumes here after a failure.
 
         All ranks must call this method. It has no effect outside a function decorated with
         ``hvd.elastic.run``.
@@ -91,9 +92,9 @@ class TorchState:
         for name in self._names:
             item = getattr(self, name)
             if isinstance(item, torch.nn.Module):
-                broadcast_parameters(item.state_dict(), 0)
+                broadcast_parameters(item.state_dict(), root_rank=0)
             elif isinstance(item, torch.optim.Optimizer):
-                broadcast_optimizer_state(item, 0)
+                broadcast_optimizer_state(item, root_rank=0)
             elif has_state_dict(item):
                 item.load_state_dict(broadcast_object(item.state_dict()))
             else:
@@ -104,6 +105,7 @@ class TorchState:
         self.sync()
         if self._commits is not None:
             return function()
+
         self._calls += 1
         self._copy(self, self._state)
         commits = cast("Generator[int, None, None]", iter(self._state.loop(range(sys.maxsize))))
@@ -117,6 +119,7 @@ class TorchState:
             if completed_earlier:
                 self._check_result_is_known()
                 return None
+
             self._commits = commits
             try:
                 result = function()
@@ -127,7 +130,8 @@ class TorchState:
         return result
 
     def _check_result_is_known(self) -> None:
-        if any(self._state.elastic_returned[self._calls - 1 : self._calls]):
+        returned = self._state.elastic_returned
+        if self._calls <= len(returned) and returned[self._calls - 1]:
             raise StateError(
                 "cannot resume: an earlier call of an elastic function returned a value, which "
                 "was not saved",
@@ -184,7 +188,7 @@ class ElasticSampler(Sampler[int], GlobalPosition):
         self.processed_num += batch_size * self.num_replicas
 
     def state_dict(self) -> dict[str, int]:
-        """Return the epoch and the number of samples that all ranks together have processed in it."""
+        """Return the epoch, and the number of its samples that all ranks have processed."""
         return {"epoch": self.epoch, "processed_num": self.processed_num}
 
     def load_state_dict(self, state_dict: dict[str, int]) -> None:
@@ -198,18 +202,17 @@ class ElasticSampler(Sampler[int], GlobalPosition):
 
         Samples are repeated to give all ranks the same number.
         """
-        self.rank, self.num_replicas = rank(), size()
+        self.rank = rank()
+        self.num_replicas = size()
         order = list(range(len(self.dataset)))
         if self.shuffle:
             random.Random(self.seed + self.epoch).shuffle(order)
+
         remaining = order[self.processed_num :]
-        self.total_size = len(remaining) + -len(remaining) % self.num_replicas
-        self.indices = list(
-            itertools.islice(
-                itertools.cycle(remaining), self.rank, self.total_size, self.num_replicas
-            )
-        )
-        self.num_samples = len(self.indices)
+        self.num_samples = math.ceil(len(remaining) / self.num_replicas)
+        self.total_size = self.num_samples * self.num_replicas
+        padded = itertools.cycle(remaining)
+        self.indices = list(itertools.islice(padded, self.rank, self.total_size, self.num_replicas))
 
     def __iter__(self) -> Iterator[int]:
         return iter(self.indices)

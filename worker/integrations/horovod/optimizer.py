@@ -18,7 +18,7 @@ _FORWARDED = frozenset({"defaults", "param_groups", "state"})
 
 
 class DistributedOptimizer(torch.optim.Optimizer):
-    """An optimizer that reduces the gradients over all ranks before each step of the wrapped optimizer.
+    """Wraps an optimizer, and all-reduces the gradients before each of its steps.
 
     The buckets depend only on the order of the parameters, and never on timing or on earlier steps.
     A resumed run therefore adds the gradients in the same order as a run without failures.
@@ -52,7 +52,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
     ) -> None:
         # Optimizer.__init__ is not called, because the wrapped optimizer holds all of the base
         # class's attributes.
-        torch_op(op)
+        torch_op(op)  # This rejects an unsupported operation.
         if gradient_predivide_factor != 1.0 and op is not ReduceOp.AVERAGE:
             raise ValueError("gradient_predivide_factor requires op=Average")
         self._optimizer = optimizer
@@ -112,7 +112,10 @@ class DistributedOptimizer(torch.optim.Optimizer):
                     ),
                 )
             self.synchronize()
-        return self._optimizer.step() if closure is None else self._optimizer.step(closure)
+
+        if closure is None:
+            return self._optimizer.step()
+        return self._optimizer.step(closure)
 
     def zero_grad(self, *args: Any, **kwargs: Any) -> None:
         """Reset the gradients."""
@@ -136,7 +139,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         return getattr(self._optimizer, name)
 
     def __setattr__(self, name: str, value: Any) -> None:
-        object.__setattr__(self._optimizer if name in _FORWARDED else self, name, value)
+        owner = self._optimizer if name in _FORWARDED else self
+        object.__setattr__(owner, name, value)
 
     def __getstate__(self) -> dict[str, Any]:
         # A learning rate scheduler replaces `step` with a function that is bound to this object.
@@ -151,6 +155,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             for parameter in group["params"]:
                 if parameter.requires_grad:
                     by_type.setdefault((parameter.device, parameter.dtype), []).append(parameter)
+
         for parameters in by_type.values():
             bucket: list[torch.Tensor] = []
             filled = 0
@@ -164,23 +169,28 @@ class DistributedOptimizer(torch.optim.Optimizer):
             yield bucket
 
     def _reduce(self, bucket: list[torch.Tensor]) -> None:
-        grads = [
-            torch.zeros_like(parameter) if parameter.grad is None else parameter.grad
-            for parameter in bucket
-        ]
+        grads = [_gradient_or_zeros(parameter) for parameter in bucket]
         if not self._sparse_as_dense and any(grad.is_sparse for grad in grads):
             raise UsageError(
                 "DistributedOptimizer cannot reduce a sparse gradient",
                 hint="pass sparse_as_dense=True to DistributedOptimizer",
             )
-        flat, context = self._compression.compress(
-            torch.cat([grad.to_dense().reshape(-1) for grad in grads])
-        )
+
+        flat = torch.cat([grad.to_dense().reshape(-1) for grad in grads])
+        flat, context = self._compression.compress(flat)
         factor = self._predivide_factor
         allreduce_(flat, op=self._op, prescale_factor=1 / factor, postscale_factor=factor)
+
         parts = self._compression.decompress(flat, context).split([grad.numel() for grad in grads])
         for parameter, grad, part in zip(bucket, grads, parts, strict=True):
             reduced = part.view(grad.shape)
-            parameter.grad = (
-                reduced.to_sparse(grad.sparse_dim()) if grad.is_sparse else grad.copy_(reduced)
-            )
+            if grad.is_sparse:
+                parameter.grad = reduced.to_sparse(grad.sparse_dim())
+            else:
+                parameter.grad = grad.copy_(reduced)
+
+
+def _gradient_or_zeros(parameter: torch.Tensor) -> torch.Tensor:
+    if parameter.grad is None:
+        return torch.zeros_like(parameter)
+    return parameter.grad

@@ -11,24 +11,29 @@ from reknit._utils.errors import UsageError
 
 
 def init() -> None:
-    """Initialize torch's default process group from torchrun's variables, or with one rank if there are none.
+    """Initialize the default process group from torchrun's variables, or else with one rank.
 
     Raises:
         UsageError: If horovodrun or mpirun has started several processes.
     """
     if dist.is_initialized():
         return
-    backend = "cpu:gloo,cuda:nccl" if torch.cuda.is_available() and nccl_built() else "gloo"
+
+    backend = "gloo"
+    if torch.cuda.is_available() and nccl_built():
+        backend = "cpu:gloo,cuda:nccl"
     if "WORLD_SIZE" in os.environ:
         dist.init_process_group(backend)
         return
+
     for variable in ("HOROVOD_SIZE", "OMPI_COMM_WORLD_SIZE", "PMI_SIZE"):
         if int(os.environ.get(variable, "1")) > 1:
             raise UsageError(
                 f"reknit.horovod does not support horovodrun or mpirun, but {variable} is set",
                 hint="start the script with `reknit run --nproc-per-node N` or with torchrun",
             )
-    dist.init_process_group(backend, store=dist.HashStore(), rank=0, world_size=1)  # type: ignore[attr-defined]
+    store = dist.HashStore()  # type: ignore[attr-defined]
+    dist.init_process_group(backend, store=store, rank=0, world_size=1)
 
 
 def shutdown() -> None:

@@ -11,9 +11,10 @@ from __future__ import annotations
 import builtins
 import dataclasses
 import importlib
+import numbers
 import operator
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
@@ -63,11 +64,18 @@ _CHECKPOINT_ATTRIBUTES = (
     "current_score",
     "_last_global_step_saved",
     "_last_checkpoint_saved",
-    "_defer_save_until_validation",  # Lightning 2.5.0 does not have this one.
 )
+_NEWER_CHECKPOINT_ATTRIBUTES = ("_defer_save_until_validation",)  # Lightning 2.5.0 lacks it.
 _RESULT_ATTRIBUTES = ("has_reset", "_forward_cache", "_computed", "_update_count")
 _EPOCHS = "epoch_progress"
 _BATCHES = "epoch_loop.batch_progress"
+
+
+class MeshShape(NamedTuple):
+    """The sizes of a ``ModelParallelStrategy``. ``None`` stands for ``"auto"``."""
+
+    data_parallel: int | None = None
+    tensor_parallel: int | None = None
 
 
 def package_of(trainer: object) -> Any:
@@ -98,38 +106,57 @@ def probe(trainer: Any) -> None:
     """Check the private names without changing the ``Trainer``.
 
     Raises:
-        UsageError: If a name is missing, or if a logged sum does not survive being saved and
-            loaded.
+        UsageError: If a name is missing, or does not have the expected meaning.
     """
+    package = package_of(trainer)
     try:
         operator.attrgetter(*METHODS.values(), *_ATTRIBUTES, *_OTHER_NAMES)(trainer)
-        operator.attrgetter(*(f"{loop}.on_iteration_done" for loop in _LOOPS))(trainer)
-        operator.attrgetter(*_CHECKPOINT_ATTRIBUTES[:-1])(
-            package_of(trainer).callbacks.ModelCheckpoint()
-        )
+        for loop in _LOOPS:
+            operator.attrgetter(f"{loop}.on_iteration_done")(trainer)
+        operator.attrgetter(*_CHECKPOINT_ATTRIBUTES)(package.callbacks.ModelCheckpoint())
         spawns_processes(trainer)
-        mesh_shape(package_of(trainer).strategies.ModelParallelStrategy())
-        scale_batches(before_epoch(read_counters(trainer)), 1, 1)
+        scale_batches(before_epoch(read_counters(trainer)), numerator=1, denominator=1)
+        _probe_mesh(package)
+        _probe_validation_interval(trainer)
         _probe_results(trainer)
     except (AttributeError, ImportError, LookupError, TypeError, ValueError) as error:
         raise UsageError(
-            f"reknit.lightning does not support Lightning {package_of(trainer).__version__} "
+            f"reknit.lightning does not support Lightning {package.__version__} "
             f"({type(error).__name__}: {error})",
             hint="upgrade reknit, or install another version of Lightning, at least 2.5",
         ) from error
 
 
-def _probe_results(trainer: Any) -> None:
-    original, restored = (
-        _module(trainer, _RESULTS)._ResultCollection(training=True) for _ in range(2)
+def _probe_mesh(package: Any) -> None:
+    strategy = package.strategies.ModelParallelStrategy(
+        data_parallel_size=2, tensor_parallel_size=3
     )
+    if mesh_shape(strategy) != MeshShape(2, 3):
+        raise ValueError("_data_parallel_size and _tensor_parallel_size do not describe the mesh")
+
+
+def _probe_validation_interval(trainer: Any) -> None:
+    # Lightning 2.5 has no private attribute, so its absence is an error only for a duration.
+    counts_batches = isinstance(getattr(trainer, "val_check_interval", None), numbers.Real)
+    if not counts_batches and not validates_by_time(trainer):
+        raise ValueError(
+            "val_check_interval is not a number, and _val_check_time_interval is unset"
+        )
+
+
+def _probe_results(trainer: Any) -> None:
+    """Check that a logged mean survives being saved and loaded."""
+    collection_class = _module(trainer, _RESULTS)._ResultCollection
+    original = collection_class(training=True)
     options = {"sync_dist_fn": trainer.strategy.reduce, "batch_size": 1}
     original.log("training_step", "loss", torch.tensor(1.0), **options)
-    restored.update(
-        {key: _load_result(trainer, _read_result(one, {})) for key, one in original.items()}
-    )
+
+    restored = collection_class(training=True)
+    for key, result in original.items():
+        restored[key] = _load_result(trainer, _read_result(result, {}))
     restored.log("training_step", "loss", torch.tensor(3.0), **options)
-    if (mean := restored["training_step.loss"].compute().item()) != 2.0:
+    mean = restored["training_step.loss"].compute().item()
+    if mean != 2.0:
         raise ValueError(f"the restored mean of self.log is {mean} instead of 2")
 
 
@@ -138,35 +165,35 @@ def _module(trainer: Any, name: str) -> Any:
 
 
 def owner_and_name(trainer: Any, path: str) -> tuple[Any, str]:
-    """Return the object that has the last attribute of a dotted path, and the name of that attribute."""
+    """Return the owner and the name of the last attribute of a dotted path."""
     owner, _, name = path.rpartition(".")
     return operator.attrgetter(owner)(trainer), name
 
 
 def spawns_processes(trainer: Any) -> bool:
     """Return whether the strategy trains in child processes, as ``ddp_spawn`` does."""
-    return isinstance(
-        trainer.strategy.launcher, _module(trainer, "strategies.launchers")._MultiProcessingLauncher
-    )
+    launchers = _module(trainer, "strategies.launchers")
+    return isinstance(trainer.strategy.launcher, launchers._MultiProcessingLauncher)
 
 
 def set_num_nodes(strategy: Any, num_nodes: int, devices: int) -> None:
-    """Change the number of nodes of a strategy, and the layout that its launcher compares with the world size."""
+    """Change a strategy's number of nodes, and the layout that its launcher verifies."""
     strategy.num_nodes = num_nodes
     if strategy.launcher is not None:
         strategy.launcher.num_nodes = num_nodes
         strategy.launcher.num_processes = devices
 
 
-def mesh_shape(strategy: Any) -> tuple[int | None, ...]:
-    """Return the data-parallel and tensor-parallel sizes of a ``ModelParallelStrategy``.
-
-    ``"auto"`` is ``None``.
-    """
-    return tuple(
-        None if size == "auto" else size
-        for size in (strategy._data_parallel_size, strategy._tensor_parallel_size)
+def mesh_shape(strategy: Any) -> MeshShape:
+    """Return the shape of the mesh that a ``ModelParallelStrategy`` is going to create."""
+    return MeshShape(
+        data_parallel=_explicit_size(strategy._data_parallel_size),
+        tensor_parallel=_explicit_size(strategy._tensor_parallel_size),
     )
+
+
+def _explicit_size(size: Any) -> int | None:
+    return None if size == "auto" else size
 
 
 def set_data_parallel_size(strategy: Any, size: int) -> None:
@@ -175,7 +202,7 @@ def set_data_parallel_size(strategy: Any, size: int) -> None:
 
 
 def validates_by_time(trainer: Any) -> bool:
-    """Return whether ``val_check_interval`` is a duration, which Lightning 2.5.0 does not support."""
+    """Return whether ``val_check_interval`` is a duration."""
     return getattr(trainer, "_val_check_time_interval", None) is not None
 
 
@@ -186,8 +213,7 @@ def create_training_loader(trainer: Any) -> None:
 
 def training_loaders(trainer: Any) -> list[Any]:
     """Return the training loaders, with the samplers that Lightning has injected."""
-    combined = trainer.fit_loop._combined_loader
-    return [] if combined is None else list(combined.flattened)
+    return _loaders_of(trainer.fit_loop)
 
 
 def set_training_loader(trainer: Any, loader: object) -> None:
@@ -201,7 +227,13 @@ def validation_loaders(trainer: Any) -> list[Any]:
     trainer.validating = True
     loop.setup_data()
     trainer.training = True
-    return [] if loop._combined_loader is None else list(loop._combined_loader.flattened)
+    return _loaders_of(loop)
+
+
+def _loaders_of(loop: Any) -> list[Any]:
+    if loop._combined_loader is None:
+        return []
+    return list(loop._combined_loader.flattened)
 
 
 def has_validated(trainer: Any) -> bool:
@@ -210,9 +242,11 @@ def has_validated(trainer: Any) -> bool:
 
 
 def prefetched_batches(fetcher: Any) -> list[Any] | None:
-    """Return the batches that were fetched ahead, or ``None`` if ``training_step`` fetches its batches itself."""
+    """Return the batches that were fetched ahead, or ``None`` if ``training_step`` fetches them."""
     batches = getattr(fetcher, "batches", None)
-    return None if batches is None else [batch for batch, _, _ in batches]
+    if batches is None:
+        return None
+    return [batch for batch, _, _ in batches]
 
 
 def skip_fetched(fetcher: Any, count: int) -> None:
@@ -244,10 +278,13 @@ def load_counters(trainer: Any, counters: Mapping[str, Any]) -> None:
 
 def zeroed(counters: Mapping[str, Any]) -> dict[str, Any]:
     """Return the counters of a ``Trainer`` that has not trained yet."""
-    return {
-        name: zeroed(value) if isinstance(value, dict) else type(value)()
-        for name, value in counters.items()
-    }
+    initial = {}
+    for name, value in counters.items():
+        if isinstance(value, dict):
+            initial[name] = zeroed(value)
+        else:
+            initial[name] = type(value)()  # 0 or False.
+    return initial
 
 
 def before_epoch(counters: Mapping[str, Any]) -> dict[str, Any]:
@@ -261,32 +298,29 @@ def before_epoch(counters: Mapping[str, Any]) -> dict[str, Any]:
 
 def scale_batches(counters: Mapping[str, Any], numerator: int, denominator: int) -> dict[str, Any]:
     """Return counters in which the numbers of batches are multiplied by a fraction."""
-    scaled = {
-        scope: {
-            name: count * numerator // denominator
-            for name, count in counters[_BATCHES][scope].items()
-        }
-        for scope in ("current", "total")
-    }
-    return {**counters, _BATCHES: {**counters[_BATCHES], **scaled}}
+    batches = dict(counters[_BATCHES])
+    for scope in ("current", "total"):
+        counts = batches[scope]
+        batches[scope] = {name: count * numerator // denominator for name, count in counts.items()}
+    return {**counters, _BATCHES: batches}
 
 
 def read_attributes(trainer: Any) -> dict[str, Any]:
-    """Return the state of the loops and the logger connector that Lightning's own checkpoints omit."""
+    """Return the state of the loops and the logger connector that Lightning does not save."""
     return {path: operator.attrgetter(path)(trainer) for path in _ATTRIBUTES}
 
 
 def load_attributes(trainer: Any, saved: Mapping[str, Any]) -> None:
     """Restore the result of :func:`read_attributes`."""
     for path in _ATTRIBUTES:
-        setattr(*owner_and_name(trainer, path), saved[path])
+        owner, name = owner_and_name(trainer, path)
+        setattr(owner, name, saved[path])
 
 
 def read_checkpoint_callback(callback: Any) -> dict[str, Any]:
-    """Return the attributes of a ``ModelCheckpoint`` that its ``load_state_dict()`` does not restore."""
-    return {
-        name: getattr(callback, name) for name in _CHECKPOINT_ATTRIBUTES if hasattr(callback, name)
-    }
+    """Return the attributes of a ``ModelCheckpoint`` that ``load_state_dict()`` omits."""
+    names = _CHECKPOINT_ATTRIBUTES + _NEWER_CHECKPOINT_ATTRIBUTES
+    return {name: getattr(callback, name) for name in names if hasattr(callback, name)}
 
 
 def read_metric(metric: Any) -> dict[str, Any]:
@@ -295,7 +329,7 @@ def read_metric(metric: Any) -> dict[str, Any]:
 
 
 def read_results(trainer: Any, metric_names: Mapping[int, str]) -> tuple[dict[str, Any], list[str]]:
-    """Return the values that ``self.log`` has recorded in training, and the names of those that cannot be saved.
+    """Return the values of ``self.log`` in training, and the names of the unsavable ones.
 
     Args:
         trainer: The ``Trainer``.
@@ -304,9 +338,8 @@ def read_results(trainer: Any, metric_names: Mapping[int, str]) -> tuple[dict[st
     saved = {}
     omitted = []
     for key, result in trainer.fit_loop.epoch_loop._results.items():
-        if result.meta.sync.group is None and (
-            result.is_tensor or id(result.value) in metric_names
-        ):
+        is_restorable = result.is_tensor or id(result.value) in metric_names
+        if is_restorable and result.meta.sync.group is None:
             saved[key] = _read_result(result, metric_names)
         elif result.meta.on_epoch:
             omitted.append(result.meta.name)
@@ -317,7 +350,7 @@ def load_results(trainer: Any, saved: Mapping[str, Any]) -> None:
     """Restore the values that :func:`read_results` returned."""
     results = trainer.fit_loop.epoch_loop._results
     results.clear()
-    results.update({key: _load_result(trainer, one) for key, one in saved.items()})
+    results.update({key: _load_result(trainer, result) for key, result in saved.items()})
 
 
 def _read_result(result: Any, metric_names: Mapping[int, str]) -> dict[str, Any]:
@@ -326,23 +359,25 @@ def _read_result(result: Any, metric_names: Mapping[int, str]) -> dict[str, Any]
     }
     sync = meta.pop("_sync")
     reduction = meta.pop("reduce_fx")
+    is_builtin = reduction in (min, max, sum)
+    metric_name = None if result.is_tensor else metric_names[id(result.value)]
+    attributes = {name: getattr(result, name) for name in _RESULT_ATTRIBUTES}
     return {
         "meta": meta,
-        "reduction": (reduction.__name__, reduction in (min, max, sum)),
+        "reduction": (reduction.__name__, is_builtin),
         "sync": {"_should": sync.should, "rank_zero_only": sync.rank_zero_only},
-        "metric": None if result.is_tensor else metric_names[id(result.value)],
-        "attributes": result.metric_state
-        | {name: getattr(result, name) for name in _RESULT_ATTRIBUTES},
+        "metric": metric_name,
+        "attributes": result.metric_state | attributes,
     }
 
 
 def _load_result(trainer: Any, saved: Mapping[str, Any]) -> Any:
     module = _module(trainer, _RESULTS)
     name, is_builtin = saved["reduction"]
-    meta = module._Metadata(
-        **saved["meta"], reduce_fx=getattr(builtins if is_builtin else torch, name)
-    )
+    namespace = builtins if is_builtin else torch
+    meta = module._Metadata(**saved["meta"], reduce_fx=getattr(namespace, name))
     meta.sync = module._Sync(fn=trainer.strategy.reduce, **saved["sync"])
+
     result = module._ResultMetric(meta, is_tensor=saved["metric"] is None)
     if saved["metric"] is not None:
         result.value = trainer.lightning_module.get_submodule(saved["metric"])

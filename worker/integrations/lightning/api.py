@@ -1,4 +1,4 @@
-"""The public function ``reknit.lightning.attach``, and the settings of a ``Trainer`` that it rejects."""
+"""The public function ``reknit.lightning.attach``, and the settings that it rejects."""
 
 from __future__ import annotations
 
@@ -58,6 +58,7 @@ def attach(
     handle = TrainerHandle(state, _CALLER, resizable=resizable)
     if not handle.saves:
         return
+
     _compat.probe(trainer)
     _check_strategy(trainer, package)
     declared_world_size = topology.match_world_size(trainer)
@@ -76,7 +77,7 @@ def attach(
 
 
 class _AttachedFit:
-    """The replacement of ``Trainer.fit``, which a further call of :func:`attach` replaces in turn."""
+    """The replacement of ``Trainer.fit``, which another call of :func:`attach` replaces in turn."""
 
     def __init__(self, fit: Callable[..., None], original: Callable[..., None]) -> None:
         functools.update_wrapper(self, original)
@@ -91,9 +92,8 @@ def _check_strategy(trainer: Any, package: Any) -> None:
     strategy = trainer.strategy
     kinds = package.strategies
     supported = (kinds.DDPStrategy, kinds.ModelParallelStrategy, kinds.SingleDeviceStrategy)
-    if not isinstance(strategy, supported) or isinstance(
-        strategy, kinds.DeepSpeedStrategy | kinds.XLAStrategy
-    ):
+    unsupported_subclasses = (kinds.DeepSpeedStrategy, kinds.XLAStrategy)
+    if not isinstance(strategy, supported) or isinstance(strategy, unsupported_subclasses):
         raise UsageError(
             f"{_CALLER} does not support {type(strategy).__name__}",
             hint='use strategy="ddp", or ModelParallelStrategy with fully_shard for FSDP2',
@@ -108,7 +108,6 @@ def _check_strategy(trainer: Any, package: Any) -> None:
 def _check_setup(trainer: Any, package: Any) -> None:
     """Check the callbacks, which include the module's own only inside ``fit``."""
     for name, hint in _REJECTED_CALLBACKS.items():
-        if any(
-            isinstance(callback, getattr(package.callbacks, name)) for callback in trainer.callbacks
-        ):
+        rejected = getattr(package.callbacks, name)
+        if any(isinstance(callback, rejected) for callback in trainer.callbacks):
             raise UsageError(f"{_CALLER} does not support the callback {name}", hint=hint)

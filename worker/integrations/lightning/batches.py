@@ -1,4 +1,4 @@
-"""Converts a batch to plain containers and back, so that ``State`` can save a batch that was fetched ahead."""
+"""Converts a prefetched batch to plain containers, which ``State`` can save, and back."""
 
 from __future__ import annotations
 
@@ -12,24 +12,22 @@ from reknit._utils.errors import StateError
 
 
 def pack(batch: Any) -> tuple[Any, ...]:
-    """Return a batch in which each mapping, named tuple and dataclass is replaced by its class name and contents."""
+    """Convert each container to ``(module, class name, contents)``, and each leaf to ``(leaf,)``.
+
+    The containers are mappings, dataclasses, lists and tuples, including named tuples.
+    """
     kind = type(batch)
+    contents: dict[Any, Any] | list[Any]
     if isinstance(batch, Mapping):
-        return (
-            kind.__module__,
-            kind.__qualname__,
-            {key: pack(value) for key, value in batch.items()},
-        )
-    if dataclasses.is_dataclass(kind):
-        fields = {
-            field.name: pack(getattr(batch, field.name))
-            for field in dataclasses.fields(kind)
-            if field.init
-        }
-        return kind.__module__, kind.__qualname__, fields
-    if isinstance(batch, list | tuple):
-        return kind.__module__, kind.__qualname__, [pack(value) for value in batch]
-    return (batch,)
+        contents = {key: pack(value) for key, value in batch.items()}
+    elif dataclasses.is_dataclass(kind):
+        names = [field.name for field in dataclasses.fields(kind) if field.init]
+        contents = {name: pack(getattr(batch, name)) for name in names}
+    elif isinstance(batch, list | tuple):
+        contents = [pack(value) for value in batch]
+    else:
+        return (batch,)
+    return kind.__module__, kind.__qualname__, contents
 
 
 def unpack(packed: tuple[Any, ...]) -> Any:
@@ -41,21 +39,33 @@ def unpack(packed: tuple[Any, ...]) -> Any:
     """
     if len(packed) == 1:
         return packed[0]
+
     module, name, contents = packed
+    container = _find_container_class(module, name)
+    if isinstance(contents, dict):
+        values = {key: unpack(value) for key, value in contents.items()}
+        if dataclasses.is_dataclass(container):
+            return container(**values)
+        return container(values)
+
+    elements = [unpack(value) for value in contents]
+    if hasattr(container, "_fields"):  # A named tuple.
+        return container(*elements)
+    return container(elements)
+
+
+def _find_container_class(module: str, name: str) -> type[Any]:
     try:
         kind = operator.attrgetter(name)(sys.modules[module])
     except (AttributeError, KeyError):
         kind = None
-    if not isinstance(kind, type) or not (
-        issubclass(kind, Mapping | list | tuple) or dataclasses.is_dataclass(kind)
-    ):
+    if not isinstance(kind, type) or not _is_container(kind):
         raise StateError(
             f"a batch of type {module}.{name} cannot be restored",
             hint="define the class at the top level of a module",
         )
-    container: Any = kind
-    if isinstance(contents, dict):
-        values = {key: unpack(value) for key, value in contents.items()}
-        return container(**values) if dataclasses.is_dataclass(kind) else container(values)
-    elements = [unpack(value) for value in contents]
-    return container(*elements) if hasattr(kind, "_fields") else container(elements)
+    return kind
+
+
+def _is_container(kind: type) -> bool:
+    return issubclass(kind, Mapping | list | tuple) or dataclasses.is_dataclass(kind)

@@ -32,9 +32,10 @@ class CheckpointFiles:
     """
 
     def __init__(self, trainer: Any) -> None:
-        self._trainer, self._package = trainer, _compat.package_of(trainer)
+        self._trainer = trainer
+        self._package = _compat.package_of(trainer)
         self._has_own_directory = {
-            one.state_key for one in self._callbacks() if one.dirpath is not None
+            callback.state_key for callback in self._callbacks() if callback.dirpath is not None
         }
         self._paths: set[str] = set()
 
@@ -48,22 +49,25 @@ class CheckpointFiles:
             stack.enter_context(
                 wrapped(strategy.checkpoint_io, "save_checkpoint", _save_atomically)
             )
+
         if resumes:
             for callback in self._callbacks():
                 stack.enter_context(wrapped(callback, "file_exists", self._exists))
         else:
-            callbacks = self._callbacks() if self._trainer.is_global_zero else []
-            self._paths = strategy.broadcast(
-                {path for callback in callbacks for path in _existing(callback)}
-            )
+            paths: set[str] = set()
+            if self._trainer.is_global_zero:
+                for callback in self._callbacks():
+                    paths.update(_existing(callback))
+            self._paths = strategy.broadcast(paths)
 
     def read(self) -> dict[str, Any]:
         """Return the paths of the files, and what the callbacks' own states omit."""
         return {
             "paths": self._paths,
-            "directories": {one.state_key: one.dirpath for one in self._callbacks()},
+            "directories": {callback.state_key: callback.dirpath for callback in self._callbacks()},
             "attributes": {
-                one.state_key: _compat.read_checkpoint_callback(one) for one in self._callbacks()
+                callback.state_key: _compat.read_checkpoint_callback(callback)
+                for callback in self._callbacks()
             },
         }
 
@@ -83,35 +87,36 @@ class CheckpointFiles:
                 setattr(callback, name, value)
 
     def is_latest(self, path: str) -> bool:
-        """Return whether a file is ``last.ckpt`` or the newest checkpoint in one of the Trainer's directories."""
+        """Return whether a file is ``last.ckpt`` or the newest in a directory of the Trainer."""
         filesystem, local = url_to_fs(path)
-        callbacks = self._callbacks()
-        directories = {_normalized(one.dirpath) for one in callbacks} | {
-            posixpath.dirname(one) for one in self._paths
-        }
-        if Path(local).name.startswith(_REQUEUE_PREFIX):
-            directories.add(_normalized(self._trainer.default_root_dir))
-        directory = posixpath.dirname(local)
-        if os.path.realpath(directory) not in map(
-            os.path.realpath, directories
-        ) or not filesystem.exists(local):
+        if not self._is_in_own_directory(local) or not filesystem.exists(local):
             return False
-        last_names = tuple(one.CHECKPOINT_NAME_LAST for one in callbacks)
-        if Path(local).name.startswith(last_names):
+
+        file = Path(local)
+        last_names = tuple(callback.CHECKPOINT_NAME_LAST for callback in self._callbacks())
+        if file.name.startswith(last_names):
             return True
-        times = {
-            Path(other).name: filesystem.modified(other)
-            for other in filesystem.ls(directory, detail=False)
-            if Path(other).suffix == Path(local).suffix
-            and not Path(other).name.startswith(last_names)
-        }
-        return bool(times[Path(local).name] == max(times.values()))
+
+        times = {}
+        for entry in filesystem.ls(posixpath.dirname(local), detail=False):
+            other = Path(entry)
+            if other.suffix == file.suffix and not other.name.startswith(last_names):
+                times[other.name] = filesystem.modified(entry)
+        return bool(times[file.name] == max(times.values()))
+
+    def _is_in_own_directory(self, path: str) -> bool:
+        directories = {_normalized(callback.dirpath) for callback in self._callbacks()}
+        directories.update(map(posixpath.dirname, self._paths))
+        if Path(path).name.startswith(_REQUEUE_PREFIX):
+            directories.add(_normalized(self._trainer.default_root_dir))
+        resolved = {os.path.realpath(directory) for directory in directories}
+        return os.path.realpath(posixpath.dirname(path)) in resolved
 
     def _callbacks(self) -> list[Any]:
         return [
-            one
-            for one in self._trainer.callbacks
-            if isinstance(one, self._package.callbacks.ModelCheckpoint)
+            callback
+            for callback in self._trainer.callbacks
+            if isinstance(callback, self._package.callbacks.ModelCheckpoint)
         ]
 
     def _save(
@@ -129,12 +134,15 @@ class CheckpointFiles:
 
 
 def _normalized(path: Any) -> str:
-    return str(url_to_fs(os.fspath(path))[1])
+    _, without_protocol = url_to_fs(os.fspath(path))
+    return str(without_protocol)
 
 
 def _existing(callback: Any) -> Iterable[str]:
     filesystem, directory = url_to_fs(os.fspath(callback.dirpath))
-    depth = 1 + (callback.filename or "").count("/")
+    depth = 1
+    if callback.filename:
+        depth += callback.filename.count("/")
     paths = filesystem.find(directory, maxdepth=depth, withdirs=True)
     return [path for path in paths if path.endswith(callback.FILE_EXTENSION)]
 
@@ -142,9 +150,9 @@ def _existing(callback: Any) -> Iterable[str]:
 def _save_atomically(
     save: Callable[..., None], checkpoint: Any, path: Any, *args: Any, **kwargs: Any
 ) -> None:
-    """Lightning moves a file from the temporary directory.
+    """Write a local checkpoint under a temporary name in its directory, and then rename it.
 
-    Between file systems, a kill can interrupt that move.
+    Lightning moves the file from the temporary directory, which is not atomic across file systems.
     """
     filesystem, local = url_to_fs(os.fspath(path))
     if not isinstance(filesystem, LocalFileSystem):

@@ -34,20 +34,22 @@ class CsvLogs:
         self._logs: list[bytearray] = []
 
     def install(self, stack: ExitStack, saved: Sequence[npt.NDArray[np.uint8]]) -> None:
-        """Write the rows that :meth:`read` has returned, and record new rows until ``stack`` is closed."""
+        """Write the rows from :meth:`read`, and record new rows until ``stack`` is closed."""
         if not self._trainer.is_global_zero:
             return
+
         # A subclass may keep its file, and would then have each row twice.
         kind = _compat.package_of(self._trainer).loggers.CSVLogger
         writers = [logger.experiment for logger in self._trainer.loggers if type(logger) is kind]
         for index, writer in enumerate(writers):
-            log = bytearray(saved[index].data if index < len(saved) else b"")
+            log = bytearray()
+            if index < len(saved):
+                log += saved[index].data
             writer.metrics.extend(map(json.loads, log.splitlines()))
             writer.save()
             self._logs.append(log)
-            stack.enter_context(
-                wrapped(writer, "log_metrics", functools.partial(self._record, writer, log))
-            )
+            record = functools.partial(self._record, writer, log)
+            stack.enter_context(wrapped(writer, "log_metrics", record))
 
     def read(self) -> list[npt.NDArray[np.uint8]]:
         """Return the rows of each logger."""

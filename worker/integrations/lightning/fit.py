@@ -1,4 +1,4 @@
-"""Follows one call of ``Trainer.fit``, reports its steps to ``State``, and returns it to the saved batch.
+"""Reports the steps of one ``Trainer.fit`` to ``State``, and resumes it at the saved batch.
 
 Lightning's own logic for restarts is never used. A resumed ``fit`` starts the saved epoch as a new
 one, including its hooks. Directly before the first batch, the whole state is restored, which undoes
@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import enum
 import itertools
-import os
 import signal
 import sys
 from collections.abc import Callable, Iterator
@@ -37,8 +36,9 @@ from .trainer_state import TrainerState
 from .wrapping import wrapped
 
 _FIXED_LOG_DIRECTORY = (
-    "if the log directory is the same at every start, a restart before the first completed step fails, because "
-    'the configuration file exists; to prevent that, pass save_config_kwargs={"overwrite": True} to LightningCLI'
+    "if the log directory is the same at every start, a restart before the first completed step "
+    "fails, because the configuration file exists; to prevent that, pass "
+    'save_config_kwargs={"overwrite": True} to LightningCLI'
 )
 
 
@@ -100,21 +100,19 @@ class Fit:
     @contextmanager
     def installed(self) -> Iterator[None]:
         """Wrap the methods in this context."""
+        strategy_wrappers: dict[str, Callable[..., Any]] = {
+            "setup": self._setup,
+            "setup_environment": self._setup_environment,
+            "setup_optimizers": self._setup_optimizers,
+            "training_step": self._metrics.training_step,
+        }
         with self._stack as stack:
-            stack.enter_context(wrapped(self._trainer.strategy, "setup", self._setup))
-            stack.enter_context(
-                wrapped(self._trainer.strategy, "setup_environment", self._setup_environment)
-            )
-            stack.enter_context(
-                wrapped(self._trainer.strategy, "setup_optimizers", self._setup_optimizers)
-            )
-            stack.enter_context(
-                wrapped(self._trainer.strategy, "training_step", self._metrics.training_step)
-            )
+            for method, wrapper in strategy_wrappers.items():
+                stack.enter_context(wrapped(self._trainer.strategy, method, wrapper))
             for name, path in _compat.METHODS.items():
-                stack.enter_context(
-                    wrapped(*_compat.owner_and_name(self._trainer, path), getattr(self, f"_{name}"))
-                )
+                owner, method = _compat.owner_and_name(self._trainer, path)
+                stack.enter_context(wrapped(owner, method, getattr(self, f"_{name}")))
+
             yield
             if self._started is not None:
                 # Lightning skips its loop if the limits leave nothing to train.
@@ -141,18 +139,19 @@ class Fit:
         self._has_saved_state = self._handle.prepare()
         self._settings = BatchSettings(self._trainer, self._handle, self._declared_world_size)
         self._stack.callback(self._settings.restore)
+        self._allow_existing_config_file()
+
+    def _allow_existing_config_file(self) -> None:
+        """Keep ``LightningCLI`` from rejecting the file that an earlier attempt has written."""
         cli = sys.modules.get(f"{_compat.package_of(self._trainer).__name__}.cli")
         if cli is None:
             return
         for callback in self._trainer.callbacks:
-            if (
-                not isinstance(callback, cli.SaveConfigCallback)
-                or callback.overwrite
-                or not callback.save_to_log_dir
-            ):
+            if not isinstance(callback, cli.SaveConfigCallback):
+                continue
+            if callback.overwrite or not callback.save_to_log_dir:
                 continue
             if self._has_saved_state:
-                # It would take this run's config.yaml for that of another run.
                 callback.overwrite = True
             elif self._trainer.is_global_zero and not callback.already_saved:
                 # An existing file may protect the results of another run.
@@ -169,17 +168,20 @@ class Fit:
         self, original: Callable[..., None], path: Any = None, *args: Any, **kwargs: Any
     ) -> None:
         """Keep Lightning from loading its own checkpoint if reknit has a saved state."""
-        self._requested = RequestedCheckpoint(
-            "ckpt_path", os.fspath(path) if path else None, self._has_saved_state
+        self._requested = RequestedCheckpoint.from_argument(
+            "ckpt_path", path, is_withheld=self._has_saved_state
         )
         self._initial_path = self._requested.path
-        if self._has_saved_state and path:
+        if not self._has_saved_state:
+            original(path, *args, **kwargs)
+            return
+
+        if path:
             # The checkpoint would replace the counters of an earlier `fit`, with which Lightning
             # might skip its loop.
-            _compat.load_counters(
-                self._trainer, _compat.zeroed(_compat.read_counters(self._trainer))
-            )
-        original(None if self._has_saved_state else path, *args, **kwargs)
+            counters = _compat.read_counters(self._trainer)
+            _compat.load_counters(self._trainer, _compat.zeroed(counters))
+        original(None, *args, **kwargs)
 
     def _check_requested_checkpoint(self) -> None:
         path = self._requested.path
@@ -205,16 +207,20 @@ class Fit:
         self._check()
         original(trainer)
         self._optimizers = list(trainer.optimizers)
-        optimizers = {
-            f"optimizer_{index}" if index else "optimizer": one
-            for index, one in enumerate(self._optimizers)
-        }
+        optimizers = {}
+        for index, optimizer in enumerate(self._optimizers):
+            name = f"optimizer_{index}" if index else "optimizer"
+            optimizers[name] = optimizer
         self._handle.declare(model=trainer.strategy.model, **optimizers)
+
         resumes = self._loops().restore_counters(["trainer"])
         self._files.install(self._stack, resumes=resumes)
-        self._logs.install(self._stack, self._state.saved["csv_logs"] if resumes else ())
         if resumes:
+            self._logs.install(self._stack, saved=self._state.saved["csv_logs"])
             self._state.load_callbacks()
+        else:
+            self._logs.install(self._stack, saved=())
+
         if trainer.reload_dataloaders_every_n_epochs > 1:
             self._warn(
                 "with reload_dataloaders_every_n_epochs > 1, a resume creates the loaders in a "
@@ -229,7 +235,7 @@ class Fit:
     def _register_signal_handlers(self, original: Callable[[], None]) -> None:
         """Keep the previous SIGTERM handler.
 
-        Lightning's blocks in a collective, and then exits as after a success.
+        Lightning's handler blocks in a collective, and then exits as if training had succeeded.
         """
         previous = signal.getsignal(signal.SIGTERM)
         original()
@@ -267,11 +273,12 @@ class Fit:
             original()
             self._declare_held_modules()
             return
+
         counters = self._state.saved["counters"]
         has_ended = self._state.saved["position"]["has_ended"]
-        _compat.load_counters(
-            self._trainer, counters if has_ended else _compat.before_epoch(counters)
-        )
+        if not has_ended:
+            counters = _compat.before_epoch(counters)
+        _compat.load_counters(self._trainer, counters)
         original()
         self._declare_held_modules()
         self._loops().start(())
@@ -303,6 +310,7 @@ class Fit:
                 hint="let training_step take a batch",
             )
         self._settings.check_accumulation()
+
         is_opened_early = self._trainer.current_epoch == 0 or self._trainer.ckpt_path is not None
         is_first = self._fetcher is None and is_opened_early
         self._fetcher = fetcher
@@ -321,6 +329,7 @@ class Fit:
         self._metrics.report_new()
         self._settings.check_accumulation()
         self._settings.schedule_validation()
+
         started = _compat.started_batches(trainer)
         if self._has_uncounted_batch and started % trainer.accumulate_grad_batches == 0:
             if trainer.optimizers != self._optimizers:
@@ -335,24 +344,22 @@ class Fit:
             self._loops().step_completed(
                 irregular=not started, remaining_steps=self._remaining_steps(started)
             )
+
         self._has_uncounted_batch = True
         self._loops().start_step()
         original(fetcher)
 
     def _remaining_steps(self, started_batches: int) -> int | None:
-        """Return the number of steps until ``max_steps`` or ``max_epochs``, or None if neither determines it."""
+        """Return the number of steps until ``max_steps`` or ``max_epochs``, if it is known."""
         trainer = self._trainer
         limits = []
         if trainer.max_steps >= 0:
             limits.append(int(trainer.max_steps - trainer.global_step))
-        if (
-            trainer.max_epochs is not None
-            and trainer.max_epochs >= 0
-            and isinstance(trainer.num_training_batches, int)
-        ):
-            batches = (
-                trainer.max_epochs - trainer.current_epoch
-            ) * trainer.num_training_batches - started_batches
+
+        limits_epochs = trainer.max_epochs is not None and trainer.max_epochs >= 0
+        if limits_epochs and isinstance(trainer.num_training_batches, int):
+            epochs = trainer.max_epochs - trainer.current_epoch
+            batches = epochs * trainer.num_training_batches - started_batches
             limits.append(int(batches // trainer.accumulate_grad_batches))
         return min(limits, default=None)
 
@@ -378,14 +385,16 @@ class Fit:
             _compat.set_training_loader(self._trainer, loader)
 
     def _open(self, loader: Any) -> Iterator[Any]:
-        """Return the iterator that Lightning has requested, or an empty one if a resume is going to replace it."""
+        """Return an iterator for Lightning, or an empty one if a resume is going to replace it."""
         loops = self._loops()
         if self._phase is _Phase.RESUMING:
             # An empty loader draws the same seed, so that the following hooks get the same random
             # numbers as before.
             empty: Any = []
-            draws_globally = isinstance(loader, DataLoader) and loader.generator is None
-            return iter(DataLoader(empty) if draws_globally else empty)
+            if isinstance(loader, DataLoader) and loader.generator is None:
+                return iter(DataLoader(empty))
+            return iter(empty)
+
         if self._phase is _Phase.STARTING:
             loops.start(())
             loops.start_epoch()
@@ -416,22 +425,26 @@ class Fit:
     def _resume(self, loader: Any) -> None:
         position = self._state.saved["position"]
         counters = self._converted_counters(loader)
-        if (sampler := _prefetched_sampler(loader)) is not None and position[
-            "sampler_epoch"
-        ] is not None:
+        sampler = _prefetched_sampler(loader)
+        if sampler is not None and position["sampler_epoch"] is not None:
             # After loading its own checkpoint, Lightning starts the workers before it sets the
             # sampler's epoch.
             sampler.set_epoch(position["sampler_epoch"])
-        for one in _compat.validation_loaders(self._trainer) if position["has_validated"] else ():
-            if getattr(one, "persistent_workers", False):
-                # Only the first iterator of such a loader draws a seed from the global generator.
-                iter(one)
+        if position["has_validated"]:
+            self._start_validation_workers()
+
         prefetched = () if self._loops().is_resized else position["prefetched_batches"]
         rest = itertools.chain(map(batches.unpack, prefetched), self._open_batches(loader))
         with self._intercepting(loader, lambda _: rest):
             iter(self._fetcher)
         self._finish_resume(counters)
         _compat.skip_fetched(self._fetcher, _compat.started_batches(self._trainer))
+
+    def _start_validation_workers(self) -> None:
+        for loader in _compat.validation_loaders(self._trainer):
+            if getattr(loader, "persistent_workers", False):
+                # Only the first iterator of such a loader draws a seed from the global generator.
+                iter(loader)
 
     def _converted_counters(self, loader: Any) -> dict[str, Any]:
         """Return the saved counters, in batches of the current size.
@@ -444,6 +457,7 @@ class Fit:
         now = samples_per_batch(self._trainer, loader)
         if not before or before == now:
             return counters
+
         global_batch = before * position["accumulation"]
         accumulation = self._trainer.accumulate_grad_batches
         if now * accumulation != global_batch:
@@ -459,7 +473,8 @@ class Fit:
 
     def _finish_resume(self, counters: dict[str, Any]) -> None:
         device = self._trainer.strategy.root_device
-        with random_state.preserved(None if device.type == "cpu" else device):
+        accelerator = None if device.type == "cpu" else device
+        with random_state.preserved(accelerator):
             self._state.load_all(counters)
         self._phase = _Phase.TRAINING
 
@@ -468,12 +483,8 @@ class Fit:
 
 
 def _prefetched_sampler(loader: Any) -> DistributedSampler[Any] | None:
-    """Return the sampler of a loader with worker processes, which shuffles as soon as the iterator is created."""
-    if (
-        isinstance(loader, DataLoader)
-        and loader.num_workers
-        and isinstance(loader.sampler, DistributedSampler)
-    ):
+    """Return the sampler of a loader with workers, which shuffles when its iterator is created."""
+    if skipping.has_workers(loader) and isinstance(loader.sampler, DistributedSampler):
         return loader.sampler
     return None
 

@@ -11,17 +11,18 @@ from . import _compat
 
 
 class MetricReporter:
-    """Reports each value once, so that an evaluation is not attributed to the steps that follow it."""
+    """Reports each value once, so that an evaluation is not attributed to later steps."""
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
         self._seen: dict[str, Any] | None = None
 
     def training_step(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        """Run a training step and report its loss, unless the module logs a metric of that name itself."""
+        """Run a training step and report its loss, unless the module logs ``loss`` itself."""
         output = original(*args, **kwargs)
-        if "loss" not in (self._seen or ()):
-            log_scalars({"loss": output.get("loss") if isinstance(output, Mapping) else output})
+        if self._seen is None or "loss" not in self._seen:
+            loss = output.get("loss") if isinstance(output, Mapping) else output
+            log_scalars({"loss": loss})
         return output
 
     def report_new(self) -> None:
@@ -32,7 +33,7 @@ class MetricReporter:
         """
         before = self._seen
         self._seen = _compat.computed_metrics(self._trainer)
-        if before is not None:
-            log_scalars(
-                {name: value for name, value in self._seen.items() if value is not before.get(name)}
-            )
+        if before is None:
+            return
+        new = {name: value for name, value in self._seen.items() if value is not before.get(name)}
+        log_scalars(new)

@@ -57,9 +57,11 @@ class BatchSettings:
         self._planned_batches: int | None = None
         # The validation interval at that size, if it needs a conversion.
         self._planned_interval: int | None = None
+
         # The `setup` hooks may compute a schedule from the accumulation, but the batch size is only
         # known after them.
-        script = self._read_script(1 if planner.saved is None else planner.saved.micro_batch_size)
+        micro_batch_size = 1 if planner.saved is None else planner.saved.micro_batch_size
+        script = self._read_script(micro_batch_size)
         plan = planner.choose(script, declared_world_size)
         self.is_resized = plan.world_size != script.world_size
         steps, remainder = divmod(plan.global_batch_size, script.samples_per_batch)
@@ -74,7 +76,7 @@ class BatchSettings:
 
     @contextmanager
     def creating_loader(self) -> Iterator[None]:
-        """Enclose Lightning's preparation of the training loader, during which :meth:`adapt_to` is called."""
+        """Enclose Lightning's preparation of the training loader, which calls :meth:`adapt_to`."""
         yield
         self._restore(_INTERVAL)
 
@@ -89,19 +91,27 @@ class BatchSettings:
             self._script = self._read_script(_batch_size(loader))
             self._has_batch_size = isinstance(loader, DataLoader) and loader.batch_size is not None
             self._plan = self._planner.choose(self._script, self._declared_world_size)
+
         length = self._planned_length(loader)
         self._planned_batches = self._limited(length)
         drops_last = skipping.can_redistribute(loader) and loader.drop_last
+        omits_samples = drops_last or self._planned_batches != length
         samples = None
-        if self._planned_batches is not None and (drops_last or self._planned_batches != length):
+        if self._planned_batches is not None and omits_samples:
             samples = self._planned_batches * self._plan.samples_per_batch
-        fixed_size = self._constraints.fixed_size or self._fixed_size_reason(loader)
+
+        fixed_size = self._constraints.fixed_size
+        if fixed_size is None:
+            fixed_size = self._fixed_size_reason(loader)
         steps = self._report(fixed_size=fixed_size, epoch_samples=samples)
         if self._accumulation is None:
             self._accumulation = steps
             self._replace(_ACCUMULATION, steps)
-        if self._plan.samples_per_batch == self._script.samples_per_batch:
-            return
+        if self._plan.samples_per_batch != self._script.samples_per_batch:
+            self._convert_batch_counts(samples)
+
+    def _convert_batch_counts(self, samples: int | None) -> None:
+        """Limit each epoch to ``samples``, if given, and convert the validation interval."""
         if samples is not None and not self._is_converted_by_script(_LIMIT):
             self._replace(_LIMIT, math.ceil(samples / self._script.samples_per_batch))
         self._planned_interval = self._validation_interval()
@@ -115,25 +125,25 @@ class BatchSettings:
             self._report()
 
     def check_accumulation(self) -> None:
-        """Restrict the job to the world size of the plan once the script has assigned another accumulation."""
-        if (
-            self._trainer.accumulate_grad_batches != self._accumulation
-            and self._constraints.fixed_size is None
-        ):
+        """Restrict the job to the planned world size if the script has changed the accumulation."""
+        has_changed = self._trainer.accumulate_grad_batches != self._accumulation
+        if has_changed and self._constraints.fixed_size is None:
             self._report(fixed_size=_CHANGING_ACCUMULATION)
 
     def schedule_validation(self) -> None:
-        """Make Lightning validate after the next batch if that batch completes the samples of an interval."""
+        """Make Lightning validate after the next batch if it completes an interval's samples."""
         if self._planned_interval is None:
             return
+
         trainer = self._trainer
         started = _compat.started_batches(trainer)
         spans_epochs = trainer.check_val_every_n_epoch is None
-        epoch_length = (
-            self._planned_batches if math.isfinite(trainer.num_training_batches) else None
-        )
+        epoch_length = None
+        if math.isfinite(trainer.num_training_batches):
+            epoch_length = self._planned_batches
         if spans_epochs and epoch_length is None:
             started = _compat.total_started_batches(trainer)
+
         before = self._to_planned(started)
         after = self._to_planned(started + 1)
         if epoch_length is not None:
@@ -143,6 +153,7 @@ class BatchSettings:
             if spans_epochs:
                 before += trainer.current_epoch * epoch_length
                 after += trainer.current_epoch * epoch_length
+
         is_due = ends_interval(self._planned_interval, before=before, after=after)
         trainer.val_check_batch = 1 if is_due else sys.maxsize
 
@@ -157,17 +168,16 @@ class BatchSettings:
         trainer = self._trainer
         package = _compat.package_of(trainer)
         if isinstance(trainer.strategy, package.strategies.SingleDeviceStrategy):
-            return 'the strategy of the Trainer is for a single device; pass strategy="ddp" to permit a resize'
-        if any(
-            isinstance(one, package.callbacks.GradientAccumulationScheduler)
-            for one in trainer.callbacks
-        ):
-            return _CHANGING_ACCUMULATION
-        if (
-            skipping.is_indexed(loader)
-            and not self._is_resizable
-            and not skipping.can_redistribute(loader)
-        ):
+            return (
+                'the strategy of the Trainer is for a single device; pass strategy="ddp" to permit '
+                "a resize"
+            )
+        for callback in trainer.callbacks:
+            if isinstance(callback, package.callbacks.GradientAccumulationScheduler):
+                return _CHANGING_ACCUMULATION
+        if self._is_resizable:
+            return None
+        if skipping.is_indexed(loader) and not skipping.can_redistribute(loader):
             return (
                 "the training loader is not a DataLoader with a batch_size and a plain "
                 "DistributedSampler"
@@ -186,10 +196,8 @@ class BatchSettings:
                 "batch (to declare it, pass the result of reknit.accumulation_steps() as "
                 "accumulate_grad_batches)"
             )
-        if any(
-            one.interval == "step" and one.frequency != 1
-            for one in self._trainer.lr_scheduler_configs
-        ):
+        schedulers = self._trainer.lr_scheduler_configs
+        if any(config.interval == "step" and config.frequency != 1 for config in schedulers):
             return (
                 "the frequency of a learning rate scheduler counts batches, so the schedule "
                 "would change"
@@ -198,11 +206,8 @@ class BatchSettings:
 
     def _read_script(self, micro_batch_size: int) -> BatchPlan:
         trainer = self._trainer
-        counts = {
-            name: value
-            for name in (_LIMIT, _INTERVAL)
-            if isinstance(value := getattr(trainer, name, None), int)
-        }
+        settings = {name: getattr(trainer, name, None) for name in (_LIMIT, _INTERVAL)}
+        counts = {name: value for name, value in settings.items() if isinstance(value, int)}
         model_parallel = max(1, trainer.world_size // _replicas(trainer))
         # Lightning also accepts 4.0 or a NumPy integer.
         accumulation = int(trainer.accumulate_grad_batches)
@@ -224,10 +229,8 @@ class BatchSettings:
         replicas = plan.world_size // plan.model_parallel_size
         share = _divide(len(loader.sampler.dataset), replicas, drop_last=loader.sampler.drop_last)
         # A reloaded loader may have another batch size than the first one.
-        batch_size = max(
-            1, loader.batch_size * plan.micro_batch_size // self._script.micro_batch_size
-        )
-        return _divide(share, batch_size, drop_last=loader.drop_last)
+        batch_size = loader.batch_size * plan.micro_batch_size // self._script.micro_batch_size
+        return _divide(share, max(1, batch_size), drop_last=loader.drop_last)
 
     def _limited(self, length: int | None) -> int | None:
         limit = self._trainer.limit_train_batches
@@ -268,11 +271,14 @@ def samples_per_batch(trainer: Any, loader: Any) -> int:
 
 
 def _batch_size(loader: Any) -> int:
-    return (loader.batch_size or 1) if isinstance(loader, DataLoader) else 1
+    if isinstance(loader, DataLoader) and loader.batch_size:
+        return loader.batch_size
+    return 1
 
 
 def _replicas(trainer: Any) -> int:
-    return int((trainer.distributed_sampler_kwargs or {}).get("num_replicas", trainer.world_size))
+    sampler_arguments = trainer.distributed_sampler_kwargs or {}
+    return int(sampler_arguments.get("num_replicas", trainer.world_size))
 
 
 def _divide(count: int, divisor: int, *, drop_last: bool) -> int:

@@ -48,14 +48,14 @@ class TrainerState:
         """Return the current state, which refers to live tensors."""
         trainer = self._trainer
         metrics = self._metrics()
-        results, omitted = _compat.read_results(
-            trainer, {id(metric): name for name, metric in metrics.items()}
-        )
+        metric_names = {id(metric): name for name, metric in metrics.items()}
+        results, omitted = _compat.read_results(trainer, metric_names)
         for name in omitted:
             self._warn(
                 f"{name} is logged with sync_dist_group, or is not a submodule, so its epoch "
                 "value is not saved"
             )
+
         state = {
             "position": self._position(),
             "counters": _compat.read_counters(trainer),
@@ -65,15 +65,15 @@ class TrainerState:
             "metrics": {name: _compat.read_metric(metric) for name, metric in metrics.items()},
             "files": self._files.read(),
             "csv_logs": self._logs.read(),
-            "callbacks": {
-                one.state_key: state for one in trainer.callbacks if (state := one.state_dict())
-            },
+            "callbacks": self._callback_states(),
             "lr_schedulers": [
                 config.scheduler.state_dict() for config in trainer.lr_scheduler_configs
             ],
             "precision": trainer.precision_plugin.state_dict(),
-            "datamodule": {} if trainer.datamodule is None else trainer.datamodule.state_dict(),
+            "datamodule": {},
         }
+        if trainer.datamodule is not None:
+            state["datamodule"] = trainer.datamodule.state_dict()
         return state | {"hooks": self._call_save_hooks(state)}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -88,7 +88,7 @@ class TrainerState:
                 callback.load_state_dict(state)
 
     def load_objects(self) -> None:
-        """Restore everything that has ``load_state_dict()`` or ``on_load_checkpoint()``, after the model."""
+        """Call each ``load_state_dict()`` and ``on_load_checkpoint()``, after the model's."""
         trainer = self._trainer
         saved = self.saved
         self._call_load_hooks()
@@ -121,12 +121,19 @@ class TrainerState:
         trainer = self._trainer
         with_hooks = {id(owner) for owner, _ in self._objects_with_hooks()}
         stateless = (
-            one
-            for one in trainer.callbacks
-            if id(one) not in with_hooks
-            and type(one).state_dict is self._package.Callback.state_dict
+            callback
+            for callback in trainer.callbacks
+            if id(callback) not in with_hooks
+            and type(callback).state_dict is self._package.Callback.state_dict
         )
         return {"trainer": trainer, "module": trainer.lightning_module, **name_by_class(stateless)}
+
+    def _callback_states(self) -> dict[str, Any]:
+        states = {}
+        for callback in self._trainer.callbacks:
+            if state := callback.state_dict():
+                states[callback.state_key] = state
+        return states
 
     def _metrics(self) -> dict[str, Any]:
         torchmetrics = importlib.import_module("torchmetrics")  # Lightning depends on it.
@@ -142,21 +149,21 @@ class TrainerState:
         }
 
     def _objects_with_hooks(self) -> list[tuple[Any, tuple[Any, ...]]]:
-        """Return the objects that load from a checkpoint, each with the first arguments of its hooks.
+        """Return the objects that load from a checkpoint, with their hooks' first arguments.
 
         An object that only overrides ``on_save_checkpoint`` has nothing to restore, and its hook
         may write files.
         """
         trainer = self._trainer
-        module = self._trainer.lightning_module
-        candidates = [
-            (callback, self._package.Callback, (trainer, module)) for callback in trainer.callbacks
+        module = trainer.lightning_module
+        objects: list[tuple[Any, tuple[Any, ...]]] = [
+            (callback, (trainer, module))
+            for callback in trainer.callbacks
+            if _overrides_load_hook(callback, self._package.Callback)
         ]
-        return [
-            (owner, arguments)
-            for owner, base, arguments in [*candidates, (module, self._package.LightningModule, ())]
-            if getattr(owner.on_load_checkpoint, "__func__", None) is not base.on_load_checkpoint
-        ]
+        if _overrides_load_hook(module, self._package.LightningModule):
+            objects.append((module, ()))
+        return objects
 
     def _checkpoint(self, state: Mapping[str, Any]) -> dict[str, Any]:
         """Return the usual entries of a checkpoint.
@@ -176,27 +183,36 @@ class TrainerState:
         }
 
     def _call_save_hooks(self, state: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the entries that ``on_save_checkpoint`` adds to a checkpoint, and the weights that it replaces."""
-        if not (objects := self._objects_with_hooks()):
+        """Return the entries that ``on_save_checkpoint`` adds, and the weights that it replaces."""
+        objects = self._objects_with_hooks()
+        if not objects:
             return {}
+
         usual = self._checkpoint(state)
         weights = dict(usual["state_dict"])
         checkpoint = dict(usual)
         for owner, arguments in objects:
             owner.on_save_checkpoint(*arguments, checkpoint)
-        replaced = {
-            key: one
-            for key, one in checkpoint.get("state_dict", {}).items()
-            if one is not weights.get(key)
+
+        added = {key: value for key, value in checkpoint.items() if key not in usual}
+        added["state_dict"] = {
+            key: tensor
+            for key, tensor in checkpoint.get("state_dict", {}).items()
+            if tensor is not weights.get(key)
         }
-        return {key: value for key, value in checkpoint.items() if key not in usual} | {
-            "state_dict": replaced
-        }
+        return added
 
     def _call_load_hooks(self) -> None:
-        if not (added := self.saved["hooks"]):
+        added = self.saved["hooks"]
+        if not added:
             return
+
         usual = self._checkpoint(self.saved)
-        checkpoint = usual | added | {"state_dict": usual["state_dict"] | added["state_dict"]}
+        checkpoint = usual | added
+        checkpoint["state_dict"] = usual["state_dict"] | added["state_dict"]
         for owner, arguments in self._objects_with_hooks():
             owner.on_load_checkpoint(*arguments, checkpoint)
+
+
+def _overrides_load_hook(owner: Any, base: Any) -> bool:
+    return getattr(owner.on_load_checkpoint, "__func__", None) is not base.on_load_checkpoint

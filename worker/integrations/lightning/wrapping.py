@@ -10,14 +10,14 @@ from typing import Any
 
 @contextmanager
 def wrapped(owner: object, name: str, wrapper: Callable[..., Any]) -> Iterator[None]:
-    """Make a method call ``wrapper`` in this context, with the original method as its first argument."""
+    """Make a method call ``wrapper(original, *args, **kwargs)`` in this context."""
     original = getattr(owner, name)
-    is_own = name in vars(owner)
+    is_instance_attribute = name in vars(owner)
     setattr(owner, name, functools.partial(wrapper, original))
     try:
         yield
     finally:
-        if is_own:
+        if is_instance_attribute:
             setattr(owner, name, original)
         else:
             delattr(owner, name)

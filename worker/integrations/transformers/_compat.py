@@ -60,15 +60,18 @@ def probe_methods() -> None:
 
 
 def probe_attributes(trainer: Any) -> None:
-    """Raise ``UsageError`` unless a ``Trainer`` that has started has the attributes that reknit saves."""
-    if missing := [name for name in _LOSS_ATTRIBUTES if not hasattr(trainer, name)]:
+    """Raise ``UsageError`` unless a started ``Trainer`` has the attributes that reknit saves."""
+    missing = [name for name in _LOSS_ATTRIBUTES if not hasattr(trainer, name)]
+    if missing:
         raise _unsupported(f"the {type(trainer).__name__} has no {', '.join(missing)}")
 
 
 def probe_generation_buffers(trainer: Any) -> None:
-    """Raise ``UsageError`` if a trainer of TRL is known to buffer completions, but lacks the expected attributes."""
-    has_buffers = not generation_buffers(trainer).keys().isdisjoint(_TRL_BUFFER_POSITIONS)
-    if _trl_classes(trainer) & _TRL_BUFFERING_TRAINERS and not has_buffers:
+    """Raise ``UsageError`` if a TRL trainer buffers its completions in unknown attributes."""
+    buffers = generation_buffers(trainer)
+    has_position = any(name in buffers for name in _TRL_BUFFER_POSITIONS)
+    is_buffering = bool(_trl_classes(trainer) & _TRL_BUFFERING_TRAINERS)
+    if is_buffering and not has_position:
         raise UsageError(
             "reknit.transformers does not support this version of TRL: the "
             f"{type(trainer).__name__} lacks the attributes {_TRL_BUFFER_PREFIX}* or its position "
@@ -83,10 +86,12 @@ def wrap_epoch(trainer: Any, wrapper: Callable[[Epoch, Callable[[Epoch], object]
 
     def run_epoch(*args: Any, **kwargs: Any) -> None:
         arguments = _by_name("_run_epoch", args, kwargs)
-        wrapper(
-            Epoch(*(arguments[name] for name in Epoch._fields)),
-            lambda epoch: original(**arguments | epoch._asdict()),
-        )
+
+        def run_original(epoch: Epoch) -> object:
+            return original(**(arguments | epoch._asdict()))
+
+        requested = Epoch._make(arguments[name] for name in Epoch._fields)
+        wrapper(requested, run_original)
 
     trainer._run_epoch = run_epoch
 
@@ -94,20 +99,21 @@ def wrap_epoch(trainer: Any, wrapper: Callable[[Epoch, Callable[[Epoch], object]
 def before_finalizing(trainer: Any, hook: Callable[[float], float]) -> None:
     """Call ``hook`` after the last epoch, before the best model is loaded.
 
-    It replaces the start time of training.
+    The hook receives the start time of training, and returns its replacement.
     """
     original = trainer._finalize_training
 
     @functools.wraps(original)
     def finalize_training(*args: Any, **kwargs: Any) -> Any:
         arguments = _by_name("_finalize_training", args, kwargs)
-        return original(**arguments | {"start_time": hook(arguments["start_time"])})
+        arguments["start_time"] = hook(arguments["start_time"])
+        return original(**arguments)
 
     trainer._finalize_training = finalize_training
 
 
 def running_sums(trainer: Any) -> dict[str, Any]:
-    """Return the sums from which the Trainer computes the next logged values and its final ``train_loss``."""
+    """Return the sums from which the Trainer computes its logs and its final ``train_loss``."""
     sums = {name: getattr(trainer, name) for name in _LOSS_ATTRIBUTES}
     sums |= _existing(trainer, _START_ATTRIBUTES)
     if _is_trl(trainer):
@@ -133,11 +139,11 @@ def set_running_sums(trainer: Any, sums: dict[str, Any]) -> None:
 
 
 def generation_buffers(trainer: Any) -> dict[str, Any]:
-    """Return the attributes in which a trainer of TRL keeps its completions, and its position in them."""
+    """Return the attributes that hold a TRL trainer's completions and its position in them."""
     names = [name for name in vars(trainer) if name.startswith(_TRL_BUFFER_PREFIX)]
-    return (
-        _existing(trainer, (*names, *_TRL_BUFFER_POSITIONS)) if names and _is_trl(trainer) else {}
-    )
+    if not names or not _is_trl(trainer):
+        return {}
+    return _existing(trainer, (*names, *_TRL_BUFFER_POSITIONS))
 
 
 def _existing(trainer: Any, names: tuple[str, ...]) -> dict[str, Any]:
@@ -161,7 +167,8 @@ def _by_name(method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict
 
     An override may accept only ``*args`` and ``**kwargs``.
     """
-    names = list(inspect.signature(getattr(transformers.Trainer, method)).parameters)[1:]
+    signature = inspect.signature(getattr(transformers.Trainer, method))
+    names = list(signature.parameters)[1:]  # The first parameter is `self`.
     return dict(zip(names, args, strict=False)) | kwargs
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import inspect
-import os
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -25,7 +24,7 @@ from reknit.worker.state.loops.accelerate_loaders import WithIterator
 from reknit.worker.state.loops.resizability import Resizable
 
 from . import _compat, best_checkpoint, checkpoint_files, resizing, settings
-from .progress import CallbackStates, Position, TrainerProgress
+from .progress import CallbackStates, TrainerPosition, TrainerProgress
 from .subclass_state import BufferedGenerations, stateful_attributes
 
 if TYPE_CHECKING:
@@ -46,7 +45,7 @@ def attach(
     replay: bool = False,
     resizable: Resizable = False,
 ) -> None:
-    """Save a Trainer's state to memory between steps, and continue at the same batch after a restart.
+    """Save a Trainer's state between steps, and continue at the same batch after a restart.
 
     Call it before ``trainer.train()``. Under ``python`` or ``torchrun``, it changes nothing. It
     saves the model, the optimizer, the scheduler, the gradient scaler, the random generators, the
@@ -88,6 +87,7 @@ def attach(
             "reknit.transformers.attach was called twice for this Trainer",
             hint="remove the second call; the first one applies to every call of train()",
         )
+
     _compat.probe_methods()
     _compat.probe_generation_buffers(trainer)
     settings.reject_unsupported(trainer)
@@ -111,27 +111,34 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         self._trainer = trainer
         self._handle = handle
         self._replay = replay
-        self._is_resuming = self._was_irregular = False
+        self._requested = RequestedCheckpoint(_RESUME_ARGUMENT, None, is_withheld=False)
+        self._is_starting = False
+        self._is_resuming = False
+        self._was_irregular = False
         self._eval_on_start = False
-        self._epoch_offset = self._counted_step = 0
+        self._epoch_offset = 0
+        self._counted_step = 0
         self._start_time: float | None = None
         self._loader: Any = None
         self._batches: Iterator[Any] | None = None
-        self._fetch, trainer.get_batch_samples = trainer.get_batch_samples, self._get_batch_samples
+        # The value that a derived accumulation has replaced.
+        self._script_accumulation: int | None = None
+
+        self._fetch = trainer.get_batch_samples
         self._skip_batches = getattr(trainer, "get_resumed_dataloader", skip_first_batches)
+        self._wrap_methods()
+
+    def _wrap_methods(self) -> None:
+        trainer = self._trainer
+        trainer.get_batch_samples = self._get_batch_samples
         trainer.get_resumed_dataloader = lambda loader, _: loader
         trainer.set_initial_training_values = functools.partial(
             self._count_steps, trainer.set_initial_training_values
         )
-        self._is_starting = False
-        # The value that a derived accumulation has replaced.
-        self._script_accumulation: int | None = None
         _compat.wrap_epoch(trainer, self._run_epoch)
         _compat.before_finalizing(trainer, self._finish)
-        self._requested = RequestedCheckpoint(_RESUME_ARGUMENT, None, is_withheld=False)
-        trainer.train = functools.wraps(trainer.train)(
-            functools.partial(self._train, trainer.train)
-        )
+        train = functools.partial(self._train, trainer.train)
+        trainer.train = functools.update_wrapper(train, trainer.train)
 
     def _train(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Keep the Trainer from loading its own checkpoint if reknit has a saved state."""
@@ -141,14 +148,17 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         if value is True:
             output_dir = self._trainer.args.output_dir
             path = get_last_checkpoint(output_dir) if Path(output_dir).is_dir() else None
+
         has_saved_state = self._handle.prepare()
-        self._requested = RequestedCheckpoint(
-            _RESUME_ARGUMENT, os.fspath(path) if path else None, has_saved_state
+        self._requested = RequestedCheckpoint.from_argument(
+            _RESUME_ARGUMENT, path, is_withheld=has_saved_state
         )
-        if has_saved_state and is_positional:
-            args = (None, *args[1:])
-        elif has_saved_state and value:
-            kwargs[_RESUME_ARGUMENT] = None
+        if has_saved_state:
+            if is_positional:
+                args = (None, *args[1:])
+            elif value:
+                kwargs[_RESUME_ARGUMENT] = None
+
         self._is_starting = True
         try:
             return original(*args, **kwargs)
@@ -176,20 +186,22 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         self._start_time = None  # The script may call `train()` several times.
         self._epoch_offset = 0
         self._progress = TrainerProgress(trainer, self._requested.path)
+
         items = {
             "model": trainer.model_wrapped,
             "scheduler": trainer.lr_scheduler,
             "trainer": self._progress,
+            "callbacks": CallbackStates(trainer),
+            # The directory distinguishes the trainings of a script.
+            "trainer_output_dir": ascii(args.output_dir),
         }
-        items["callbacks"] = CallbackStates(trainer)
-        # It distinguishes the trainings of a script.
-        items["trainer_output_dir"] = ascii(args.output_dir)
         if not trainer.is_deepspeed_enabled:  # The engine includes its optimizer.
             items["optimizer"] = unwrap_optimizer(trainer.optimizer)
         self._loops = self._handle.start(**items)
         for setting in settings.inexact_settings(trainer):
             self._loops.warn(setting)
         best_checkpoint.claim_directory(args, self._loops.report)
+
         self._is_resuming = self._loops.restore_counters(["trainer"])
         self._counted_step = trainer.state.global_step
         self._eval_on_start = args.eval_on_start
@@ -229,7 +241,9 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         trainer = self._trainer
         declared = self._handle.declared_items
         callbacks = name_by_class(
-            one for one in trainer.callback_handler.callbacks if not has_state_dict(one)
+            callback
+            for callback in trainer.callback_handler.callbacks
+            if not has_state_dict(callback)
         )
         items = stateful_attributes(trainer, declared.values(), self._loops.warn)
         owners = {"trainer": trainer, **callbacks}
@@ -238,6 +252,7 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         )
         self._generations = BufferedGenerations(trainer, self._loops.warn)
         items["buffered_generations"] = self._generations
+
         self._handle.declare(**items)
         for name in items:
             # They need not load all that they save, for example after a resize.
@@ -254,16 +269,12 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         if self._progress.position.finished:
             trainer.control.should_training_stop = True
             return
-        epoch = self._continue_epoch(epoch) if self._is_resuming else self._begin_epoch(epoch)
+
+        epoch = self._continue_epoch(epoch) if self._is_resuming else self._start_epoch(epoch)
         self._is_resuming = False
         self._batches = None
-        self._loader = epoch.train_dataloader
-        if skipped := self._progress.position.skipped_steps:
-            self._loader = self._skip_batches(
-                self._loader, skipped * trainer.args.gradient_accumulation_steps
-            )
-        if hasattr(self._loader, "set_epoch"):
-            self._loader.set_epoch(epoch.epoch)
+        self._loader = self._epoch_loader(epoch)
+
         # The Trainer must not create a second iterator, which would draw a seed and start workers.
         unused = WithIterator(self._loader, lambda: iter(()))
         trained_steps = trainer.state.global_step - self._progress.position.first_step
@@ -276,10 +287,22 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         except BaseException:
             self._loops.close()
             raise
+
         self._loops.end_epoch()
-        self._batches = self._loader = None
+        self._batches = None
+        self._loader = None
         if self._epoch_offset and epoch.epoch + 1 >= trainer.state.num_train_epochs:
             trainer.control.should_training_stop = True
+
+    def _epoch_loader(self, epoch: _compat.Epoch) -> Any:
+        """Return the loader, without the batches that precede the start of this run."""
+        loader = epoch.train_dataloader
+        if skipped_steps := self._progress.position.skipped_steps:
+            accumulation = self._trainer.args.gradient_accumulation_steps
+            loader = self._skip_batches(loader, skipped_steps * accumulation)
+        if hasattr(loader, "set_epoch"):
+            loader.set_epoch(epoch.epoch)
+        return loader
 
     def _extend(self, steps_per_epoch: int) -> None:
         """Continue a finished run whose limit the script has raised."""
@@ -292,16 +315,16 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
             "learning rate now follows the schedule of the longer run"
         )
 
-    def _begin_epoch(self, epoch: _compat.Epoch) -> _compat.Epoch:
+    def _start_epoch(self, epoch: _compat.Epoch) -> _compat.Epoch:
         """Record the position of an epoch that no snapshot has reached."""
         trainer = self._trainer
         skipped = 0
         if epoch.resume_from_checkpoint is not None and epoch.epoch == epoch.epochs_trained:
-            skipped = (
-                epoch.steps_trained_in_current_epoch // trainer.args.gradient_accumulation_steps
-            )
+            accumulation = trainer.args.gradient_accumulation_steps
+            skipped = epoch.steps_trained_in_current_epoch // accumulation
         number = epoch.epoch + self._epoch_offset
-        self._progress.position = Position(number, trainer.state.global_step - skipped, skipped)
+        first_step = trainer.state.global_step - skipped
+        self._progress.position = TrainerPosition(number, first_step, skipped_steps=skipped)
         return epoch._replace(epoch=number)
 
     def _continue_epoch(self, epoch: _compat.Epoch) -> _compat.Epoch:
@@ -317,6 +340,7 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
                     "a subclass"
                 ),
             )
+
         self._epoch_offset = position.epoch - epoch.epoch
         steps = trainer.state.global_step - position.first_step
         return epoch._replace(
@@ -339,6 +363,7 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
                 has_other_batch_size=self._progress.has_other_batch_size,
             )
             self._generations.discard_if_incomplete(self._loops.is_true_on_all)
+
         if self._counted_step != self._trainer.state.global_step:
             self._counted_step = self._trainer.state.global_step
             self._record_time()
@@ -346,30 +371,32 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
             self._was_irregular = False
             remaining_steps = int(self._trainer.state.max_steps - self._counted_step)
             self._loops.step_completed(irregular=irregular, remaining_steps=remaining_steps)
+
         self._loops.start_step()
         return self._fetch(self._batches, *args, **kwargs)
 
     def _finish(self, start_time: float) -> float:
+        position = self._progress.position
         if self._start_time is None:  # No epoch has run.
-            self._progress.position.finished = True
+            position.finished = True
             self._loops.stop_early()
             return start_time
-        self._progress.position.best_checkpoint = best_checkpoint.identify(
-            self._trainer,
-            expected=self._progress.position.best_checkpoint if self._loops.is_skipped else None,
-        )
-        if self._progress.position.finished:
+
+        expected = position.best_checkpoint if self._loops.is_skipped else None
+        position.best_checkpoint = best_checkpoint.identify(self._trainer, expected=expected)
+        if position.finished:
             self._loops.stop_early()
-        elif self._trainer.state.global_step < self._trainer.state.max_steps:
-            # This state is saved only if another training follows.
-            self._progress.position.finished = True
-            self._record_time()
-            # A callback may have stopped for a time limit, and expect to continue later.
+            return self._start_time
+
+        position.finished = True
+        self._record_time()
+        state = self._trainer.state
+        if state.global_step < state.max_steps:
+            # A callback may have stopped for a time limit, and expect to continue later. This state
+            # is therefore saved only if another training follows.
             self._loops.stop_early()
         else:
-            self._progress.position.finished = True
-            self._record_time()
-            self._loops.finish(step_completed=self._counted_step != self._trainer.state.global_step)
+            self._loops.finish(step_completed=self._counted_step != state.global_step)
         return self._start_time
 
     def _record_time(self) -> None:
@@ -378,8 +405,9 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
 
 
 def _takes_checkpoint_first(train: Callable[..., Any]) -> bool:
-    """Return whether the first positional argument of ``train``, which a subclass may override, is the checkpoint."""
+    """Return whether ``train``, which a subclass may override, takes the checkpoint first."""
     parameters = list(inspect.signature(train).parameters.values())
-    return any(
-        one.name == _RESUME_ARGUMENT or one.kind is one.VAR_POSITIONAL for one in parameters[:1]
-    )
+    if not parameters:
+        return False
+    first = parameters[0]
+    return first.name == _RESUME_ARGUMENT or first.kind is first.VAR_POSITIONAL

@@ -1,4 +1,7 @@
-"""Protects ``load_best_model_at_end``, which reads the Trainer's own checkpoint again when a training is skipped."""
+"""Protects the checkpoint that ``load_best_model_at_end`` reads.
+
+The Trainer reads it again when a restart skips the finished training.
+"""
 
 from __future__ import annotations
 
@@ -29,16 +32,19 @@ def claim_directory(args: Any, report: Callable[[str], None]) -> None:
 
 
 def identify(trainer: Any, *, expected: str | None) -> str | None:
-    """Return a digest of the logs in the checkpoint that the Trainer is about to load, on the rank that wrote it.
+    """Return a digest of the logs in the checkpoint that the Trainer is about to load.
+
+    Only the rank that wrote the checkpoint has a result.
 
     Raises:
         UsageError: If the digest is not the ``expected`` one.
     """
     path = trainer.state.best_model_checkpoint
-    if path is None or not (
-        trainer.args.load_best_model_at_end and trainer.is_world_process_zero()
-    ):
+    if path is None or not trainer.args.load_best_model_at_end:
         return None
+    if not trainer.is_world_process_zero():
+        return None
+
     try:
         digest = xxhash.xxh3_64_hexdigest(Path(path, TRAINER_STATE_NAME).read_bytes())
     except FileNotFoundError:

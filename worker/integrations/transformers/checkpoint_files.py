@@ -11,26 +11,36 @@ def is_latest(path: Path, output_dir: Path) -> bool:
 
     A script may skip incomplete checkpoints.
     """
-    steps = {
-        directory.resolve(): int(number)
-        for directory in output_dir.glob("checkpoint-*")
-        if (number := directory.name.removeprefix("checkpoint-")).isdecimal()
-    }
+    steps = _steps_by_directory(output_dir)
     path = path.resolve()
     if path not in steps:
         return False
+
     # The Trainer writes this file last.
     others = [
         directory
         for directory in steps
         if directory != path and (directory / "trainer_state.json").exists()
     ]
-    has_highest_step = all(steps[other] < steps[path] for other in others)
-    return has_highest_step or all(other.stat().st_mtime < path.stat().st_mtime for other in others)
+    if all(steps[other] < steps[path] for other in others):
+        return True
+    return all(other.stat().st_mtime < path.stat().st_mtime for other in others)
+
+
+def _steps_by_directory(output_dir: Path) -> dict[Path, int]:
+    steps = {}
+    for directory in output_dir.glob("checkpoint-*"):
+        suffix = directory.name.removeprefix("checkpoint-")
+        if suffix.isdecimal():
+            steps[directory.resolve()] = int(suffix)
+    return steps
 
 
 def remove_temporary_files(output_dir: Path) -> None:
-    """Remove the files that safetensors was writing when a rank was killed, which a repeated save would leave."""
+    """Remove the files that safetensors was writing when a rank was killed.
+
+    A repeated save would not replace them.
+    """
     with suppress(OSError):  # A resume from memory must not depend on this storage.
         for path in output_dir.glob("checkpoint-*/.tmp??????"):
             path.unlink(missing_ok=True)

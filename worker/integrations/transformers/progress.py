@@ -1,4 +1,4 @@
-"""The items of ``State`` that hold a Trainer's counters, logs, running losses and callback states."""
+"""The items of ``State`` that hold a Trainer's counters, logs, losses and callback states."""
 
 from __future__ import annotations
 
@@ -32,10 +32,10 @@ from arguments.
 
 
 @dataclasses.dataclass
-class Position:
-    """Where the Trainer is.
+class TrainerPosition:
+    """The position of a Trainer in its run.
 
-    It keeps this in local variables, or computes it in ways that do not hold for streams.
+    The Trainer keeps these values in local variables, or computes them incorrectly for streams.
     """
 
     epoch: int = 0
@@ -46,16 +46,16 @@ class Position:
     finished: bool = False
     best_checkpoint: str | None = None  # See `best_checkpoint.identify`.
 
-    def extended(self, global_step: int, steps_per_epoch: int) -> Position:
-        """Return the position at which a run continues that has finished here, possibly in the middle of an epoch."""
+    def extended(self, global_step: int, steps_per_epoch: int) -> TrainerPosition:
+        """Return the position at which a run continues after it has finished here."""
         completed = global_step - self.first_step
         if completed >= steps_per_epoch:
-            return Position(self.epoch + 1, global_step, seconds=self.seconds)
-        return Position(self.epoch, self.first_step, completed, self.seconds)
+            return TrainerPosition(self.epoch + 1, global_step, seconds=self.seconds)
+        return TrainerPosition(self.epoch, self.first_step, completed, self.seconds)
 
 
 class TrainerProgress:
-    """Everything that a ``Trainer`` changes during training, except for its model, optimizer, data and callbacks.
+    """The state of a ``Trainer`` apart from its model, optimizer, data and callbacks.
 
     Args:
         trainer: The ``Trainer``.
@@ -65,7 +65,7 @@ class TrainerProgress:
     def __init__(self, trainer: Any, initial_path: str | None) -> None:
         self._trainer = trainer
         self.initial_path = initial_path
-        self.position = Position()
+        self.position = TrainerPosition()
         self._saved_max_steps: int = trainer.state.max_steps
         self.has_other_batch_size = False
         """Whether the per-device batch size differs from that of the saved state."""
@@ -80,7 +80,11 @@ class TrainerProgress:
         # A long run logs millions of values, which would take seconds to serialize one at a time.
         history = msgspec.msgpack.encode(fields.pop("log_history"), enc_hook=_to_plain)
         scaler = trainer.accelerator.scaler
-        omitted = _FROM_ARGUMENTS | _INTERVALS if self.initial_path is None else _FROM_ARGUMENTS
+        scaler_state = None if scaler is None else scaler.state_dict()
+        omitted = set(_FROM_ARGUMENTS)
+        if self.initial_path is None:
+            omitted |= _INTERVALS
+
         return {
             "initial_path": self.initial_path,
             "position": dataclasses.asdict(self.position),
@@ -89,7 +93,7 @@ class TrainerProgress:
             "log_history": torch.frombuffer(bytearray(history), dtype=torch.uint8),
             "sums": _compat.running_sums(trainer),
             "flos": trainer.current_flos,
-            "scaler": None if scaler is None else scaler.state_dict(),
+            "scaler": scaler_state,
         }
 
     def load_state_dict(self, saved: dict[str, Any]) -> None:
@@ -99,11 +103,12 @@ class TrainerProgress:
             UsageError: If the Trainer's arguments no longer describe the saved run.
         """
         trainer = self._trainer
-        self.position = Position(**saved["position"])
+        self.position = TrainerPosition(**saved["position"])
         check_plan(saved["plan"], self._plan())
         self.initial_path = saved["initial_path"]
         self._saved_max_steps = saved["plan"]["max_steps"]
         self.has_other_batch_size = saved["plan"]["batch_size"] != self._plan()["batch_size"]
+
         vars(trainer.state).update(saved["state"])
         trainer.state.log_history = msgspec.msgpack.decode(saved["log_history"].numpy().tobytes())
         _compat.set_running_sums(trainer, saved["sums"])
@@ -112,11 +117,11 @@ class TrainerProgress:
             trainer.accelerator.scaler.load_state_dict(saved["scaler"])
 
     def is_extended(self) -> bool:
-        """Return whether the saved run has finished at its limit, and the script has raised that limit."""
+        """Return whether the saved run has finished at a limit that the script has now raised."""
+        if not self.position.finished:
+            return False
         state = self._trainer.state
-        return self.position.finished and bool(
-            self._saved_max_steps <= state.global_step < state.max_steps
-        )
+        return bool(self._saved_max_steps <= state.global_step < state.max_steps)
 
     def _plan(self) -> dict[str, Any]:
         trainer = self._trainer
@@ -140,19 +145,22 @@ class CallbackStates:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state of each callback that declares one."""
-        return {
-            name: callback.state_dict()
-            if has_state_dict(callback)
-            else callback.state().get("attributes", {})
-            for name, callback in self._callbacks().items()
-        }
+        states = {}
+        for name, callback in self._callbacks().items():
+            if has_state_dict(callback):
+                states[name] = callback.state_dict()
+            else:
+                states[name] = callback.state().get("attributes", {})
+        return states
 
     def load_state_dict(self, saved: dict[str, Any]) -> None:
         """Restore the callbacks. The restore check reports one that has been added or removed."""
         for name, callback in self._callbacks().items():
-            if name in saved and has_state_dict(callback):
+            if name not in saved:
+                continue
+            if has_state_dict(callback):
                 callback.load_state_dict(saved[name])
-            elif name in saved:
+            else:
                 for attribute, value in saved[name].items():
                     setattr(callback, attribute, value)
 
@@ -160,12 +168,14 @@ class CallbackStates:
         """Return the callbacks that declare their state, by class name and number."""
         callbacks = self._trainer.callback_handler.callbacks
         return name_by_class(
-            one for one in callbacks if isinstance(one, ExportableState) or has_state_dict(one)
+            callback
+            for callback in callbacks
+            if isinstance(callback, ExportableState) or has_state_dict(callback)
         )
 
 
 def check_plan(saved: dict[str, Any], current: dict[str, Any]) -> None:
-    """Raise ``UsageError`` if the saved steps would mean something else under the current arguments."""
+    """Raise ``UsageError`` if the current arguments would change the meaning of the saved steps."""
     if saved["global_batch"] != current["global_batch"]:
         raise UsageError(
             f"the global batch size has changed from {saved['global_batch']} to "
@@ -176,6 +186,7 @@ def check_plan(saved: dict[str, Any], current: dict[str, Any]) -> None:
                 "batch, start a new run with --init-from"
             ),
         )
+
     has_other_accumulation = saved["accumulation_steps"] != current["accumulation_steps"]
     has_same_limits = saved.get("requested_length") in (None, current["requested_length"])
     if has_other_accumulation and has_same_limits and saved["max_steps"] != current["max_steps"]:

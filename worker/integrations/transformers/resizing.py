@@ -15,7 +15,11 @@ from . import _compat
 
 
 def keep_global_batch(trainer: Any, loader: Any, handle: TrainerHandle) -> Any:
-    """Set ``gradient_accumulation_steps``, and return the loader from whose length the Trainer must count its steps."""
+    """Set ``gradient_accumulation_steps`` so that the global batch size stays the same.
+
+    Returns:
+        The loader from whose length the Trainer must count its steps.
+    """
     args = trainer.args
     planner = handle.batch_planner
     model_parallel_size = trainer.get_tp_size() * trainer.get_cp_size() * trainer.get_sp_size()
@@ -25,10 +29,14 @@ def keep_global_batch(trainer: Any, loader: Any, handle: TrainerHandle) -> Any:
         args.world_size, int(args.train_batch_size), accumulation, model_parallel_size
     )
     plan = planner.choose(script)
+
     reason = fixed_size_reason(trainer, loader, script, is_resizable=bool(handle.resizable))
-    samples = _epoch_samples(loader, plan) if _can_redistribute(loader, script) else None
+    samples = None
+    if _can_redistribute(loader, script):
+        samples = _epoch_samples(loader, plan)
     constraints = Constraints(fixed_size=reason, epoch_samples=samples)
     args.gradient_accumulation_steps = planner.apply(plan, script, constraints)
+
     if samples is None or plan.samples_per_batch == script.samples_per_batch:
         return loader
     return _Shortened(loader, samples // script.samples_per_batch)
@@ -37,7 +45,7 @@ def keep_global_batch(trainer: Any, loader: Any, handle: TrainerHandle) -> Any:
 def fixed_size_reason(
     trainer: Any, loader: Any, script: BatchPlan, *, is_resizable: bool = False
 ) -> str | None:
-    """Return why the Trainer cannot keep the samples of its steps at another world size, or ``None`` if it can."""
+    """Return why the Trainer cannot keep its steps' samples at another world size, if it cannot."""
     if trainer.is_deepspeed_enabled:
         return "DeepSpeed's partitions and accumulation cannot be converted to another world size"
     if _compat.generation_buffers(trainer):
@@ -46,8 +54,9 @@ def fixed_size_reason(
         )
     if trainer.accelerator.split_batches:
         return "with split_batches=True, the Trainer's batch size does not apply to a single rank"
-    is_indexed = skipping.is_indexed(_base(loader))
-    if is_indexed and not is_resizable and not _can_redistribute(loader, script):
+    if is_resizable:
+        return None
+    if skipping.is_indexed(_base(loader)) and not _can_redistribute(loader, script):
         return (
             "the Trainer's batches may depend on the world size or the accumulation, as they do "
             "with group_by_length or a custom sampler or loader"

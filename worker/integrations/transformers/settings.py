@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator
 from typing import Any
 
 from reknit._utils.errors import UsageError
+from reknit._utils.optional_classes import class_if_imported
 
 
 def reject_unsupported(trainer: Any) -> None:
@@ -43,11 +43,11 @@ def inexact_settings(trainer: Any) -> Iterator[str]:
     """
     if getattr(trainer.data_collator, "seed", None) is not None:
         yield "the data collator has its own seed, and its generator is not saved; remove that seed"
-    streaming_dataset = getattr(sys.modules.get("datasets"), "IterableDataset", ())
-    if (
-        isinstance(trainer.train_dataset, streaming_dataset)
-        and trainer.accelerator.use_stateful_dataloader
-    ):
+
+    is_streaming = isinstance(
+        trainer.train_dataset, class_if_imported("datasets", "IterableDataset")
+    )
+    if is_streaming and trainer.accelerator.use_stateful_dataloader:
         yield (
             "if the streaming dataset is shuffled, a resume skips the samples that were in its "
             "shuffle buffer"

@@ -57,7 +57,9 @@ class BufferedGenerations:
             self._restored_names = list(saved["buffers"])
 
     def discard_if_incomplete(self, is_true_on_all: Callable[[bool], bool]) -> None:
-        """Undo a restore unless all ranks had saved their buffers, because all ranks must take part in a generation.
+        """Undo a restore unless all ranks had saved their buffers.
+
+        If one rank generates completions again, all ranks must take part.
 
         This is collective, unlike :meth:`load_state_dict`, because the ranks may load their items
         in different orders.
@@ -87,15 +89,18 @@ class BufferedGenerations:
 def stateful_attributes(
     trainer: Any, declared: Iterable[Any], warn: Callable[[str], None]
 ) -> dict[str, Any]:
-    """Return the Trainer's further objects with ``state_dict()``, such as a second optimizer, by item name."""
+    """Return the Trainer's undeclared objects with ``state_dict()``, such as a second optimizer."""
     seen = {id(unwrap_optimizer(item)) for item in (*declared, trainer.optimizer)}
-    found = {}
+    items = {}
     for name, value in vars(trainer).items():
-        is_handled = name in _STANDARD_ATTRIBUTES or isinstance(value, nn.Module | TrainerCallback)
+        if name in _STANDARD_ATTRIBUTES or isinstance(value, nn.Module | TrainerCallback):
+            continue
         item = unwrap_optimizer(value)
-        if is_handled or not has_state_dict(type(item)) or is_data_source(item) or id(item) in seen:
+        is_stateful = has_state_dict(type(item)) and not is_data_source(item)
+        if not is_stateful or id(item) in seen:
             continue
         seen.add(id(item))
+
         try:
             problem = _serialization_problem(accessors(item).read(), name)
         except Exception as error:  # noqa: BLE001 - The script itself may never call this method.
@@ -103,8 +108,8 @@ def stateful_attributes(
         if problem:
             warn(f"trainer.{name} is not saved, because {problem}")
         else:
-            found[f"trainer_{name}"] = item
-    return found
+            items[f"trainer_{name}"] = item
+    return items
 
 
 def _serialization_problem(value: object, path: str) -> str | None:

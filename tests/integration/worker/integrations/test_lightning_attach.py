@@ -50,6 +50,44 @@ def test_probe_names_a_missing_attribute(package: Any) -> None:
         _compat.probe(trainer)
 
 
+@pytest.mark.parametrize("name", ["_data_parallel_size", "_tensor_parallel_size"])
+def test_probe_rejects_a_mesh_size_that_ignores_its_argument(
+    package: Any, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    constant = property(lambda _: "auto", lambda *_: None)
+    monkeypatch.setattr(package.strategies.ModelParallelStrategy, name, constant, raising=False)
+    with pytest.raises(UsageError, match=name):
+        _compat.probe(package.Trainer(accelerator="cpu"))
+
+
+def test_lightning_builds_its_mesh_from_the_changed_size(
+    package: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    strategy = package.strategies.ModelParallelStrategy(tensor_parallel_size=3)
+    assert _compat.mesh_shape(strategy) == (None, 3)
+    _compat.set_data_parallel_size(strategy, 5)
+    package.Trainer(accelerator="cpu", strategy=strategy)
+
+    # Lightning names both sizes when they do not match the world size, which needs no group.
+    monkeypatch.setattr(strategy, "_setup_distributed", lambda: None)
+    with pytest.raises(RuntimeError, match=r"data_parallel_size=5.*tensor_parallel_size=3"):
+        strategy.setup_environment()
+
+
+def test_validation_by_time_is_detected_and_probed(package: Any) -> None:
+    assert not _compat.validates_by_time(package.Trainer(accelerator="cpu", val_check_interval=3))
+    if package.__version__.startswith("2.5."):
+        return  # Lightning 2.5 has no such intervals.
+
+    trainer = package.Trainer(accelerator="cpu", val_check_interval={"minutes": 1})
+    _compat.probe(trainer)
+    assert _compat.validates_by_time(trainer)
+
+    del trainer._val_check_time_interval
+    with pytest.raises(UsageError, match="_val_check_time_interval"):
+        _compat.probe(trainer)
+
+
 def test_generator_of_a_wrapped_sampler_is_found(package: Any) -> None:
     wrapper = package.trainer.connectors.data_connector.DistributedSamplerWrapper
     sampler = RandomSampler(range(8), generator=torch.Generator())
