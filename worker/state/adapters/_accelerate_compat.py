@@ -7,6 +7,8 @@ from typing import Any
 
 from reknit._utils.errors import UsageError
 
+_UNSPECIFIED_PROCESSES = -1
+
 
 def prepared_loaders(accelerator: Any) -> list[Any]:
     """Return the loaders that an ``Accelerator`` has prepared, in that order."""
@@ -19,7 +21,7 @@ def prepared_schedulers(accelerator: Any) -> list[Any]:
 
 
 def launch_arguments(launch: Any, path: str) -> tuple[Any, Any]:
-    """Return the arguments that ``accelerate launch`` derives from a configuration file, and the file's contents.
+    """Return the arguments of ``accelerate launch`` for a configuration file, and its contents.
 
     ``launch`` is the module ``accelerate.commands.launch``.
     """
@@ -28,10 +30,12 @@ def launch_arguments(launch: Any, path: str) -> tuple[Any, Any]:
             raise UsageError(
                 f"this version of Accelerate has no {name}; upgrade reknit, or downgrade Accelerate"
             )
+
     args = launch.launch_command_parser().parse_args([f"--config_file={path}", "script"])
-    if getattr(launch.load_config_from_file(path), "num_processes", None) == -1:
+    if getattr(launch.load_config_from_file(path), "num_processes", None) == _UNSPECIFIED_PROCESSES:
         # Accelerate requires a number, and divides the CPU threads by it.
         args.num_processes = os.cpu_count()
+
     args, config, has_mixed_precision = launch._validate_launch_command(args)  # noqa: SLF001
     if args.use_deepspeed:
         fields = list(config.deepspeed_config)
@@ -42,10 +46,11 @@ def launch_arguments(launch: Any, path: str) -> tuple[Any, Any]:
 
 
 def _prepared(accelerator: Any, name: str) -> list[Any]:
-    if not isinstance(found := getattr(accelerator, name, None), list):
+    objects = getattr(accelerator, name, None)
+    if not isinstance(objects, list):
         raise UsageError(
             "State cannot save an Accelerator with this version of Accelerate, because it has no "
             f"list {name}",
             hint="upgrade reknit, or install an earlier version of Accelerate",
         )
-    return found
+    return objects

@@ -51,8 +51,8 @@ def is_known_optimizer(optimizer: object) -> bool:
     return type(optimizer).__name__ in _OPTIMIZERS
 
 
-def probe(engine: Any) -> str:
-    """Return the first private API that an engine with a known optimizer lacks, or an empty string."""
+def probe(engine: Any) -> str | None:
+    """Return the first private API that an engine with a known optimizer lacks, if any."""
     try:
         master_weights(engine.optimizer)
         has_gradients(engine)
@@ -60,11 +60,11 @@ def probe(engine: Any) -> str:
         read_optimizer(engine.optimizer)
     except (AttributeError, KeyError) as error:
         return f"{type(error).__name__}: {error}"
-    if engine.zero_optimization_stage() == 3 and not all(
-        map(is_partitioned, engine.module.parameters())
-    ):
+
+    is_stage_3 = engine.zero_optimization_stage() == 3
+    if is_stage_3 and not all(map(is_partitioned, engine.module.parameters())):
         return "a parameter has no ds_tensor"
-    return ""
+    return None
 
 
 def is_partitioned(parameter: torch.Tensor) -> bool:
@@ -73,7 +73,7 @@ def is_partitioned(parameter: torch.Tensor) -> bool:
 
 
 def local_weights(parameter: Any) -> torch.Tensor:
-    """Return this rank's partition of a parameter in ZeRO stage 3, and otherwise the whole parameter."""
+    """Return this rank's partition of a parameter in ZeRO stage 3, or else the whole parameter."""
     weights: torch.Tensor = parameter.ds_tensor if is_partitioned(parameter) else parameter
     return weights.detach()
 
@@ -90,24 +90,26 @@ def has_gradients(engine: Any) -> bool:
 
 
 def forced_boundary(engine: Any) -> bool | None:
-    """Return the last argument of ``set_gradient_accumulation_boundary()``, or ``None`` if it was never called."""
+    """Return the last argument of ``set_gradient_accumulation_boundary()``, if it was called."""
     boundary: bool | None = engine._is_gradient_accumulation_boundary
     return boundary
 
 
 def read_optimizer(optimizer: Any) -> dict[str, Any]:
-    """Return the parts of an optimizer's state that change during training, without the objects that need pickle."""
+    """Return the parts of an optimizer's state that change during training.
+
+    The result has no objects that need pickle.
+    """
     state = optimizer.state_dict()
+    partitions = {key: state[key] for key in _kind(optimizer).keys}
+    saved = {"partitions": partitions, "loss_scaler": {}, "autocast_scaler": {}}
+
     scaler = state.get("loss_scaler")
-    autocast_scaler = optimizer.torch_autocast_gradscaler
-    is_dynamic = scaler is not None and scaler.dynamic
-    return {
-        "partitions": {key: state[key] for key in _kind(optimizer).keys},
-        "loss_scaler": {name: getattr(scaler, name) for name in _SCALER_FIELDS}
-        if is_dynamic
-        else {},
-        "autocast_scaler": {} if autocast_scaler is None else autocast_scaler.state_dict(),
-    }
+    if scaler is not None and scaler.dynamic:
+        saved["loss_scaler"] = {name: getattr(scaler, name) for name in _SCALER_FIELDS}
+    if optimizer.torch_autocast_gradscaler is not None:
+        saved["autocast_scaler"] = optimizer.torch_autocast_gradscaler.state_dict()
+    return saved
 
 
 def load_optimizer(optimizer: Any, saved: dict[str, Any]) -> None:

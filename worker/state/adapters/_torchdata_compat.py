@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-import sys
 from typing import Any
+
+from reknit._utils.optional_classes import class_if_imported
 
 
 def is_unstarted_loader(item: object) -> bool:
@@ -17,7 +18,7 @@ def is_unstarted_loader(item: object) -> bool:
 
 
 def pending_state(loader: Any) -> dict[str, Any]:
-    """Return the state that an unstarted ``StatefulDataLoader`` will start from, which may be empty."""
+    """Return the state, possibly empty, from which an unstarted loader will start."""
     return loader.next_iter_state or {}
 
 
@@ -30,4 +31,4 @@ def set_pending_state(loader: Any, state: dict[str, Any]) -> None:
 
 
 def _loader_class() -> Any:
-    return getattr(sys.modules.get("torchdata.stateful_dataloader"), "StatefulDataLoader", ())
+    return class_if_imported("torchdata.stateful_dataloader", "StatefulDataLoader")

@@ -5,38 +5,40 @@ Importing this module does not import Accelerate.
 
 from __future__ import annotations
 
-import sys
 from typing import Any
+
+from reknit._utils.optional_classes import class_if_imported
 
 from . import _accelerate_compat
 
 
 def is_accelerator(item: object) -> bool:
     """Return whether an object is an ``accelerate.Accelerator``."""
-    return isinstance(item, _class("accelerate.accelerator", "Accelerator"))
+    return isinstance(item, class_if_imported("accelerate.accelerator", "Accelerator"))
 
 
 def is_prepared_optimizer(item: object) -> bool:
     """Return whether an object is an optimizer that an ``Accelerator`` has wrapped."""
-    return isinstance(item, _class("accelerate.optimizer", "AcceleratedOptimizer"))
+    return isinstance(item, class_if_imported("accelerate.optimizer", "AcceleratedOptimizer"))
 
 
 def unwrap_optimizer(item: Any) -> Any:
     """Return the optimizer inside Accelerate's wrappers. Any other object is returned as it is."""
-    return unwrap_optimizer(item.optimizer) if is_prepared_optimizer(item) else item
+    while is_prepared_optimizer(item):
+        item = item.optimizer
+    return item
 
 
 def read(accelerator: Any) -> dict[str, Any]:
-    """Return the accumulation counter, the state of the gradient scaler, and the shuffling state of each loader."""
+    """Return the accumulation counter, the gradient scaler, and how each loader shuffles."""
     loaders = _accelerate_compat.prepared_loaders(accelerator)
+    scaler_state = None if accelerator.scaler is None else accelerator.scaler.state_dict()
     return {
         "step": accelerator.step,
         "accumulation_steps": accelerator.gradient_accumulation_steps,
-        "scaler": None if accelerator.scaler is None else accelerator.scaler.state_dict(),
+        "scaler": scaler_state,
         "epochs": [getattr(loader, "iteration", 0) for loader in loaders],
-        "generators": [
-            None if one is None else one.get_state() for one in map(_generator, loaders)
-        ],
+        "generators": [_generator_state(loader) for loader in loaders],
     }
 
 
@@ -47,12 +49,14 @@ def load(accelerator: Any, state: dict[str, Any]) -> None:
     accelerator.step = state["step"] * now // before
     if accelerator.scaler is not None and state["scaler"]:
         accelerator.scaler.load_state_dict(state["scaler"])
+
     # A loader that the script prepares inside its loop does not exist yet, and starts from zero
     # anyway.
     loaders = _accelerate_compat.prepared_loaders(accelerator)
     for loader, epoch, saved in zip(loaders, state["epochs"], state["generators"], strict=False):
         loader.iteration = epoch
-        if saved is not None and (generator := _generator(loader)) is not None:
+        generator = _generator(loader)
+        if saved is not None and generator is not None:
             generator.set_state(saved)
 
 
@@ -61,5 +65,6 @@ def _generator(loader: Any) -> Any:
     return getattr(loader, "synchronized_generator", None)
 
 
-def _class(module: str, name: str) -> Any:
-    return getattr(sys.modules.get(module), name, ())
+def _generator_state(loader: Any) -> Any:
+    generator = _generator(loader)
+    return None if generator is None else generator.get_state()

@@ -17,6 +17,7 @@ import torch.distributed as dist
 from torch import nn
 
 from reknit._utils.errors import UsageError
+from reknit._utils.optional_classes import class_if_imported
 from reknit.worker.state.tensors import module_extras
 
 from . import _deepspeed_compat
@@ -27,38 +28,31 @@ _COUNTERS = ("global_steps", "global_samples", "micro_steps", "skipped_steps")
 
 def is_engine(item: object) -> bool:
     """Return whether an object is a ``DeepSpeedEngine``."""
-    return isinstance(
-        item, getattr(sys.modules.get("deepspeed.runtime.engine"), "DeepSpeedEngine", ())
-    )
+    return isinstance(item, class_if_imported("deepspeed.runtime.engine", "DeepSpeedEngine"))
 
 
 def stand_in(item: Any, declared: Iterable[Any]) -> Any:
-    """Return the object whose state is saved for one of the ``declared`` items, which is usually the item itself."""
-    if "deepspeed" not in sys.modules or not isinstance(
-        item, (nn.Module, torch.optim.Optimizer, _optimizer_class())
-    ):
+    """Return the object to save for one of the ``declared`` items, usually the item itself."""
+    if "deepspeed" not in sys.modules:
+        return item
+    if not isinstance(item, (nn.Module, torch.optim.Optimizer, _optimizer_class())):
         return item
     if is_engine(item):
         return EngineState(item)
+
     unwrapped = unwrap_optimizer(item)
     for engine in filter(is_engine, declared):
-        if any(
-            unwrapped is part
-            for part in (engine.module, engine.optimizer, getattr(engine, "basic_optimizer", None))
-        ):
+        parts = (engine.module, engine.optimizer, getattr(engine, "basic_optimizer", None))
+        if any(unwrapped is part for part in parts):
             return _SavedWithEngine()
     return item
 
 
 def reject_part_of_engine(name: str, item: object) -> None:
-    """Raise ``UsageError`` if a result of :func:`stand_in` has state that only its engine gives access to."""
+    """Raise ``UsageError`` if a result of :func:`stand_in` can only be saved with its engine."""
     if "deepspeed" not in sys.modules:
         return
-    needs_engine = isinstance(item, nn.Module) and (
-        any(map(is_engine, item.modules()))
-        or any(map(_deepspeed_compat.is_partitioned, item.parameters()))
-    )
-    if needs_engine or isinstance(unwrap_optimizer(item), _optimizer_class()):
+    if _is_managed_module(item) or isinstance(unwrap_optimizer(item), _optimizer_class()):
         raise UsageError(
             f"State cannot save {name}, because DeepSpeed manages its state",
             hint=(
@@ -70,7 +64,10 @@ def reject_part_of_engine(name: str, item: object) -> None:
 
 
 class EngineState:
-    """This rank's share of an engine: weights, buffers, optimizer partitions, loss scaler, scheduler and counters."""
+    """This rank's share of an engine.
+
+    It consists of the weights, buffers, optimizer partitions, loss scaler, scheduler and counters.
+    """
 
     def __init__(self, engine: Any) -> None:
         self._engine = engine
@@ -85,8 +82,10 @@ class EngineState:
         ]
 
     def optimizer_state(self) -> Any:
-        """Return the optimizer's state, by the partition of the master weights that it belongs to."""
-        return {} if self._unsupported_feature() else self._engine.optimizer.optimizer.state
+        """Return the optimizer's state for each partition of the master weights."""
+        if self._unsupported_feature():
+            return {}
+        return self._engine.optimizer.optimizer.state
 
     def is_accumulating(self) -> bool:
         """Return whether DeepSpeed holds accumulated gradients, which :meth:`state_dict` omits."""
@@ -105,17 +104,19 @@ class EngineState:
         self._check_supported()
         engine = self._engine
         entries = engine.module.state_dict(keep_vars=True)
+        non_parameters = {
+            key: value for key, value in entries.items() if not isinstance(value, nn.Parameter)
+        }
+        scheduler_state = None if engine.lr_scheduler is None else engine.lr_scheduler.state_dict()
         return {
             "settings": self._settings(),
             # Below stage 3, the weights are equal on all ranks. They come first, so that the ranks
             # can share them.
             "weights": self._weights(),
-            "module": {
-                key: value for key, value in entries.items() if not isinstance(value, nn.Parameter)
-            },
+            "module": non_parameters,
             "extras": module_extras.read(engine.module, gradients=False),
             "optimizer": _deepspeed_compat.read_optimizer(engine.optimizer),
-            "scheduler": None if engine.lr_scheduler is None else engine.lr_scheduler.state_dict(),
+            "scheduler": scheduler_state,
             "counters": {name: getattr(engine, name) for name in _COUNTERS},
             "boundary": _deepspeed_compat.forced_boundary(engine),
         }
@@ -134,6 +135,7 @@ class EngineState:
         engine = self._engine
         weights = self._weights()
         self._check_matches(state, weights)
+
         is_partitioned = engine.zero_optimization_partition_weights()
         if is_partitioned:
             # Releases the gathered weights, which become stale.
@@ -143,9 +145,11 @@ class EngineState:
             tensor.copy_(state["weights"][name])
         if is_partitioned:
             engine.optimizer.checkpoint_event_epilogue()
+
         module_extras.load_buffers(engine.module, state["extras"], transient=True)
         engine.module.load_state_dict(state["module"], strict=False)
         module_extras.load_flags(engine.module, state["extras"])
+
         if state["scheduler"] is not None:
             engine.lr_scheduler.load_state_dict(state["scheduler"])
         for name, value in state["counters"].items():
@@ -155,8 +159,8 @@ class EngineState:
 
     def _weights(self) -> dict[str, torch.Tensor]:
         return {
-            name: _deepspeed_compat.local_weights(one)
-            for name, one in self._engine.module.named_parameters()
+            name: _deepspeed_compat.local_weights(parameter)
+            for name, parameter in self._engine.module.named_parameters()
         }
 
     def _settings(self) -> dict[str, Any]:
@@ -169,25 +173,25 @@ class EngineState:
             "the optimizer class": type(engine.optimizer).__name__,
             "the scheduler class": type(engine.lr_scheduler).__name__,
             "the size of the partitions": [
-                one.numel() for one in _deepspeed_compat.master_weights(engine.optimizer)
+                partition.numel()
+                for partition in _deepspeed_compat.master_weights(engine.optimizer)
             ],
         }
 
     def _check_matches(self, state: dict[str, Any], weights: dict[str, torch.Tensor]) -> None:
         for name, now in self._settings().items():
-            if (before := state["settings"][name]) != now:
+            before = state["settings"][name]
+            if before != now:
                 raise ValueError(
                     f"{name} of a DeepSpeed engine cannot change, but it was {before} and is now "
                     f"{now}"
                 )
-        saved, live = (
-            {(name, one.shape) for name, one in side.items()}
-            for side in (state["weights"], weights)
-        )
-        if different := saved ^ live:
-            raise ValueError(
-                f"the parameter {min(different)[0]} is missing, is new, or has another shape"
-            )
+
+        saved = {(name, tensor.shape) for name, tensor in state["weights"].items()}
+        live = {(name, tensor.shape) for name, tensor in weights.items()}
+        if saved != live:
+            name, _ = min(saved ^ live)
+            raise ValueError(f"the parameter {name} is missing, is new, or has another shape")
 
     def _check_supported(self) -> None:
         if feature := self._unsupported_feature():
@@ -209,20 +213,23 @@ class EngineState:
                 ),
             )
 
-    def _unsupported_feature(self) -> str:
+    def _unsupported_feature(self) -> str | None:
         engine = self._engine
         offloads = engine.zero_offload_optimizer(), engine.zero_offload_param()
+        offload_devices = [offload.device for offload in offloads if offload is not None]
+        has_known_optimizer = _deepspeed_compat.is_known_optimizer(engine.optimizer)
         features = {
             "ZeRO stage 0": not engine.zero_optimization(),
-            f"the optimizer {type(engine.optimizer).__name__}": not _deepspeed_compat.is_known_optimizer(
-                engine.optimizer
-            ),
-            "offloading to NVMe": any(one is not None and one.device == "nvme" for one in offloads),
+            f"the optimizer {type(engine.optimizer).__name__}": not has_known_optimizer,
+            "offloading to NVMe": "nvme" in offload_devices,
             "elastic_checkpoint": engine.zero_elastic_checkpoint(),
             "curriculum learning": engine.curriculum_learning_enabled(),
             "random layerwise token dropping": engine.random_ltd_enabled(),
         }
-        return next((name for name, is_used in features.items() if is_used), "")
+        for name, is_used in features.items():
+            if is_used:
+                return name
+        return None
 
 
 class _SavedWithEngine:
@@ -235,5 +242,12 @@ class _SavedWithEngine:
         pass
 
 
+def _is_managed_module(item: object) -> bool:
+    if not isinstance(item, nn.Module):
+        return False
+    contains_engine = any(map(is_engine, item.modules()))
+    return contains_engine or any(map(_deepspeed_compat.is_partitioned, item.parameters()))
+
+
 def _optimizer_class() -> Any:
-    return getattr(sys.modules.get("deepspeed.runtime.base_optimizer"), "DeepSpeedOptimizer", ())
+    return class_if_imported("deepspeed.runtime.base_optimizer", "DeepSpeedOptimizer")

@@ -1,4 +1,4 @@
-"""Serializes the items of a ``State`` to a list of tensors plus metadata, without affecting training."""
+"""Serializes the items of a ``State`` to tensors and metadata, without affecting training."""
 
 from __future__ import annotations
 
@@ -49,9 +49,13 @@ class CapturedState:
 
 
 def capture(items: Items, values: Mapping[str, Any], *, gradients: bool = True) -> CapturedState:
-    """Serialize ``values``, which are some or all of ``items`` and further plain values, without copying tensors.
+    """Serialize values without copying their tensors.
 
-    Ring mode omits the ``gradients``, because it saves only between two optimizer steps.
+    Args:
+        items: The items of the ``State``.
+        values: Some or all of these items, and further plain values.
+        gradients: Whether to include gradients. Ring mode saves only between optimizer steps, and
+            omits them.
 
     Raises:
         StateError: If a value cannot be serialized, or if reading it changes an optimizer. The
@@ -61,12 +65,11 @@ def capture(items: Items, values: Mapping[str, Any], *, gradients: bool = True) 
     with random_state.preserved(encoder.accelerator):  # A `state_dict()` may draw random numbers.
         # Modules come first. After an evaluation, FSDP2 shows unsharded parameters until
         # `state_dict()` is called, and `get_optimizer_state_dict` would not recognize them.
-        for name, item in sorted(
-            values.items(), key=lambda entry: not isinstance(entry[1], nn.Module)
-        ):
+        modules_first = sorted(values, key=lambda name: not isinstance(values[name], nn.Module))
+        for name in modules_first:
             with _rejecting_optimizer_initialization(name):
                 try:
-                    encoder.add(name, items.stand_in(item))
+                    encoder.add(name, items.stand_in(values[name]))
                 except StateError as error:
                     raise StateError(f"State cannot save {name}: {error}", hint=_HINT) from None
     return encoder.finish()
@@ -74,7 +77,7 @@ def capture(items: Items, values: Mapping[str, Any], *, gradients: bool = True) 
 
 @contextmanager
 def _rejecting_optimizer_initialization(name: str) -> Iterator[None]:
-    """Raise ``StateError`` if the enclosed code creates the state of an optimizer by calling its ``step()``.
+    """Raise ``StateError`` if the enclosed code creates an optimizer's state through ``step()``.
 
     ``get_optimizer_state_dict`` does that for an optimizer that has not stepped yet, which advances
     Adam's step count.
@@ -86,7 +89,10 @@ def _rejecting_optimizer_initialization(name: str) -> Iterator[None]:
 
     with register_optimizer_step_pre_hook(record), register_optimizer_step_post_hook(record):
         yield
-    if sizes[::2] != sizes[1::2]:
+
+    before_steps = sizes[::2]
+    after_steps = sizes[1::2]
+    if before_steps != after_steps:
         raise StateError(
             f"{name}.state_dict() called step() on an optimizer that has not been used yet, which "
             "changes training",
@@ -120,53 +126,53 @@ class _ItemEncoder:
         deepspeed_items.reject_part_of_engine(name, item)
         first = len(self._stored)
         self._in_plain_container = False
+
         if isinstance(item, nn.Module):
             state = self._encode(item.state_dict(), name)
-            coded = [
-                "module",
-                state,
-                self._encode(module_extras.read(item, gradients=self._gradients), name),
-            ]
+            extras = module_extras.read(item, gradients=self._gradients)
+            coded = ["module", state, self._encode(extras, name)]
         elif _torchdata_compat.is_unstarted_loader(item):
             coded = ["unstarted loader", self._encode(_torchdata_compat.pending_state(item), name)]
         elif needs_object(item):
-            coded = [
-                "generator" if is_generator(item) else "object",
-                self._encode(accessors(item).read(), name),
-            ]
+            kind = "generator" if is_generator(item) else "object"
+            coded = [kind, self._encode(accessors(item).read(), name)]
         else:
-            is_declared = name in self._items.declared and self._items.declared[name] is item
-            self._in_plain_container = not isinstance(item, torch.Tensor)
-            coded = ["declared value" if is_declared else "value", self._encode(item, name)]
-            if (
-                self._gradients
-                and is_declared
-                and isinstance(item, torch.Tensor)
-                and item.requires_grad
-                and item.is_leaf
-            ):
-                coded.append(self._encode(item.grad, f"{name}.grad"))
+            coded = self._encode_plain_value(name, item)
+
         if isinstance(item, torch.optim.Optimizer):
             self._optimizer_indices += range(first, len(self._stored))
         self._coded[name] = coded
 
     def finish(self) -> CapturedState:
         shards = filter(has_plain_data, map(local, self._items.parameters()))
-        parameters = [self._indices.get(identity(shard)) for shard in shards]
+        keys = map(identity, shards)
+        parameters = tuple(self._indices[key] for key in keys if key in self._indices)
+        stand_ins = {name: self._items.stand_in(item) for name, item in self._items.values.items()}
         modules = self._items.modules()
+        parallel = tuple(name for name, module in modules.items() if is_parallel(module))
+
         description = Description(
             tensors=tuple(self._stored),
             items=self._coded,
-            parameters=tuple(index for index in parameters if index is not None),
+            parameters=parameters,
             grids=self._grids,
             aliases=self._aliases,
-            optimizers=optimizers.describe(
-                {name: self._items.stand_in(one) for name, one in self._items.values.items()}
-            ),
-            parallel=tuple(name for name, module in modules.items() if is_parallel(module)),
+            optimizers=optimizers.describe(stand_ins),
+            parallel=parallel,
             configurations={name: config_files(module) for name, module in modules.items()},
         )
         return CapturedState(description, self._tensors, self._optimizer_indices, self._indices)
+
+    def _encode_plain_value(self, name: str, value: Any) -> list[Any]:
+        self._in_plain_container = not isinstance(value, torch.Tensor)
+        is_declared = name in self._items.declared and self._items.declared[name] is value
+        if not is_declared:
+            return ["value", self._encode(value, name)]
+
+        coded = ["declared value", self._encode(value, name)]
+        if self._gradients and _is_trainable(value):
+            coded.append(self._encode(value.grad, f"{name}.grad"))
+        return coded
 
     def _encode(self, value: Any, path: str) -> Any:
         # Storing the encoder would form a reference cycle, which would keep the gradients allocated
@@ -174,37 +180,43 @@ class _ItemEncoder:
         return Encoder(self._take).encode(value, path)
 
     def _take(self, tensor: Any, path: str) -> int:
-        if self._in_plain_container and tensor.requires_grad and tensor.is_leaf:
+        """Collect a tensor and return its index, which tied tensors share."""
+        if self._in_plain_container and _is_trainable(tensor):
             raise StateError(
                 f"{path} is a parameter in a plain container, where its gradient would not be saved"
             )
         shard = local(tensor)
         check_tensor(shard, path)
-        key = path if is_dtensor(tensor) and not shard.numel() else identity(shard)
+
+        is_empty_shard = is_dtensor(tensor) and not shard.numel()
+        key = path if is_empty_shard else identity(shard)
         index = self._indices.setdefault(key, len(self._stored))
         if index == len(self._stored):
             self._tensors.append(shard)
-            self._stored.append(
-                StoredTensor(
-                    path,
-                    dtype_name(shard.dtype),
-                    tuple(shard.shape),
-                    shard.device.type,
-                    shard.nbytes,
-                    declared_index=self._declared_indices.get(id(tensor), -1),
-                    device_offset=devices.offset(shard.device, self.accelerator),
-                    **(self._sharding(tensor, path) if is_dtensor(tensor) else {}),
-                )
-            )
+            self._stored.append(self._describe(tensor, shard, path))
         elif is_dtensor(tensor) and self._stored[index].sharded_like:
             self._aliases[path] = index
         return index
 
+    def _describe(self, tensor: Any, shard: torch.Tensor, path: str) -> StoredTensor:
+        optional_fields = self._sharding(tensor, path) if is_dtensor(tensor) else {}
+        if id(tensor) in self._declared_indices:
+            optional_fields["declared_index"] = self._declared_indices[id(tensor)]
+        return StoredTensor(
+            path,
+            dtype_name(shard.dtype),
+            tuple(shard.shape),
+            shard.device.type,
+            shard.nbytes,
+            device_offset=devices.offset(shard.device, self.accelerator),
+            **optional_fields,
+        )
+
     def _sharding(self, tensor: Any, path: str) -> dict[str, Any]:
         if not self._templates:
             self._templates = {
-                (one.device_mesh, one.placements): name
-                for name, one in self._items.sharded_tensors()
+                (sharded.device_mesh, sharded.placements): name
+                for name, sharded in self._items.sharded_tensors()
             }
         template = self._templates.get((tensor.device_mesh, tensor.placements))
         if template is None:
@@ -221,10 +233,15 @@ class _ItemEncoder:
         }
 
 
+def _is_trainable(value: object) -> bool:
+    return isinstance(value, torch.Tensor) and value.requires_grad and value.is_leaf
+
+
 def identity(tensor: torch.Tensor) -> tuple[Any, ...]:
-    """Return a key that is equal for tied tensors, which ``state_dict()`` returns as distinct objects."""
+    """Return a key that is equal for tied tensors, even if they are distinct objects."""
     # Addresses would not do, because empty tensors and those of some devices have none.
-    view = (
+    return (
+        tensor.untyped_storage(),
         tensor.storage_offset(),
         tensor.shape,
         tensor.stride(),
@@ -232,4 +249,3 @@ def identity(tensor: torch.Tensor) -> tuple[Any, ...]:
         tensor.is_conj(),
         tensor.is_neg(),
     )
-    return tensor.untyped_storage(), *view

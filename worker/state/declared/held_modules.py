@@ -1,4 +1,4 @@
-"""Saves the modules that a Trainer holds besides its model, and all other parameters that it optimizes.
+"""Saves the modules and the optimized parameters that a Trainer has besides its model.
 
 Most held modules, such as a teacher or a reward model, never change and may be much larger than the
 trained model. A tensor is therefore saved only after its checksum has changed, or if it belongs to
@@ -7,7 +7,6 @@ a copy of the trained model.
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
@@ -16,6 +15,7 @@ import torch.distributed as dist
 import xxhash
 from torch import nn
 
+from reknit._utils.optional_classes import class_if_imported
 from reknit.checkpoint.formats.non_tensor_codec import has_plain_data
 from reknit.worker.state.adapters import _deepspeed_compat, deepspeed_items
 from reknit.worker.state.tensors.checksums import checksums
@@ -29,7 +29,7 @@ _MAX_CONTAINER_DEPTH = 2
 
 
 class HeldModules:
-    """An item of a ``State``.
+    """The item of a ``State`` that saves a Trainer's additional modules and parameters.
 
     It must be created before the first step, and before any weights are restored.
 
@@ -69,10 +69,12 @@ class HeldModules:
                     f"{path} is created during training, so it is not saved; create it before "
                     "training"
                 )
+
         # The Trainer of transformers clears only the gradients of its model, so other gradients
         # outlive a step.
         parameters = {
-            path: (one.detach(), _dense_gradient(one)) for path, one in self._optimized().items()
+            path: (parameter.detach(), _dense_gradient(parameter))
+            for path, parameter in self._optimized().items()
         }
         return {"modules": modules, "parameters": parameters}
 
@@ -83,6 +85,7 @@ class HeldModules:
         for path, tensors in self._tensors().items():
             if path in saved["modules"]:
                 self._load_module(path, tensors, saved["modules"][path])
+
         parameters = self._optimized()
         for path, (values, gradient) in saved["parameters"].items():
             parameter = parameters[path]
@@ -90,26 +93,26 @@ class HeldModules:
             parameter.grad = None if gradient is None else gradient.to(parameter.device)
 
     def restore_targets(self) -> dict[str, Any]:
-        """Return the tensors that :meth:`load_state_dict` overwrites, in the structure of :meth:`state_dict`."""
+        """Return the tensors that a restore overwrites, in the structure of :meth:`state_dict`."""
         modules = {}
         for path, tensors in self._tensors().items():
             whole = {
-                name: one
-                for name, one in tensors.items()
-                if not _deepspeed_compat.is_partitioned(one)
+                name: tensor
+                for name, tensor in tensors.items()
+                if not _deepspeed_compat.is_partitioned(tensor)
             }
-            modules[path] = {"changed": {name: one.detach() for name, one in whole.items()}}
+            modules[path] = {"changed": {name: tensor.detach() for name, tensor in whole.items()}}
         return {"modules": modules}
 
     def sharded_tensors(self) -> Iterator[tuple[str, Any]]:
         """Yield the path and the value of each DTensor of the modules."""
         for path, tensors in self._tensors().items():
-            yield from (
-                (f"{path}.{name}", tensor) for name, tensor in tensors.items() if is_dtensor(tensor)
-            )
+            for name, tensor in tensors.items():
+                if is_dtensor(tensor):
+                    yield f"{path}.{name}", tensor
 
     def _reproducible(self, tensors: Mapping[str, torch.Tensor]) -> dict[str, int]:
-        """Return the checksums of a module's initial tensors, except for those that copy the trained weights.
+        """Return the checksums of a module's tensors, except for copies of the trained weights.
 
         A restarted script may copy other weights, for example in a hook that runs again at the
         start of the epoch.
@@ -120,17 +123,16 @@ class HeldModules:
         }
         if not weights:
             return initial
-        models = [item for item in self._declared.values() if isinstance(item, nn.Module)]
-        for model in models:
-            _reshard(model)
-        parameters = [
-            one for model in models for one in model.parameters() if has_plain_data(_shard(one))
-        ]
-        trained = set(checksums([_shard(one) for one in parameters if one.requires_grad]))
-        frozen = set(checksums([_shard(one) for one in parameters if not one.requires_grad]))
+
+        parameters = list(self._declared_parameters())
+        trained = set(checksums([_shard(weight) for weight in parameters if weight.requires_grad]))
+        frozen = set(
+            checksums([_shard(weight) for weight in parameters if not weight.requires_grad])
+        )
         is_copy = weights <= trained | frozen
         if not is_copy:
             return initial
+
         constant = frozen - trained
         # An expanded buffer cannot be written, neither by the script nor by a restore.
         return {
@@ -138,6 +140,17 @@ class HeldModules:
             for name, value in initial.items()
             if value in constant or 0 in tensors[name].stride()
         }
+
+    def _declared_parameters(self) -> Iterator[torch.Tensor]:
+        for model in self._declared_modules():
+            _reshard(model)
+        for model in self._declared_modules():
+            for parameter in model.parameters():
+                if has_plain_data(_shard(parameter)):
+                    yield parameter
+
+    def _declared_modules(self) -> list[nn.Module]:
+        return [item for item in self._declared.values() if isinstance(item, nn.Module)]
 
     def _read_module(self, path: str, tensors: Mapping[str, torch.Tensor]) -> dict[str, Any]:
         initial = self._unchanged[path]
@@ -148,15 +161,12 @@ class HeldModules:
         sharded = {name for name, tensor in tensors.items() if is_dtensor(tensor)}
         if changed & sharded:
             changed |= sharded  # A resize needs the shards of all ranks, including empty ones.
+
         self._unchanged[path] = {
             name: checksum for name, checksum in current.items() if name not in changed
         }
-        return {
-            "changed": {
-                name: _deepspeed_compat.local_weights(tensors[name]) for name in sorted(changed)
-            },
-            "digests": _digests(tensors, self._unchanged[path]),
-        }
+        weights = {name: _deepspeed_compat.local_weights(tensors[name]) for name in sorted(changed)}
+        return {"changed": weights, "digests": _digests(tensors, self._unchanged[path])}
 
     def _load_module(
         self, path: str, tensors: Mapping[str, torch.Tensor], saved: Mapping[str, Any]
@@ -168,6 +178,7 @@ class HeldModules:
                 _overwrite(tensors[name], values)
             else:
                 self._warn(f"{path} has no tensor {name} yet; pass the module to State")
+
         # The hooks that a resume repeats may have changed the tensors since this object was
         # created.
         current = _checksums(
@@ -187,32 +198,29 @@ class HeldModules:
 
         The script may replace them during training.
         """
-        declared = (item for item in self._declared.values() if isinstance(item, nn.Module))
-        seen = {id(part) for module in declared for part in module.modules()}
-        found = {}
+        seen = {id(part) for module in self._declared_modules() for part in module.modules()}
+        modules = {}
         for owner_name, owner in self._owners.items():
             for name, value in list(getattr(owner, "__dict__", {}).items()):
-                for path, module in _find_modules(
-                    f"{owner_name}.{name}", value, _MAX_CONTAINER_DEPTH
-                ):
+                for path, module in _find_modules(f"{owner_name}.{name}", value):
                     if id(module) not in seen:
                         seen.update(map(id, module.modules()))
-                        found[path] = module
-        return found
+                        modules[path] = module
+        return modules
 
     def _tensors(self) -> dict[str, dict[str, torch.Tensor]]:
         """Return the parameters and buffers that can be saved, by module and name."""
-        found = {}
+        tensors = {}
         for path, module in self.modules().items():
             _reshard(module)
             declared = optimizers.saved_parameters(self._declared)
             named = (*module.named_parameters(), *module.named_buffers())
-            found[path] = {
-                name: one
-                for name, one in named
-                if id(one) not in declared and has_plain_data(_shard(one))
+            tensors[path] = {
+                name: tensor
+                for name, tensor in named
+                if id(tensor) not in declared and has_plain_data(_shard(tensor))
             }
-        return found
+        return tensors
 
     def _optimized(self) -> dict[str, torch.Tensor]:
         return optimizers.undeclared_parameters(self._declared)
@@ -221,43 +229,45 @@ class HeldModules:
 def name_by_class(objects: Iterable[Any]) -> dict[str, Any]:
     """Return objects by the name of their class and their number within that class."""
     groups: dict[str, list[Any]] = {}
-    for one in objects:
-        groups.setdefault(type(one).__name__, []).append(one)
+    for instance in objects:
+        groups.setdefault(type(instance).__name__, []).append(instance)
     return {
-        f"{name}-{number}": one
+        f"{name}-{number}": instance
         for name, group in groups.items()
-        for number, one in enumerate(group)
+        for number, instance in enumerate(group)
     }
 
 
-def _find_modules(path: str, value: Any, depth: int) -> Iterator[tuple[str, nn.Module]]:
+def _find_modules(
+    path: str, value: Any, depth: int = _MAX_CONTAINER_DEPTH
+) -> Iterator[tuple[str, nn.Module]]:
     kind = type(value)  # `isinstance` would run the code of a proxy.
     if issubclass(kind, nn.Module):
         yield path, value
     elif depth and issubclass(kind, list | tuple | dict) and len(value) <= _MAX_CONTAINER_LENGTH:
-        for key, element in list(value.items() if isinstance(value, dict) else enumerate(value)):
+        members = value.items() if isinstance(value, dict) else enumerate(value)
+        for key, element in list(members):
             if isinstance(key, str | int):
                 yield from _find_modules(f"{path}.{key}", element, depth - 1)
 
 
 def _reshard(module: nn.Module) -> None:
-    """Free the parameters that FSDP2 keeps gathered after a forward pass, as ``state_dict()`` does."""
-    sharded: Any = getattr(sys.modules.get("torch.distributed.fsdp"), "FSDPModule", ())
+    """Free the parameters that FSDP2 has kept gathered, as ``state_dict()`` does."""
+    sharded: Any = class_if_imported("torch.distributed.fsdp", "FSDPModule")
     for part in module.modules():
         if isinstance(part, sharded):
             part.reshard()
 
 
 def _shard(tensor: torch.Tensor) -> torch.Tensor:
-    return (
-        tensor if nn.parameter.is_lazy(tensor) else local(_deepspeed_compat.local_weights(tensor))
-    )
+    if nn.parameter.is_lazy(tensor):
+        return tensor
+    return local(_deepspeed_compat.local_weights(tensor))
 
 
 def _checksums(tensors: Mapping[str, torch.Tensor]) -> dict[str, int]:
-    return dict(
-        zip(tensors, checksums([_shard(tensor) for tensor in tensors.values()]), strict=True)
-    )
+    shards = [_shard(tensor) for tensor in tensors.values()]
+    return dict(zip(tensors, checksums(shards), strict=True))
 
 
 def _digests(tensors: Mapping[str, torch.Tensor], unchanged: Mapping[str, int]) -> tuple[str, str]:
@@ -266,24 +276,24 @@ def _digests(tensors: Mapping[str, torch.Tensor], unchanged: Mapping[str, int]) 
     Checksums depend on the layout.
     """
     world_size = dist.get_world_size() if dist.is_initialized() else 1
-    # Buffers, and the padding of DeepSpeed's partitions, may contain uninitialized memory.
-    names = [
-        name
-        for name, tensor in tensors.items()
-        if name in unchanged
-        and isinstance(tensor, nn.Parameter)
-        and not _deepspeed_compat.is_partitioned(tensor)
-    ]
+    names = [name for name in tensors if name in unchanged and _is_fully_initialized(tensors[name])]
     layout = world_size, [(name, tensors[name].device.type) for name in names]
     values = [unchanged[name] for name in names]
-    return xxhash.xxh3_64_hexdigest(repr(layout).encode()), xxhash.xxh3_64_hexdigest(
-        repr(values).encode()
-    )
+    layout_digest = xxhash.xxh3_64_hexdigest(repr(layout).encode())
+    values_digest = xxhash.xxh3_64_hexdigest(repr(values).encode())
+    return layout_digest, values_digest
+
+
+def _is_fully_initialized(tensor: torch.Tensor) -> bool:
+    # Buffers, and the padding of DeepSpeed's partitions, may contain uninitialized memory.
+    return isinstance(tensor, nn.Parameter) and not _deepspeed_compat.is_partitioned(tensor)
 
 
 def _dense_gradient(parameter: torch.Tensor) -> torch.Tensor | None:
     gradient = parameter.grad
-    return None if gradient is None or gradient.is_sparse else gradient
+    if gradient is None or gradient.is_sparse:
+        return None
+    return gradient
 
 
 def _overwrite(tensor: torch.Tensor, saved: torch.Tensor) -> None:

@@ -19,8 +19,8 @@ group.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Change:
-    """An option that the script has declared with a different value than the run that saved the state."""
+class OptionChange:
+    """An option whose declared value differs from that of the run that saved the state."""
 
     option: str
     group: int
@@ -30,14 +30,19 @@ class Change:
     def value_in(self, item: object) -> str | None:
         """Return the value that an optimizer or an engine currently has for this option."""
         groups = _groups(_optimizer(item))
-        return _value(groups[self.group], self.option) if self.group < len(groups) else None
+        if self.group >= len(groups):
+            return None
+        return _value(groups[self.group], self.option)
 
     def describe(self, name: str, current: str | None) -> str:
-        """Return the message for the user, given the item's name and its value after the first resumed step."""
-        where = f"{name} (parameter group {self.group})" if self.group else name
-        change = f"the script has changed {self.option} of {where} from {self.before} to {self.now}"
+        """Return a message, given the item's name and the value after the first resumed step."""
+        owner = name
+        if self.group > 0:
+            owner += f" (parameter group {self.group})"
+        change = f"the script has changed {self.option} of {owner} from {self.before} to {self.now}"
         if current == self.now:
             return f"{change}, and training continues with {self.now}"
+
         if current == self.before:
             effect = f"the resume has restored {self.before}"
         else:
@@ -45,7 +50,10 @@ class Change:
                 f"the resume has restored the saved value, so {self.now} applies only if your "
                 "schedule reads it"
             )
-        return f'warning: {change}, but {effect}; see "Change the learning rate" in docs/how-to/change-a-run.md'
+        return (
+            f"warning: {change}, but {effect}; "
+            'see "Change the learning rate" in docs/how-to/change-a-run.md'
+        )
 
 
 def read(item: object) -> Hyperparameters:
@@ -57,23 +65,30 @@ def read(item: object) -> Hyperparameters:
     defaults = getattr(optimizer, "defaults", None)
     if not isinstance(defaults, Mapping):
         return {}
+
     state = getattr(optimizer, "state", None)
     # The groups of an optimizer that has been loaded or stepped may be at any point of a schedule.
     is_new = isinstance(state, Mapping) and not state
-    sources = [defaults, *_groups(optimizer)] if is_new else [defaults]
+    sources = [defaults]
+    if is_new:
+        sources += _groups(optimizer)
     return {str(option): [_value(source, option) for source in sources] for option in defaults}
 
 
-def compare(saved: Hyperparameters, declared: Hyperparameters) -> Iterator[Change]:
+def compare(saved: Hyperparameters, declared: Hyperparameters) -> Iterator[OptionChange]:
     """Yield the first difference in each option.
 
     The parameter groups take precedence over the default.
     """
     for option in sorted(saved.keys() & declared.keys()):
         default, *groups = zip(saved[option], declared[option], strict=False)
-        for group, (before, now) in [*enumerate(groups), (0, default)]:
-            if before is not None and now is not None and before != now:
-                yield Change(option, group, before, now)
+        candidates = list(enumerate(groups))
+        candidates.append((0, default))  # A changed default is attributed to the first group.
+        for group, (before, now) in candidates:
+            if before is None or now is None:
+                continue
+            if before != now:
+                yield OptionChange(option, group, before, now)
                 break
 
 
@@ -89,8 +104,9 @@ def _groups(optimizer: object) -> list[dict[str, Any]]:
 
 
 def _value(group: Mapping[str, Any], option: str) -> str | None:
-    is_scheduled = option == "lr" and "initial_lr" in group
-    return _format(group.get("initial_lr" if is_scheduled else option))
+    if option == "lr" and "initial_lr" in group:  # A scheduler changes `lr` itself.
+        return _format(group["initial_lr"])
+    return _format(group.get(option))
 
 
 def _format(value: object) -> str | None:
@@ -105,5 +121,6 @@ def _format(value: object) -> str | None:
     if isinstance(value, numbers.Real):
         return f"{float(value):.6g}"
     if isinstance(value, list | tuple):
-        return f"({', '.join(str(_format(element)) for element in value)})"
+        elements = ", ".join(str(_format(element)) for element in value)
+        return f"({elements})"
     return None

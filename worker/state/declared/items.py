@@ -1,11 +1,10 @@
-"""The objects that a script declares in ``reknit.State``, and how the state of each kind is read and loaded."""
+"""The objects that a script declares in ``reknit.State``, and how each kind is read and loaded."""
 
 from __future__ import annotations
 
 import collections
 import functools
 import random
-import sys
 import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
@@ -17,6 +16,7 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 
 from reknit._compat import torch_internals
 from reknit._utils.errors import StateError, UsageError
+from reknit._utils.optional_classes import class_if_imported
 from reknit.worker.state.adapters import accelerate_items, deepspeed_items
 from reknit.worker.state.group import report
 from reknit.worker.state.tensors.dtensors import is_dtensor
@@ -37,9 +37,8 @@ class Accessors(NamedTuple):
 
 def has_state_dict(item: object) -> bool:
     """Return whether an object saves and loads its own state."""
-    return callable(getattr(item, "state_dict", None)) and callable(
-        getattr(item, "load_state_dict", None)
-    )
+    can_save = callable(getattr(item, "state_dict", None))
+    return can_save and callable(getattr(item, "load_state_dict", None))
 
 
 def is_generator(item: object) -> bool:
@@ -49,12 +48,12 @@ def is_generator(item: object) -> bool:
 
 def is_data_source(item: object) -> bool:
     """Return whether an object is a loader, a dataset, a sampler or an iterator."""
-    node_loader = getattr(sys.modules.get("torchdata.nodes"), "Loader", ())
+    node_loader = class_if_imported("torchdata.nodes", "Loader")
     return isinstance(item, (DataLoader, Dataset, Sampler, Iterator, node_loader))
 
 
 def accessors(item: Any) -> Accessors:
-    """Return the functions that read and load the state of a random generator or an object with ``state_dict()``."""
+    """Return the accessors of a random generator or of an object with ``state_dict()``."""
     if isinstance(item, random.Random):
         return Accessors(item.getstate, item.setstate)
     if isinstance(item, np.random.Generator):
@@ -73,13 +72,12 @@ def accessors(item: Any) -> Accessors:
 
 
 def _zero_redundancy_accessors(optimizer: Any) -> Accessors:
-    """Access only this rank's partition, because the public ``state_dict()`` needs all partitions on one rank."""
+    """Access only this rank's partition, because ``state_dict()`` needs all of them on one rank."""
 
     def read() -> dict[str, Any]:
-        options = [
-            {key: value for key, value in group.items() if key != "params"}
-            for group in optimizer.param_groups
-        ]
+        options = [dict(group) for group in optimizer.param_groups]
+        for group in options:
+            del group["params"]
         return {"partition": optimizer.optim.state_dict(), "param_groups": options}
 
     def load(state: dict[str, Any]) -> None:
@@ -101,7 +99,7 @@ class Items:
         # Weak references let the script free the device memory of an object by replacing it.
         self._replaced: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
         self._contained = {
-            name: [weakref.ref(tensor) for tensor in _contained_tensors(item, 0)]
+            name: [weakref.ref(tensor) for tensor in _contained_tensors(item)]
             for name, item in values.items()
         }
         self.declared: Mapping[str, Any] = collections.ChainMap(self._declared, self._replaced)
@@ -111,10 +109,10 @@ class Items:
         self._can_inspect_fsdp = True
         self.has_fixed_objects = False
         """Whether only plain values may be assigned, because ring mode has started to train."""
-        self.hyperparameters = {
-            name: found for name, item in values.items() if (found := hyperparameters.read(item))
-        }
+        self.hyperparameters: dict[str, hyperparameters.Hyperparameters] = {}
         """The hyperparameters that each optimizer had before its training started."""
+        for name, item in values.items():
+            self._record_hyperparameters(name, item)
 
     def assign(self, name: str, value: Any, *, in_loop: bool) -> None:
         """Replace an item, or add a new one.
@@ -124,11 +122,7 @@ class Items:
                 after a restart.
         """
         current = self.values.get(name)
-        if (
-            self.has_fixed_objects
-            and value is not current
-            and (needs_object(value) or needs_object(current))
-        ):
+        if self.has_fixed_objects and _changes_object(current, value):
             raise UsageError(
                 f"state.{name} cannot be assigned after ring.steps was called, because a worker "
                 "that joins later would not have that object",
@@ -147,21 +141,25 @@ class Items:
                     "intended step, as in `if state.step > 15:`"
                 ),
             )
-        if not in_loop and value is not current and (found := hyperparameters.read(value)):
-            self.hyperparameters[name] = found
+
+        if not in_loop and value is not current:
+            self._record_hyperparameters(name, value)
         self.replace(name, value)
+
+    def _record_hyperparameters(self, name: str, item: object) -> None:
+        if options := hyperparameters.read(item):
+            self.hyperparameters[name] = options
 
     def replace(self, name: str, value: Any) -> None:
         """Set an item without the checks of :meth:`assign`."""
         original = self._declared.get(name)
-        if original is not value and isinstance(
-            original, torch.Tensor | nn.Module | torch.optim.Optimizer
-        ):
+        holds_tensors = isinstance(original, torch.Tensor | nn.Module | torch.optim.Optimizer)
+        if holds_tensors and original is not value:
             self._replaced[name] = self._declared.pop(name)
         self.values[name] = value
 
     def contained_tensors(self, names: Iterable[str]) -> dict[int, torch.Tensor]:
-        """Return the tensors that the named containers held when they were declared and that still exist, by position.
+        """Return the surviving tensors that the named containers held initially, by position.
 
         The script may refer to these tensors directly, so they are restored in place.
         """
@@ -169,7 +167,10 @@ class Items:
         return {index: tensor for index, tensor in enumerate(tensors) if tensor is not None}
 
     def reject_fsdp1(self) -> None:
-        """Raise ``UsageError`` if an item uses FSDP1, whose ``state_dict()`` gathers the whole model on every rank."""
+        """Raise ``UsageError`` if an item uses FSDP1.
+
+        Its ``state_dict()`` gathers the whole model on every rank.
+        """
         for name, item in self.values.items():
             if _uses_fsdp1(item):
                 raise UsageError(
@@ -205,44 +206,42 @@ class Items:
         }
 
     def plain_values(self) -> dict[str, Any]:
-        """Return the items that are neither random generators nor objects with ``state_dict()``, by name."""
+        """Return the items that are neither generators nor objects with ``state_dict()``."""
         return {name: item for name, item in self.values.items() if not needs_object(item)}
 
     def lacks_optimizer(self) -> bool:
-        """Return whether the ``State`` has trainable parameters but no object that could be or hold an optimizer."""
-        others = (
-            item
-            for item in map(self.stand_in, self.values.values())
-            if not isinstance(item, nn.Module)
-        )
-        return any(parameter.requires_grad for parameter in self.parameters()) and not any(
-            map(has_state_dict, others)
-        )
+        """Return whether there are trainable parameters, but no item could hold an optimizer."""
+        if not any(parameter.requires_grad for parameter in self.parameters()):
+            return False
+        stand_ins = map(self.stand_in, self.values.values())
+        candidates = [item for item in stand_ins if not isinstance(item, nn.Module)]
+        return not any(map(has_state_dict, candidates))
 
     def lacks_accelerator(self) -> bool:
-        """Return whether the ``State`` has an optimizer that Accelerate has prepared, but not the ``Accelerator``."""
-        return (
-            any(map(accelerate_items.is_prepared_optimizer, self.values.values()))
-            and not self.has_accelerator()
-        )
+        """Return whether a prepared optimizer is declared without its ``Accelerator``."""
+        if self.has_accelerator():
+            return False
+        return any(map(accelerate_items.is_prepared_optimizer, self.values.values()))
 
     def has_accelerator(self) -> bool:
         """Return whether the ``State`` has an ``Accelerator``."""
         return any(map(accelerate_items.is_accelerator, self.values.values()))
 
     def has_unreduced_gradients(self) -> bool:
-        """Return whether an accumulation is in progress whose gradients a snapshot would omit, or a resize miscount."""
-        if any(
-            accelerate_items.is_accelerator(item) and not item.sync_gradients
-            for item in self.values.values()
-        ):
+        """Return whether Accelerate, DeepSpeed or FSDP2 is in the middle of an accumulation.
+
+        A snapshot would omit these gradients, or a resize would miscount them.
+        """
+        accelerators = filter(accelerate_items.is_accelerator, self.values.values())
+        if any(not accelerator.sync_gradients for accelerator in accelerators):
             return True
         if any(engine.is_accumulating() for engine in self.engines()):
             return True
+        if not self._can_inspect_fsdp:
+            return False
+
         try:
-            return self._can_inspect_fsdp and any(
-                map(torch_internals.has_unreduced_gradients, self.modules().values())
-            )
+            return any(map(torch_internals.has_unreduced_gradients, self.modules().values()))
         except AttributeError as error:
             self._can_inspect_fsdp = False
             report(
@@ -259,7 +258,7 @@ class Items:
         }
 
     def small_values(self) -> dict[str, Any]:
-        """Return the scalars and RNG states in the ``State``, which are cheap enough to record in every iteration."""
+        """Return the scalars and RNG states, which are cheap to record in every iteration."""
         scalars = {
             name: item
             for name, item in self.values.items()
@@ -276,37 +275,37 @@ class Items:
                 accessors(self.values[name]).load(value)
 
     def parameters(self) -> list[torch.Tensor]:
-        """Return the parameters of all modules and optimizers in the ``State``, without duplicates."""
-        found: list[torch.Tensor] = []
+        """Return the parameters of all declared modules and optimizers, without duplicates."""
+        parameters: list[torch.Tensor] = []
         for item in map(self.stand_in, self.values.values()):
             if isinstance(item, nn.Module | deepspeed_items.EngineState):
-                found += item.parameters()
+                parameters += item.parameters()
             elif isinstance(item, torch.optim.Optimizer):
-                found += (parameter for group in item.param_groups for parameter in group["params"])
-        return list({id(parameter): parameter for parameter in found}.values())
+                parameters += optimizers.parameters_of(item)
+        return list({id(parameter): parameter for parameter in parameters}.values())
 
     def tensors(self) -> Iterator[torch.Tensor]:
         """Yield the parameters, the buffers, and the tensors in plain values."""
         yield from self.parameters()
         for item in (*self.values.values(), *self.declared.values()):
-            yield from (
-                item.buffers() if isinstance(item, nn.Module) else _contained_tensors([item], 0)
-            )
+            if isinstance(item, nn.Module):
+                yield from item.buffers()
+            else:
+                yield from _contained_tensors([item])
 
     def accelerator(self) -> torch.device | None:
-        """Return the accelerator that holds the parameters, else the current CUDA device if in use, else None."""
+        """Return the accelerator of the parameters, or else the CUDA device in use, if any."""
         for parameter in self.parameters():
             if parameter.device.type not in ("cpu", "meta"):
                 return parameter.device
-        return (
-            torch.device("cuda", torch.cuda.current_device())
-            if torch.cuda.is_initialized()
-            else None
-        )
+        if torch.cuda.is_initialized():
+            return torch.device("cuda", torch.cuda.current_device())
+        return None
 
     def check_saved(self, names: Collection[str], required: Collection[str] = ()) -> None:
-        """Raise ``StateError`` if a ``required`` item, or one that was passed to ``State``, is not among ``names``."""
-        if missing := [name for name in (*self.declared_names, *required) if name not in names]:
+        """Raise ``StateError`` if ``names`` lacks a declared item or a ``required`` one."""
+        missing = [name for name in (*self.declared_names, *required) if name not in names]
+        if missing:
             raise StateError(
                 f"the saved state has no {', '.join(missing)}",
                 hint="declare the same items as in the run that saved it, or start a new run",
@@ -315,11 +314,9 @@ class Items:
     def sharded_tensors(self) -> Iterator[tuple[str, Any]]:
         """Yield the path and the value of each DTensor of the modules."""
         for name, module in sorted(self.modules().items()):
-            yield from (
-                (f"{name}.{key}", value)
-                for key, value in module.state_dict().items()
-                if is_dtensor(value)
-            )
+            for key, value in module.state_dict().items():
+                if is_dtensor(value):
+                    yield f"{name}.{key}", value
         for item in self.values.values():
             if isinstance(item, HeldModules):
                 yield from item.sharded_tensors()
@@ -330,35 +327,43 @@ def needs_object(item: object) -> bool:
     return has_state_dict(item) or is_generator(item) or accelerate_items.is_accelerator(item)
 
 
+def _changes_object(current: object, new: object) -> bool:
+    if new is current:
+        return False
+    return needs_object(new) or needs_object(current)
+
+
 def _uses_fsdp1(item: Any) -> bool:
     if accelerate_items.is_accelerator(item):
-        return getattr(getattr(item.state, "fsdp_plugin", None), "fsdp_version", None) == 1
+        plugin = getattr(item.state, "fsdp_plugin", None)
+        return getattr(plugin, "fsdp_version", None) == 1
+
     parts: list[object] = []
     if isinstance(item, nn.Module):
         parts = [*item.modules(), *item.parameters()]
     elif isinstance(item, torch.optim.Optimizer):
-        parts = [
-            parameter
-            for group in getattr(item, "param_groups", ())
-            for parameter in group["params"]
-        ]
-    fsdp = sys.modules.get("torch.distributed.fsdp")
-    kinds = (getattr(fsdp, "FullyShardedDataParallel", ()), getattr(fsdp, "FlatParameter", ()))
+        parts = list(optimizers.parameters_of(item))
+    kinds = (
+        class_if_imported("torch.distributed.fsdp", "FullyShardedDataParallel"),
+        class_if_imported("torch.distributed.fsdp", "FlatParameter"),
+    )
     return any(isinstance(part, kinds) for part in parts)
 
 
 def nested_tensors(value: Any, path: str, depth: int = 0) -> Iterator[tuple[str, torch.Tensor]]:
-    """Yield the path and the value of each tensor in nested containers, such as a batch or an optimizer's state."""
+    """Yield the path and the value of each tensor in nested containers, such as a batch."""
     if isinstance(value, torch.Tensor):
         yield path, value
     elif isinstance(value, list | tuple | Mapping) and depth < _MAX_NESTING:
-        for key, element in value.items() if isinstance(value, Mapping) else enumerate(value):
+        members = value.items() if isinstance(value, Mapping) else enumerate(value)
+        for key, element in members:
             yield from nested_tensors(element, f"{path}.{key}", depth + 1)
 
 
-def _contained_tensors(item: Any, depth: int) -> Iterator[torch.Tensor]:
+def _contained_tensors(item: Any, depth: int = 0) -> Iterator[torch.Tensor]:
     if depth and isinstance(item, torch.Tensor):
         yield item
     elif isinstance(item, list | tuple | dict | collections.deque) and depth < _MAX_NESTING:
-        for element in item.values() if isinstance(item, dict) else item:
+        elements = item.values() if isinstance(item, dict) else item
+        for element in elements:
             yield from _contained_tensors(element, depth + 1)

@@ -27,13 +27,13 @@ _MAX_CONTAINER_LENGTH = 16  # A longer container holds data, and not optimizers.
 
 
 class _StepHook:
-    """An optimizer hook.
+    """Records that an optimizer has stepped.
 
-    In a compiled step it only assigns a constant, because a value that it read needs a guard.
+    In a compiled step, the hook only assigns a constant, because reading a value would add a guard.
     """
 
     was_called = False
-    # As the latest step that was not compiled has left it.
+    # The first gradient after the latest step that was not compiled.
     gradient: _GradientVersion | None = None
 
     def __init__(self) -> None:
@@ -82,7 +82,7 @@ class OptimizerSteps:
         """The highest number of steps between two consecutive steps of one optimizer."""
 
     def search_again(self) -> None:
-        """Look for optimizers inside the declared objects at the next call, because the script may have new ones."""
+        """Search the declared objects for optimizers again, because the script may have more."""
         self._held = None
 
     def observe(self, items: Items, step: int) -> None:
@@ -110,50 +110,50 @@ class OptimizerSteps:
             observed.applied = None if inside_accumulation else _first_gradient(optimizer)
 
     def is_first_accumulation(self, items: Items, step: int) -> bool:
-        """Return whether this process has accumulated gradients, but has not observed any optimizer step."""
+        """Return whether this process has accumulated gradients before its first optimizer step."""
         return not self._has_observed_step and self.is_accumulating(items, step)
 
     def is_accumulating(self, items: Items, step: int) -> bool:
-        """Return whether a parameter has a gradient that none of its optimizers has applied after ``step`` steps."""
+        """Return whether a gradient has not been applied by any optimizer after ``step`` steps."""
         self.observe(items, step)
         applied: set[int] = set()
         pending: set[int] = set()
         for optimizer, observed in self._optimizers(items):
-            # A script clears the gradients before it accumulates again, so one gradient represents
-            # all of them.
-            is_unchanged = observed.applied is not None and observed.applied == _first_gradient(
-                optimizer
-            )
-            found = applied if is_unchanged or observed.update_step == step else pending
-            found.update(map(id, _gradients(optimizer)))
+            gradient_ids = map(id, _gradients(optimizer))
+            if _is_unchanged(optimizer, since=observed.applied) or observed.update_step == step:
+                applied.update(gradient_ids)
+            else:
+                pending.update(gradient_ids)
         return not pending <= applied
 
     def applied_gradients(self, items: Items) -> list[torch.Tensor]:
-        """Return the gradients that all of their optimizers have applied, and that have not changed since then."""
+        """Return the gradients that all of their optimizers have applied and that are unchanged."""
         applied: dict[int, torch.Tensor] = {}
         pending: dict[int, torch.Tensor] = {}
         for optimizer, observed in self._optimizers(items):
+            gradients = {id(gradient): gradient for gradient in _gradients(optimizer)}
             # A backward pass may follow the optimizer step within one iteration, so only the hook
             # can show this.
-            is_unchanged = (
-                observed.hook.gradient is not None
-                and observed.hook.gradient == _first_gradient(optimizer)
-            )
-            found = applied if is_unchanged else pending
-            found.update((id(gradient), gradient) for gradient in _gradients(optimizer))
+            if _is_unchanged(optimizer, since=observed.hook.gradient):
+                applied |= gradients
+            else:
+                pending |= gradients
         return [gradient for key, gradient in applied.items() if key not in pending]
 
     def _optimizers(self, items: Items) -> Iterator[tuple[Optimizer, _Observed]]:
-        """Yield the declared optimizers, and start to observe those that the script has added or replaced."""
+        """Yield the declared optimizers, and start to observe the new ones."""
         declared = [
-            one
-            for one in items.values.values()
-            if isinstance(one, Optimizer) and items.stand_in(one) is one
+            item
+            for item in items.values.values()
+            if isinstance(item, Optimizer) and items.stand_in(item) is item
         ]
         if self._held is None:
-            self._held = [weakref.ref(one) for one in _held_optimizers(items)]
-        held = [one for reference in self._held if (one := reference()) is not None]
+            self._held = [weakref.ref(item) for item in _held_optimizers(items)]
+        held = [reference() for reference in self._held]
+
         for optimizer in map(unwrap_optimizer, (*declared, *held)):
+            if optimizer is None:
+                continue
             try:
                 if optimizer not in self._observed:
                     hook = _StepHook()
@@ -166,25 +166,27 @@ class OptimizerSteps:
 
 
 def _held_optimizers(items: Items) -> list[Optimizer]:
-    """Return the optimizers in the attributes of the declared objects, without calling a property."""
+    """Return the optimizers in the attributes of the items, without calling a property."""
     if items.engines():
         return []  # An engine shows its accumulation itself.
-    found: dict[int, Optimizer] = {}
+    optimizers: dict[int, Optimizer] = {}
     level = [
         item for item in items.values.values() if has_state_dict(item) and not is_data_source(item)
     ]
     for _ in range(_MAX_DEPTH):
-        level = list(
-            itertools.islice(itertools.chain.from_iterable(map(_members, level)), _MAX_OBJECTS)
-        )
-        found |= {id(one): one for one in level if issubclass(type(one), Optimizer)}
-    return list(found.values())
+        members = itertools.chain.from_iterable(map(_members, level))
+        level = list(itertools.islice(members, _MAX_OBJECTS))
+        optimizers |= {
+            id(member): member for member in level if issubclass(type(member), Optimizer)
+        }
+    return list(optimizers.values())
 
 
 def _members(value: Any) -> Iterable[Any]:
     kind = type(value)
     if kind in (list, tuple, dict):
-        return itertools.islice(value.values() if kind is dict else value, _MAX_CONTAINER_LENGTH)
+        elements = value.values() if kind is dict else value
+        return itertools.islice(elements, _MAX_CONTAINER_LENGTH)
     if not hasattr(kind, "state_dict") or kind.__module__.startswith("reknit."):
         return ()
     return list(getattr(value, "__dict__", {}).values())
@@ -203,13 +205,17 @@ def _shard(gradient: Any) -> torch.Tensor:
     return shard
 
 
+def _is_unchanged(optimizer: Optimizer, *, since: _GradientVersion | None) -> bool:
+    # A script clears the gradients before it accumulates again, so one represents all of them.
+    return since is not None and since == _first_gradient(optimizer)
+
+
 def _first_gradient(optimizer: Optimizer) -> _GradientVersion | None:
     for gradient in _gradients(optimizer):
         shard = _shard(gradient) if is_dtensor(gradient) else gradient
         if has_plain_data(shard):
             # An in-place operation on a DTensor and one on its shard increment different counters.
-            version = torch_internals.tensor_version(gradient) + torch_internals.tensor_version(
-                shard
-            )
+            version = torch_internals.tensor_version(gradient)
+            version += torch_internals.tensor_version(shard)
             return _GradientVersion(weakref.ref(shard.untyped_storage()), version)
     return None

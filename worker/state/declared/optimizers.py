@@ -1,14 +1,14 @@
-"""Handles the parts of an optimizer's state that ``state_dict()`` and ``load_state_dict()`` do not preserve."""
+"""Handles the parts of an optimizer's state that its state dict does not preserve."""
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 import torch
 from torch import nn
 
+from reknit._utils.optional_classes import class_if_imported
 from reknit.checkpoint.skeleton import SavedOptimizer
 from reknit.worker.state.adapters import deepspeed_items
 
@@ -17,43 +17,48 @@ def describe(values: Mapping[str, Any]) -> dict[str, SavedOptimizer]:
     """Return the class and the parameter names of each optimizer among the items of a ``State``."""
     names: dict[int, str] = {}
     for root, module in values.items():
-        for name, parameter in (
-            module.named_parameters(root) if isinstance(module, nn.Module) else ()
-        ):
-            names.setdefault(id(parameter), name)
-    return {
-        name: SavedOptimizer(
-            kind_of(item),
-            [
-                [names.get(id(tensor), "") for tensor in group["params"]]
-                for group in item.param_groups
-            ],
-        )
-        for name, item in values.items()
-        if isinstance(item, torch.optim.Optimizer)
-    }
+        if isinstance(module, nn.Module):
+            for name, parameter in module.named_parameters(root):
+                names.setdefault(id(parameter), name)
+
+    def names_in(group: Mapping[str, Any]) -> list[str]:
+        return [names.get(id(parameter), "") for parameter in group["params"]]
+
+    descriptions = {}
+    for name, item in values.items():
+        if isinstance(item, torch.optim.Optimizer):
+            groups = [names_in(group) for group in item.param_groups]
+            descriptions[name] = SavedOptimizer(kind_of(item), groups)
+    return descriptions
+
+
+def parameters_of(optimizer: torch.optim.Optimizer) -> Iterator[torch.Tensor]:
+    """Yield the parameters of all groups. A wrapper of an optimizer may have no groups."""
+    for group in getattr(optimizer, "param_groups", ()):
+        yield from group["params"]
 
 
 def saved_parameters(values: Mapping[str, Any]) -> set[int]:
     """Return the IDs of the parameters that are items of a ``State``, or belong to its modules."""
-    found = {id(item) for item in values.values() if isinstance(item, torch.Tensor)}
+    ids = {id(item) for item in values.values() if isinstance(item, torch.Tensor)}
     for item in values.values():
         if isinstance(item, nn.Module):
-            found.update(map(id, item.parameters()))
-    return found
+            ids.update(map(id, item.parameters()))
+    return ids
 
 
 def undeclared_parameters(values: Mapping[str, Any]) -> dict[str, torch.Tensor]:
-    """Return the parameters of the optimizers in a ``State`` that are not among :func:`saved_parameters`, by path."""
+    """Return the optimized parameters that are not among :func:`saved_parameters`, by path."""
     saved = saved_parameters(values)
-    return {
-        f"{name}.param_groups[{number}]['params'][{index}]": parameter
-        for name, item in values.items()
-        if isinstance(deepspeed_items.stand_in(item, values.values()), torch.optim.Optimizer)
-        for number, group in enumerate(getattr(item, "param_groups", ()))
-        for index, parameter in enumerate(group["params"])
-        if id(parameter) not in saved
-    }
+    undeclared = {}
+    for name, item in values.items():
+        if not isinstance(deepspeed_items.stand_in(item, values.values()), torch.optim.Optimizer):
+            continue
+        for number, group in enumerate(getattr(item, "param_groups", ())):
+            for index, parameter in enumerate(group["params"]):
+                if id(parameter) not in saved:
+                    undeclared[f"{name}.param_groups[{number}]['params'][{index}]"] = parameter
+    return undeclared
 
 
 def kind_of(optimizer: torch.optim.Optimizer) -> str:
@@ -62,7 +67,7 @@ def kind_of(optimizer: torch.optim.Optimizer) -> str:
 
 
 def free_state(item: Any) -> None:
-    """Free the state of an optimizer that is about to be loaded, so that it is not on the device twice."""
+    """Free an optimizer's state before a restore, so that it is not on the device twice."""
     if can_free_state(item):
         _local_optimizer(item).state.clear()
 
@@ -78,29 +83,23 @@ def _local_optimizer(item: Any) -> Any:
 
 def is_zero_redundancy(item: object) -> bool:
     """Return whether an object is a ``ZeroRedundancyOptimizer``, without importing that class."""
-    return isinstance(
-        item, getattr(sys.modules.get("torch.distributed.optim"), "ZeroRedundancyOptimizer", ())
-    )
+    return isinstance(item, class_if_imported("torch.distributed.optim", "ZeroRedundancyOptimizer"))
 
 
 def _replaces_state_on_load(item: object) -> bool:
-    """Return whether an object is an optimizer whose ``load_state_dict()`` is known not to need its current state."""
-    load = getattr(type(item), "load_state_dict", None)
-    is_known = load is torch.optim.Optimizer.load_state_dict or getattr(
-        load, "__module__", ""
-    ).startswith("bitsandbytes.")
-    return is_known and isinstance(item, torch.optim.Optimizer)
+    """Return whether an object is an optimizer that is known to load without its current state."""
+    if not isinstance(item, torch.optim.Optimizer):
+        return False
+    method = getattr(type(item), "load_state_dict", None)
+    if method is torch.optim.Optimizer.load_state_dict:
+        return True
+    return getattr(method, "__module__", "").startswith("bitsandbytes.")
 
 
 def state_prefixes(paths: Iterable[str]) -> tuple[str, ...]:
-    """Return where optimizer state begins among the paths of a state dict, in torch's nested or flattened format."""
-    return tuple(
-        {
-            path.partition(".param_groups")[0] + ".state."
-            for path in paths
-            if ".param_groups" in path
-        }
-    )
+    """Return the prefixes of optimizer state among the paths of a nested or flat state dict."""
+    owners = {path.partition(".param_groups")[0] for path in paths if ".param_groups" in path}
+    return tuple(f"{owner}.state." for owner in owners)
 
 
 def numbered_parameters(
@@ -108,11 +107,7 @@ def numbered_parameters(
 ) -> Iterator[tuple[int, Any]]:
     """Return each parameter of an optimizer with its key in a state dict."""
     numbers = (number for group in state_dict["param_groups"] for number in group["params"])
-    return zip(
-        numbers,
-        (tensor for group in optimizer.param_groups for tensor in group["params"]),
-        strict=True,
-    )
+    return zip(numbers, parameters_of(optimizer), strict=True)
 
 
 def load(
@@ -137,8 +132,9 @@ def load(
             follows them.
     """
     if not isinstance(state_dict, Mapping) or not {"state", "param_groups"} <= state_dict.keys():
-        load_state_dict(state_dict)  # The optimizer has a format of its own.
+        load_state_dict(state_dict)  # The optimizer has a custom format.
         return
+
     withheld = _withhold_from_conversion(optimizer, state_dict, moved)
     load_state_dict(state_dict)
     for number, parameter in numbered_parameters(optimizer, state_dict):
@@ -147,30 +143,39 @@ def load(
         keep_on_host = parameter not in moved
         for key in saved:
             if (number, key) in withheld:
-                state[key] = saved[key] = withheld.pop((number, key))
+                saved[key] = withheld.pop((number, key))
+                state[key] = saved[key]
             if isinstance(saved[key], torch.Tensor) and isinstance(state.get(key), torch.Tensor):
-                # Replacing the saved tensor frees it before the next one is converted.
-                state[key] = saved[key] = _corrected(
+                state[key] = _corrected(
                     state[key], saved[key], parameter, keep_on_host=keep_on_host
                 )
+                # Replacing the saved tensor frees it before the next one is converted.
+                saved[key] = state[key]
 
 
 def _withhold_from_conversion(
     optimizer: torch.optim.Optimizer, state_dict: Mapping[str, Any], moved: set[torch.Tensor]
 ) -> dict[tuple[int, str], torch.Tensor]:
-    """Replace the tensors of which torch would make useless copies on an accelerator by empty ones, and return them."""
-    sizes = [len(group["params"]) for group in optimizer.param_groups]
-    is_standard = type(optimizer).load_state_dict is torch.optim.Optimizer.load_state_dict
-    if not is_standard or sizes != [len(group["params"]) for group in state_dict["param_groups"]]:
+    """Withhold the tensors of which torch would make useless copies on an accelerator.
+
+    They are replaced by empty tensors in ``state_dict``, and returned.
+    """
+    if type(optimizer).load_state_dict is not torch.optim.Optimizer.load_state_dict:
         return {}
+    sizes = [len(group["params"]) for group in optimizer.param_groups]
+    saved_sizes = [len(group["params"]) for group in state_dict["param_groups"]]
+    if sizes != saved_sizes:
+        return {}
+
     withheld = {}
     for number, parameter in numbered_parameters(optimizer, state_dict):
-        saved = (
-            {} if parameter.is_cpu or parameter in moved else state_dict["state"].get(number, {})
-        )
+        if parameter.is_cpu or parameter in moved:
+            continue
+        saved = state_dict["state"].get(number, {})
         for key, value in saved.items():
-            is_array = isinstance(value, torch.Tensor) and value.numel() > 1
-            if is_array and (value.is_cpu or value.dtype != parameter.dtype):
+            if not isinstance(value, torch.Tensor) or value.numel() <= 1:
+                continue
+            if value.is_cpu or value.dtype != parameter.dtype:
                 withheld[number, key] = value
                 saved[key] = torch.empty(0, dtype=value.dtype, device="cpu")
     return withheld
@@ -179,7 +184,9 @@ def _withhold_from_conversion(
 def _corrected(
     loaded: torch.Tensor, saved: torch.Tensor, parameter: torch.Tensor, *, keep_on_host: bool
 ) -> torch.Tensor:
-    device = saved.device if keep_on_host and saved.is_cpu else loaded.device
+    device = loaded.device
+    if keep_on_host and saved.is_cpu:
+        device = saved.device
     if (loaded.dtype, loaded.device) != (saved.dtype, device):
         loaded = saved.to(device)
     if loaded.shape == parameter.shape and not parameter.is_contiguous():

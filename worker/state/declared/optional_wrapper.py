@@ -1,4 +1,7 @@
-"""Resizes a model that is wrapped in DDP only if there are several ranks, as Accelerate does it on CPUs."""
+"""Restores a model that is wrapped in DDP only if there are several ranks.
+
+Accelerate does that on CPUs, so a resize can add or remove the wrapper.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,7 @@ from typing import Any
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from reknit.checkpoint.formats.non_tensor_codec import leaves, tensor_index
+from .tensor_reader import tensor_indices
 
 
 def with_saved_names(item: Any, coded: Sequence[Any]) -> Any:
@@ -16,9 +19,11 @@ def with_saved_names(item: Any, coded: Sequence[Any]) -> Any:
 
     Other items are unchanged.
     """
-    if coded[0] != "module" or not isinstance(item, nn.Module):
+    kind, state = coded[:2]
+    if kind != "module" or not isinstance(item, nn.Module):
         return item
-    paths = [path for path, leaf in leaves(coded[1], "") if tensor_index(leaf) is not None]
+
+    paths = tensor_indices(state)
     was_wrapped = bool(paths) and all(path.startswith(".module.") for path in paths)
     if isinstance(item, DistributedDataParallel):
         return item if was_wrapped else item.module

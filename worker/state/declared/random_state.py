@@ -19,25 +19,28 @@ class RandomState(msgspec.Struct, frozen=True, array_like=True):
     python: tuple[int, bytes, float | None]
     numpy: tuple[bytes, int, int, float]
     cpu: bytes
-    accelerator: bytes = b""
+    accelerator: bytes = b""  # Empty if the rank has no accelerator with a generator.
 
 
 def capture(device: torch.device | None) -> RandomState:
-    """Return the states of the global random number generators, including that of ``device`` if it is given."""
+    """Return the states of the global generators, including that of ``device``, if any."""
     version, words, gauss = random.getstate()
     _, keys, position, has_gauss, cached = np.random.get_state()
-    backend = torch.get_device_module(device) if device is not None else None
-    accelerator = (
-        backend.get_rng_state(device)
-        if backend is not None and hasattr(backend, "get_rng_state")
-        else None
-    )
     return RandomState(
-        (version, array.array("I", words).tobytes(), gauss),
-        (np.asarray(keys).tobytes(), int(position), int(has_gauss), float(cached)),
-        to_bytes(torch.get_rng_state()),
-        to_bytes(accelerator) if accelerator is not None else b"",
+        python=(version, array.array("I", words).tobytes(), gauss),
+        numpy=(np.asarray(keys).tobytes(), int(position), int(has_gauss), float(cached)),
+        cpu=to_bytes(torch.get_rng_state()),
+        accelerator=_accelerator_state(device),
     )
+
+
+def _accelerator_state(device: torch.device | None) -> bytes:
+    if device is None:
+        return b""
+    backend = torch.get_device_module(device)
+    if not hasattr(backend, "get_rng_state"):
+        return b""
+    return to_bytes(backend.get_rng_state(device))
 
 
 def restore(state: RandomState, device: torch.device | None) -> None:
@@ -64,21 +67,20 @@ def preserved(device: torch.device | None) -> Iterator[None]:
 
 def digests(*states: RandomState) -> dict[str, int]:
     """Return a digest of each generator's sequence of states, by the name of its field."""
-    return {
-        name: xxhash.xxh3_64_intdigest(
-            msgspec.msgpack.encode([getattr(state, name) for state in states])
-        )
-        for name in RandomState.__struct_fields__
-    }
+    by_name = {}
+    for name in RandomState.__struct_fields__:
+        sequence = [getattr(state, name) for state in states]
+        by_name[name] = xxhash.xxh3_64_intdigest(msgspec.msgpack.encode(sequence))
+    return by_name
 
 
 def shared_generators(by_rank: Sequence[Mapping[str, int]]) -> set[str]:
     """Return the names of the generators whose :func:`digests` are equal on all ranks."""
-    return {
-        name
-        for name, digest in by_rank[0].items()
-        if all(other[name] == digest for other in by_rank)
-    }
+    shared = set()
+    for name, digest in by_rank[0].items():
+        if all(other[name] == digest for other in by_rank):
+            shared.add(name)
+    return shared
 
 
 def merge(own: RandomState, saved: RandomState, names: Collection[str]) -> RandomState:

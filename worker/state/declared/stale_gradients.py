@@ -16,7 +16,7 @@ _MIN_BYTES = 2**20  # Copying less takes no measurable time.
 
 
 def describe_stale(applied: Iterable[torch.Tensor], captured: CapturedState) -> str | None:
-    """Return advice if the ``applied`` gradients are a large part of a snapshot, and None otherwise.
+    """Return advice if the ``applied`` gradients are a large part of a snapshot.
 
     The snapshot cannot omit them, because the script may still read them.
     """

@@ -7,13 +7,13 @@ already, with the generator states of an earlier moment.
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Iterator
 from typing import Any, Self, TypedDict
 
 import msgspec
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset, SequentialSampler
 
+from reknit._utils.optional_classes import class_if_imported
 from reknit.worker.state.declared import random_state
 from reknit.worker.state.declared.random_state import RandomState
 
@@ -31,36 +31,53 @@ class PrefetchState(TypedDict):
 
 def is_prepared(iterable: object) -> bool:
     """Return whether an iterable is a loader that Accelerate has prepared."""
-    return _is(iterable, "DataLoaderShard") or _is(iterable, "DataLoaderDispatcher")
+    return _has_class(iterable, "DataLoaderShard") or _has_class(iterable, "DataLoaderDispatcher")
 
 
 def source(iterable: Any) -> Any:
-    """Return the loader of torch that yields this rank's batches of a prepared loader, else ``iterable`` itself."""
-    return iterable.base_dataloader if _is(iterable, "DataLoaderShard") else iterable
+    """Return the loader of torch that yields this rank's batches of a prepared loader.
+
+    Any other iterable is returned unchanged.
+    """
+    return iterable.base_dataloader if _has_class(iterable, "DataLoaderShard") else iterable
 
 
 def samples_per_step(loader: Any) -> int:
-    """Return the global batch size of any iterable, or 0 if the order of its samples may depend on the world size."""
+    """Return ``Frame.samples_per_step`` for any iterable.
+
+    This is the global batch size, or 0 if the order of the samples may depend on the world size.
+    """
     if not is_prepared(loader):
         return skipping.samples_per_step(loader)
+    if _has_class(loader, "DataLoaderDispatcher"):
+        return _dispatched_samples_per_step(loader)
+
+    batches = _unsharded(loader.base_dataloader.batch_sampler)
+    if _is_independent_of_world_size(batches) and not loader.use_stateful_dataloader:
+        return int(loader.total_batch_size)
+    return 0
+
+
+def _dispatched_samples_per_step(loader: Any) -> int:
     base = loader.base_dataloader
+    if not isinstance(base.dataset, IterableDataset) or not base.batch_size:
+        return 0
+    if loader.split_batches:
+        return int(base.batch_size)
     # Rank 0 reads the batches of all ranks, one after the other.
-    if _is(loader, "DataLoaderDispatcher"):
-        if not isinstance(base.dataset, IterableDataset) or not base.batch_size:
-            return 0
-        return int(base.batch_size * (1 if loader.split_batches else loader.state.num_processes))
-    batches = _unsharded(base.batch_sampler)
+    return int(base.batch_size * loader.state.num_processes)
+
+
+def _is_independent_of_world_size(batch_sampler: Any) -> bool:
+    if type(batch_sampler) is not BatchSampler:
+        return False
     # Any other sampler may take the world size or the accumulation steps into account.
-    is_independent = type(batches) is BatchSampler and (
-        type(batches.sampler) is SequentialSampler or _is(batches.sampler, "SeedableRandomSampler")
-    )
-    return (
-        int(loader.total_batch_size) if is_independent and not loader.use_stateful_dataloader else 0
-    )
+    sampler = batch_sampler.sampler
+    return type(sampler) is SequentialSampler or _has_class(sampler, "SeedableRandomSampler")
 
 
 def rest_of_epoch(base: DataLoader[Any], samples_done: int) -> DataLoader[Any]:
-    """Return a loader over this rank's share of the samples that follow the first ``samples_done`` of the epoch."""
+    """Return a loader over this rank's share of the epoch after ``samples_done`` samples."""
     shard: Any = base.batch_sampler
     whole = _unsharded(shard)
     rest: Any = BatchSampler(
@@ -108,9 +125,10 @@ class AccelerateIterator:
         """Return the next batch."""
         if not self._loader.num_workers:
             self._before_fetch = random_state.capture(None)
-        batch = (
-            next(self._batches) if self._has_started else self._start(lambda: self._open_source(0))
-        )
+        if self._has_started:
+            batch = next(self._batches)
+        else:
+            batch = self._start(open_source=lambda: self._open_source(0))
         self._position += 1
         return batch
 
@@ -122,9 +140,11 @@ class AccelerateIterator:
             rest = self._open_source(count)
             yield None  # This takes the place of the last consumed batch.
             self._restore_generators()
-            yield from () if exhausted else rest
+            if not exhausted:
+                yield from rest
 
-        if count == 1 and not self._loader.num_workers and not self._loader.use_stateful_dataloader:
+        can_reload = not self._loader.num_workers and not self._loader.use_stateful_dataloader
+        if count == 1 and can_reload:
             next(self)  # The saved generator states precede both of the first two batches.
         elif count:
             self._start(batches)
@@ -139,11 +159,12 @@ class AccelerateIterator:
 
     def state_dict(self) -> PrefetchState:
         """Return what is needed, besides the number of consumed batches, to continue."""
+        before_fetch = b""
+        if self._before_fetch is not None:
+            before_fetch = msgspec.msgpack.encode(self._before_fetch)
         return PrefetchState(
             epoch=self._epoch,
-            before_fetch=b""
-            if self._before_fetch is None
-            else msgspec.msgpack.encode(self._before_fetch),
+            before_fetch=before_fetch,
             exhausted=self._has_started and self._loader.end_of_dataloader,
         )
 
@@ -155,10 +176,7 @@ class AccelerateIterator:
             random_state.restore(self._before_fetch, None)
 
     def _start(self, open_source: Callable[[], Iterator[Any]]) -> Any:
-        """Return the first batch.
-
-        While the loader fetches it, the loader asks its source for an iterator.
-        """
+        """Return the first batch, and make the loader iterate over ``open_source()``."""
         self._has_started = True
         base = self._loader.base_dataloader
         self._loader.base_dataloader = WithIterator(base, open_source)
@@ -205,8 +223,10 @@ class _SamplesAfter:
 
 
 def _unsharded(batch_sampler: Any) -> Any:
-    return batch_sampler.batch_sampler if _is(batch_sampler, "BatchSamplerShard") else batch_sampler
+    if _has_class(batch_sampler, "BatchSamplerShard"):
+        return batch_sampler.batch_sampler
+    return batch_sampler
 
 
-def _is(item: object, name: str) -> bool:
-    return isinstance(item, getattr(sys.modules.get("accelerate.data_loader"), name, ()))
+def _has_class(item: object, name: str) -> bool:
+    return isinstance(item, class_if_imported("accelerate.data_loader", name))

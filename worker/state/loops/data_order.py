@@ -16,8 +16,8 @@ from reknit.worker.state.verification.verdict import Condition
 
 from . import accelerate_loaders, pipeline_state, skipping
 from .order_digest import OrderDigest, Outcome, SavedOrder
-from .pipeline import Kind, Pipeline
-from .pipeline_state import Histories, History, Reading, SavedVariable
+from .pipeline import Pipeline, VariableKind
+from .pipeline_state import Histories, SavedVariable, VariableHistory, VariableReading
 
 if TYPE_CHECKING:
     from reknit.worker.state.coordinator import Coordinator
@@ -27,10 +27,6 @@ _MAX_SITES = 16
 # A loader that starts worker processes calls `iter()` on its sampler twice.
 _EPOCH_INCREMENTS = (1, 2)
 
-DRAWS_GLOBALLY = (
-    "it draws from a global random generator, so replaying it may yield other items; pass a "
-    "DataLoader to state.loop() unwrapped, and give a stream its own generator or a state_dict()"
-)
 _DREW_WHILE_SKIPPING = (
     "loading its consumed batches again drew from a global or declared generator, so their order "
     "was not compared; the order can differ only if it depends on a generator from which the "
@@ -90,7 +86,7 @@ class _Site:
         )
     )
     follows_restart: bool = False  # No loop has started from its beginning here since the restart.
-    histories: set[History] | None = None  # Those of the latest loop in this process.
+    histories: set[VariableHistory] | None = None  # Those of the latest loop in this process.
     restored_paths: set[str] = dataclasses.field(default_factory=set)
 
 
@@ -106,9 +102,8 @@ class OrderContext:
 
     def generator_states(self) -> object:
         """Return a value that changes with each draw from a global or a declared generator."""
-        return random_state.capture(self.items.accelerator()), of_value(
-            self.items.generator_states()
-        )
+        global_state = random_state.capture(self.items.accelerator())
+        return global_state, of_value(self.items.generator_states())
 
     def is_declared(self, value: object) -> bool:
         """Return whether an object is an item of the ``State``."""
@@ -140,9 +135,10 @@ class DataOrder:
         self._site = _Site()
         if enclosing is not None and ordinal < _MAX_SITES:
             self._site = enclosing._sites.setdefault(ordinal, self._site)  # noqa: SLF001
-        self._at_start: list[Reading] = []
+        self._at_start: list[VariableReading] = []
         self._running_loaders: list[str] = []
         self._must_be_complete = False
+
         source = accelerate_loaders.source(iterable)
         is_prepared = accelerate_loaders.is_prepared(iterable)
         self.wrapped_loaders = {
@@ -183,26 +179,16 @@ class DataOrder:
         self._sites = {
             ordinal: _Site(state, follows_restart=True) for ordinal, state in saved["sites"].items()
         }
-        self._context.histories.unclaimed += [
-            variable
-            for state in saved["sites"].values()
-            for variable in state["at_end"]
-            if state["between_loops"][variable["paths"][0]] == "kept"
-        ]
+        for state in saved["sites"].values():
+            for variable in state["at_end"]:
+                if state["between_loops"][variable["paths"][0]] == "kept":
+                    self._context.histories.unclaimed.append(variable)
+
         pairs = self._context.histories.match(self._pipeline, saved["variables"])
         restorable = [
             pair for pair in pairs if pipeline_state.may_restore(*pair, rank_is_new=rank_is_new)
         ]
-        with self.protecting_workers():
-            for path in saved["running_loaders"]:
-                loader = self.wrapped_loaders.get(path)
-                if (
-                    loader is not None
-                    and loader.persistent_workers
-                    and not _has_running_workers(loader)
-                ):
-                    # Only the first iterator of such a loader draws a seed before its sampler does.
-                    iter(loader)
+        self._start_persistent_workers(saved["running_loaders"])
         for pair in restorable:
             pipeline_state.restore(*pair)
         self._record_start()
@@ -216,11 +202,13 @@ class DataOrder:
         """
         coordinator = self._context.coordinator
         group = coordinator.group
-        change = (
-            None if may_depend_on_world_size else _changed_length(saved["lengths"], self._lengths)
-        )
-        if (change := group.first(change, tuple[int, int])) is None:
+        change = None
+        if not may_depend_on_world_size:
+            change = _changed_length(saved["lengths"], self._lengths)
+        change = group.first(change, tuple[int, int])
+        if change is None:
             return
+
         before, now = change
         problem = f"the dataset has {now} samples, but it had {before} when step {step} was saved"
         consequence = "the rest of this epoch may repeat some samples and omit others"
@@ -246,6 +234,7 @@ class DataOrder:
         if self._pipeline.has_dataset or not context.is_declared(self._iterable):
             self.digest.expect(saved["order"])
         yield
+
         outcome = self.digest.conclude(consumed)
         if outcome is Outcome.DIFFERENT:
             context.coordinator.report_difference(
@@ -260,23 +249,28 @@ class DataOrder:
             context.warn(self._iterable, _DREW_WHILE_SKIPPING)
         elif outcome is Outcome.EQUAL and self._pipeline.has_dataset:
             context.coordinator.note_data_order_checked()
+
         is_exact = self._site.state["is_length_exact"]
         # A length may be an estimate. Until an epoch has confirmed it, it counts only if no digest
         # could be compared.
-        self._must_be_complete = (
-            skipping.saves_position(self._iterable) if is_exact is None else is_exact
-        )
+        if is_exact is None:
+            is_exact = skipping.saves_position(self._iterable)
+        self._must_be_complete = is_exact
 
     @contextmanager
     def protecting_workers(self) -> Iterator[None]:
-        """Make the worker processes that wrapped loaders start in this context ignore a deferred SIGTERM."""
+        """Make the workers that wrapped loaders start in this context ignore a deferred SIGTERM."""
+        distinct = {id(loader): loader for loader in self.wrapped_loaders.values()}
         with ExitStack() as stack:
-            for loader in {id(loader): loader for loader in self.wrapped_loaders.values()}.values():
+            for loader in distinct.values():
                 stack.enter_context(self._context.coordinator.sigterm.protecting_workers(loader))
             yield
 
     def check_exhausted(self, count: int, total: int | None) -> None:
-        """Record that the iterator has ended after ``count`` items, and report an epoch that a resume has shortened."""
+        """Record that the iterator has ended after ``count`` items.
+
+        An epoch that a resume has shortened is reported.
+        """
         if total is None or count == total or self.has_other_dataset:
             return
         self._site.state["is_length_exact"] = False
@@ -293,32 +287,41 @@ class DataOrder:
         state = self._site.state
         if count == total and state["is_length_exact"] is None:
             state["is_length_exact"] = True
+
         at_start = {reading.variable: reading.digest for reading in self._at_start}
         for reading in self._context.histories.read(at_start):
-            if increment := reading.digest - at_start[reading.variable]:
-                state["at_end"].append(reading.save())
-                # Until the next epoch shows otherwise, only a position within the epoch is assumed
-                # to start again.
-                counts_epochs = increment in _EPOCH_INCREMENTS and increment < count
-                is_kept = reading.variable.kind is not Kind.INTEGER or counts_epochs
-                state["between_loops"].setdefault(
-                    reading.variable.paths[0], "kept" if is_kept else "reset"
-                )
-                reading.history.changes_in_loop |= is_kept and count > 0
+            increment = reading.digest - at_start[reading.variable]
+            if not increment:
+                continue
+
+            state["at_end"].append(reading.save())
+            path = reading.variable.paths[0]
+            # Until the next epoch shows otherwise, only a position within the epoch is assumed to
+            # start again.
+            counts_epochs = increment in _EPOCH_INCREMENTS and increment < count
+            if reading.variable.kind is VariableKind.INTEGER and not counts_epochs:
+                state["between_loops"].setdefault(path, "reset")
+            else:
+                state["between_loops"].setdefault(path, "kept")
+                if count > 0:
+                    reading.history.changes_in_loop = True
 
     def state_dict(self, consumed: int, *, ended: bool) -> SavedLoop:
         """Return the state after ``consumed`` items.
 
         A loop that has ``ended`` is not iterated again by a resume.
         """
-        readings = (
-            self._context.histories.read(self._pipeline.variables) if ended else self._at_start
-        )
+        if ended:
+            readings = self._context.histories.read(self._pipeline.variables)
+            running_loaders = self._find_running_loaders()
+        else:
+            readings = self._at_start
+            running_loaders = self._running_loaders
         return SavedLoop(
             variables=pipeline_state.save(readings),
             order=self.digest.state_dict(consumed),
             lengths=[self._lengths, self._pipeline.dataset_lengths()],
-            running_loaders=self._find_running_loaders() if ended else self._running_loaders,
+            running_loaders=running_loaders,
             sites={ordinal: site.state for ordinal, site in self._sites.items()},
         )
 
@@ -326,8 +329,19 @@ class DataOrder:
     def _name(self) -> str:
         return type(self._iterable).__name__
 
-    def _restore_kept(self, previous: list[tuple[Reading, SavedVariable]]) -> None:
-        """Restore the values with which the last loop before the restart ended, unless the script has set others."""
+    def _start_persistent_workers(self, paths: list[str]) -> None:
+        loaders = [self.wrapped_loaders[path] for path in paths if path in self.wrapped_loaders]
+        with self.protecting_workers():
+            for loader in loaders:
+                if loader.persistent_workers and not _has_running_workers(loader):
+                    # Only the first iterator of such a loader draws a seed before its sampler does.
+                    iter(loader)
+
+    def _restore_kept(self, previous: list[tuple[VariableReading, SavedVariable]]) -> None:
+        """Restore the values with which the last loop before the restart ended.
+
+        A value that the script has set is kept.
+        """
         for current, saved in previous:
             if not current.is_untouched(saved):
                 continue
@@ -340,7 +354,10 @@ class DataOrder:
                 self._context.warn(self._iterable, _ONLY_WHILE_IN_USE)
 
     def _warn_if_unclaimed(self) -> None:
-        """Warn if this pipeline may be that of a finished loop, which a restart cannot distinguish from a new one."""
+        """Warn if this pipeline may be that of a finished loop.
+
+        A restart cannot distinguish such a pipeline from a new one.
+        """
         histories = self._context.histories
         pairs = histories.match(self._pipeline, histories.unclaimed)
         is_initial = any(current.digest == saved["initial"] for current, saved in pairs)
@@ -349,7 +366,7 @@ class DataOrder:
         if is_initial and not accelerate_loaders.is_prepared(self._iterable):
             self._context.warn(self._iterable, _USED_EARLIER)
 
-    def _observe_changes(self, previous: list[tuple[Reading, SavedVariable]]) -> None:
+    def _observe_changes(self, previous: list[tuple[VariableReading, SavedVariable]]) -> None:
         """Record what has happened to the values with which the previous loop ended."""
         site = self._site
         for current, saved in previous:
@@ -372,22 +389,30 @@ class DataOrder:
         self._at_start = context.histories.read(self._pipeline.variables)
         context.histories.claim(self._at_start)
         self._running_loaders = self._find_running_loaders()
-        is_covered = (
-            accelerate_loaders.is_prepared(self._iterable) and context.items.has_accelerator()
-        )
-        returning = [one for one in self._at_start if one.history not in (site.histories or ())]
-        is_shared = any(
-            one.history.changes_in_loop and not context.is_declared(one.variable.owner)
-            for one in returning
-        )
-        if is_shared and not is_covered:
+
+        if self._shares_unsaved_variables():
             if site.histories is None:
                 context.coordinator.group.report_once(_SHARED_LOADER)
             else:
                 context.warn(self._iterable, _ONLY_WHILE_IN_USE)
+
         site.histories = {reading.history for reading in self._at_start}
         site.state["at_end"] = []
         site.state["lengths"] = self._lengths
+
+    def _shares_unsaved_variables(self) -> bool:
+        """Return whether a loop at another site has changed a variable that no item saves."""
+        context = self._context
+        if accelerate_loaders.is_prepared(self._iterable) and context.items.has_accelerator():
+            return False
+
+        own_histories = self._site.histories
+        for reading in self._at_start:
+            if own_histories is not None and reading.history in own_histories:
+                continue
+            if reading.history.changes_in_loop and not context.is_declared(reading.variable.owner):
+                return True
+        return False
 
     def _find_running_loaders(self) -> list[str]:
         return [
@@ -404,9 +429,12 @@ def _has_running_workers(loader: Any) -> bool:
 def _changed_length(
     saved: list[dict[str, int | None]], current: dict[str, int | None]
 ) -> tuple[int, int] | None:
-    """Return the saved and the current length of the first dataset that has none of its saved lengths."""
+    """Return the saved and the current length of the first dataset whose length has changed."""
     for path, now in current.items():
-        known = [length for lengths in saved if (length := lengths.get(path)) is not None]
-        if now is not None and known and now not in known:
-            return known[0], now
+        recorded = [lengths.get(path) for lengths in saved]
+        if now is None or now in recorded:
+            continue
+        for before in recorded:
+            if before is not None:
+                return before, now
     return None

@@ -27,16 +27,16 @@ class Frame(msgspec.Struct, kw_only=True):
 
     # The number of loops that started before this one in the same iteration of the enclosing loop.
     ordinal: int
-    # Before the iterator was created. A shuffling loader draws its seed from it.
+    # The generators before the iterator was created. A shuffling loader draws its seed from them.
     at_start: RandomState
     fingerprint: int  # A digest of the iterable.
     started: int = 0  # The number of iterations that have started.
-    samples_per_step: int = 0  # The global batch size, if the loader can be redistributed.
+    samples_per_step: int = 0  # The global batch size. See `is_redistributable`.
     samples_before: int = 0  # Samples of this epoch that were used at other world sizes.
     ended: bool = False
     # The script has ended the loop early, so its remaining items must not be used.
     was_left: bool = False
-    # If other code ran after the iterator was created. A sampler draws here.
+    # The generators before the first item, if other code ran after the iterator was created.
     at_first_item: RandomState | None = None
     length: int | None = None
     encloses_loops: bool = False
@@ -49,18 +49,40 @@ class Frame(msgspec.Struct, kw_only=True):
     @property
     def consumed(self) -> int:
         """The number of items that have been used for training."""
-        return max(0, self.started - self.fetches_ahead)
+        if self.fetches_ahead:
+            return max(0, self.started - 1)
+        return self.started
 
     @property
     def is_inside_epoch(self) -> bool:
         """Whether a resume must continue in the middle of the iterable."""
-        return not self.ended and bool(
-            self.consumed or self.samples_before or self.continues_stream
-        )
+        if self.ended:
+            return False
+        return self.consumed > 0 or self.samples_before > 0 or self.continues_stream
+
+    @property
+    def is_redistributable(self) -> bool:
+        """Whether the rest of an epoch can be divided among another number of ranks."""
+        return self.samples_per_step > 0
+
+    def has_batch_size_of(self, other: Frame) -> bool:
+        """Return whether both loops are known to have the same global batch size."""
+        return self.is_redistributable and self.samples_per_step == other.samples_per_step
+
+    def continue_from(self, saved: Frame, *, is_innermost: bool) -> None:
+        """Adopt a saved position. An enclosing loop starts its saved iteration again."""
+        self.started = saved.started
+        self.at_first_item = saved.at_first_item
+        self.was_left = saved.was_left
+        self.encloses_loops = saved.encloses_loops
+        self.is_converted = saved.is_converted
+        if not is_innermost:
+            self.started -= 1
+            self.encloses_loops = True
 
 
-class Position(msgspec.Struct, frozen=True):
-    """The saved position of all active ``state.loop()`` calls, outermost first, with the global RNG state."""
+class LoopPosition(msgspec.Struct, frozen=True):
+    """The saved position of all open loops, outermost first, with the global RNG state."""
 
     frames: list[Frame]
     random: RandomState
@@ -69,7 +91,7 @@ class Position(msgspec.Struct, frozen=True):
 
 
 @dataclasses.dataclass(slots=True, eq=False)
-class Loop:
+class OpenLoop:
     """A loop that has started."""
 
     iterable: Any
@@ -90,9 +112,7 @@ class Loop:
     batches: LoaderIterator | None = None
     at_iteration: Moment | None = None  # Before the body of the current iteration.
     inner_loops: list[Moment | None] = dataclasses.field(default_factory=list)
-    """For each inner loop that started in the current iteration, the state at the time it
-    exited.
-    """
+    """The moment at which each inner loop of the current iteration ended."""
 
     @property
     def total(self) -> int | None:
@@ -103,3 +123,13 @@ class Loop:
     def remaining(self) -> int | None:
         """The number of iterations that have not started, if the length is known."""
         return None if self.total is None else self.total - self.frame.started
+
+    @property
+    def is_last_iteration(self) -> bool:
+        """Whether the current iteration is known to be the last one."""
+        return self.total == self.frame.started
+
+    @property
+    def active_batches(self) -> LoaderIterator | None:
+        """The value of ``batches`` until the loop has ended. Its workers are idle after that."""
+        return None if self.frame.ended else self.batches

@@ -1,4 +1,4 @@
-"""Resumes a ``DataLoader`` with worker processes exactly, without loading the batches that were consumed.
+"""Resumes a ``DataLoader`` with workers exactly, without loading the consumed batches.
 
 Each batch is sent together with the generator states of the worker that loaded it. Batch ``i`` is
 always loaded by worker ``i % num_workers``, so every ``num_workers`` batches form a *round*. A
@@ -9,7 +9,6 @@ and loads only the batches of that round again.
 from __future__ import annotations
 
 import collections
-import itertools
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import Any, Self, TypedDict
@@ -59,11 +58,15 @@ class LoaderIterator:
         saved: LoaderState | None = None,
         observe: Observe = unobserved,
     ) -> None:
-        saved = saved or fresh_state(loader, 0)
-        self.position = self._start = saved["start"]
-        self._latest, self._before_round = list(saved["workers"]), list(saved["workers"])
+        if saved is None:
+            saved = fresh_state(loader, 0)
+        self.position = saved["start"]
+        self._start = saved["start"]
+        self._latest = list(saved["workers"])
+        self._before_round = list(saved["workers"])
         self._seed_source = saved["seed_source"]
         self._is_first_epoch = not saved["seed_source"]
+
         generator = loader.generator or torch.default_generator
         self._sampler = _RecordingSampler(skipping.index_sampler(loader), generator)
         self._loader = skipping.with_sampler(
@@ -73,15 +76,17 @@ class LoaderIterator:
             worker_init_fn=_RestoreGenerators(loader.worker_init_fn, saved["workers"]),
             persistent_workers=loader.persistent_workers,
         )
+
         if not self._is_first_epoch:
             self._start_idle_workers(generator)
         self._sampler.open(self._start, [_unpack(index) for index in saved["indices"]], observe)
         self._batches: Iterator[Any] = iter(self._loader)
-        self._seed_source = self._seed_source or self._sampler.seed_source
+        if self._is_first_epoch:
+            self._seed_source = self._sampler.seed_source
 
     @property
     def sampler_differs(self) -> bool:
-        """Whether the sampler has yielded other indices than the saved ones, which were used instead."""
+        """Whether the sampler has yielded other indices than the saved ones that replaced them."""
         return self._sampler.differs
 
     def __iter__(self) -> Self:
@@ -101,7 +106,8 @@ class LoaderIterator:
         """Return the next batch."""
         batch, worker, generators = next(self._batches)
         if self.position - self._start == len(self._latest):
-            self._start, self._before_round = self.position, list(self._latest)
+            self._start = self.position
+            self._before_round = list(self._latest)
             del self._sampler.recent[: len(self._latest)]
         self._latest[worker] = generators
         self.position += 1
@@ -110,30 +116,37 @@ class LoaderIterator:
     def next_epoch(self, observe: Observe = unobserved) -> None:
         """Start another epoch with the same persistent workers."""
         self.finish_epoch()
-        self.position = self._start = 0
+        self.position = 0
+        self._start = 0
         self._before_round = list(self._latest)
         self._is_first_epoch = False
         self._sampler.open(0, [], observe)
         self._batches = iter(self._loader)
 
     def finish_epoch(self) -> None:
-        """Wait for the batches that were prefetched before a ``break``, which advance the workers' generators."""
+        """Wait for the batches that were prefetched before a ``break``.
+
+        Loading them advances the generators of the workers.
+        """
         self._sampler.close()
-        for _ in range(self._start + len(self._sampler.recent) - self.position):
+        prefetched = self._start + len(self._sampler.recent) - self.position
+        for _ in range(prefetched):
             with suppress(Exception):  # A DataLoader also discards the errors of these batches.
                 next(self)
         del self._sampler.recent[self.position - self._start :]
 
     def state_dict(self) -> LoaderState:
         """Return a state from which the latest batch, or the one after it, can be loaded."""
-        recent = self._sampler.recent
+        indices = []
+        for index in self._sampler.recent:
+            is_encoded, value = _pack(index)
+            if value is None:
+                break
+            indices.append((is_encoded, value))
+
+        seed_source = b"" if self._is_first_epoch else self._seed_source
         return LoaderState(
-            start=self._start,
-            workers=self._before_round,
-            indices=list(
-                itertools.takewhile(lambda packed: packed[1] is not None, map(_pack, recent))
-            ),
-            seed_source=b"" if self._is_first_epoch else self._seed_source,
+            start=self._start, workers=self._before_round, indices=indices, seed_source=seed_source
         )
 
     def next_epoch_state(self) -> LoaderState:
@@ -156,7 +169,7 @@ class LoaderIterator:
 
 
 def fresh_state(loader: DataLoader[Any], index: int) -> LoaderState:
-    """Return a state from which the batch ``index`` can be loaded by workers whose generators are newly seeded."""
+    """Return a state from which newly seeded workers can load the batch ``index``."""
     count = loader.num_workers
     return LoaderState(
         start=index - index % count, workers=[b""] * count, indices=[], seed_source=b""
@@ -178,7 +191,8 @@ class _RecordingSampler:
         self._generator = generator
         self.recent: list[Any] = []
         self.seed_source = b""
-        self.differs = self._is_open = False
+        self.differs = False
+        self._is_open = False
         self._iterator: Iterator[Any] = iter(())
         self._skip = 0
         self._saved: collections.deque[Any] = collections.deque()
@@ -186,12 +200,10 @@ class _RecordingSampler:
 
     def open(self, skip: int, saved: list[Any], observe: Observe) -> None:
         self._observe = observe
-        self._is_open, self._skip, self._saved, self.recent = (
-            True,
-            skip,
-            collections.deque(saved),
-            [],
-        )
+        self._is_open = True
+        self._skip = skip
+        self._saved = collections.deque(saved)
+        self.recent = []
 
     def close(self) -> None:
         self._is_open = False
@@ -200,9 +212,8 @@ class _RecordingSampler:
         if self._is_open:
             self._iterator = self._observe(iter(self.inner))
             # The loader draws the seed of its workers after the first call.
-            self.seed_source = self.seed_source or random_state.to_bytes(
-                self._generator.get_state()
-            )
+            if not self.seed_source:
+                self.seed_source = random_state.to_bytes(self._generator.get_state())
         return self
 
     def __next__(self) -> Any:
@@ -214,7 +225,8 @@ class _RecordingSampler:
             self._skip = 0
         if self._saved:
             index = self._saved.popleft()
-            self.differs |= not _is_equal(next(self._iterator, None), index)
+            if not _is_equal(next(self._iterator, None), index):
+                self.differs = True
         else:
             index = next(self._iterator)
         self.recent.append(index)
@@ -222,7 +234,10 @@ class _RecordingSampler:
 
 
 class _CollateWithGenerators:
-    """A ``collate_fn`` that adds the worker's generator states, as bytes, which ``pin_memory`` leaves unchanged."""
+    """A ``collate_fn`` that adds the worker's generator states to each batch.
+
+    The states are bytes, which ``pin_memory`` leaves unchanged.
+    """
 
     def __init__(self, collate: Callable[[Any], Any]) -> None:
         self._collate = collate
@@ -235,7 +250,7 @@ class _CollateWithGenerators:
 
 
 class _RestoreGenerators:
-    """A ``worker_init_fn`` that calls the loader's own function, and then restores the worker's generators."""
+    """A ``worker_init_fn`` that calls the original one, and then restores the generators."""
 
     def __init__(self, original: Callable[[int], None] | None, states: list[bytes]) -> None:
         self._original = original
@@ -245,18 +260,22 @@ class _RestoreGenerators:
         if self._original is not None:
             self._original(worker)
         if self._states[worker]:
-            random_state.restore(
-                msgspec.msgpack.decode(self._states[worker], type=RandomState), None
-            )
+            state = msgspec.msgpack.decode(self._states[worker], type=RandomState)
+            random_state.restore(state, device=None)
 
 
 def _pack(index: Any) -> tuple[bool, Any]:
-    """Return whether an index was encoded as bytes, and the value to save, which is ``None`` if it cannot be saved."""
+    """Return whether an index was encoded as bytes, and the value to save.
+
+    The value is ``None`` if the index cannot be saved.
+    """
     # The usual case must not cost time for each sample.
     if type(index) is list and set(map(type, index)) == {int}:
         with suppress(OverflowError):
             return True, msgspec.msgpack.encode(index)
-    return False, index if _is_plain(index) else None
+    if _is_plain(index):
+        return False, index
+    return False, None
 
 
 def _unpack(packed: tuple[bool, Any]) -> Any:
@@ -277,8 +296,6 @@ def _is_equal(drawn: Any, saved: Any) -> bool:
         return False
     if isinstance(saved, list | tuple):
         return len(drawn) == len(saved) and all(map(_is_equal, drawn, saved))
-    return bool(
-        drawn.tolist() == saved.tolist()
-        if isinstance(saved, np.ndarray | torch.Tensor)
-        else drawn == saved
-    )
+    if isinstance(saved, np.ndarray | torch.Tensor):
+        return bool(drawn.tolist() == saved.tolist())
+    return bool(drawn == saved)

@@ -1,4 +1,4 @@
-"""Computes digests of the order in which a loop consumes its data, and compares them while a resume skips that data."""
+"""Hashes the order in which a loop consumes its data, and verifies that order during a resume."""
 
 from __future__ import annotations
 
@@ -21,6 +21,7 @@ _MAX_FIELDS = 16
 _MAX_NESTING = 4
 _MAX_PREFETCHED = 4096
 _MAX_KEPT_BATCHES = 256
+_INDICES_FIELD = ""  # The only field of a mark that was computed from the indices of a sampler.
 
 Marks = dict[int, dict[str, int]]
 """The digest of each field of an item, by the item's position. Positions count from 1."""
@@ -75,7 +76,10 @@ class OrderDigest:
         self._recent_indices = collections.deque(maxlen=_MAX_KEPT_BATCHES)
 
     def samples(self, position: int) -> list[int]:
-        """Return the dataset indices of a recent item, or an empty list if they are unknown or are not integers."""
+        """Return the dataset indices of a recent item.
+
+        The list is empty if the indices are unknown or are not integers.
+        """
         prefetched = self._position - position
         if not 0 <= prefetched < len(self._recent_indices):
             return []
@@ -110,7 +114,7 @@ class OrderDigest:
         }
         prefetched = self._position - consumed
         if 0 <= prefetched < len(self._recent):
-            marks[consumed] = {"": self._recent[-1 - prefetched]}
+            marks[consumed] = {_INDICES_FIELD: self._recent[-1 - prefetched]}
         return SavedOrder(has_indices=self._has_indices, marks=marks)
 
     def conclude(self, consumed: int) -> Outcome:
@@ -137,7 +141,7 @@ class OrderDigest:
         self._recent.append(self._hasher.intdigest())
         is_expected = self._expected is not None and self._position in self._expected["marks"]
         if self._position == 1 or is_expected:
-            self._mark({"": self._recent[-1]})
+            self._mark({_INDICES_FIELD: self._recent[-1]})
 
     def _add_item(self, item: Any) -> None:
         self._position += 1
@@ -169,9 +173,10 @@ def compare(saved: Marks, replayed: Marks) -> Outcome:
     matches: dict[str, bool] = {}
     for position in saved.keys() & replayed.keys():
         for field in saved[position].keys() & replayed[position].keys():
-            matches[field] = (
-                matches.get(field, True) and saved[position][field] == replayed[position][field]
-            )
+            matches.setdefault(field, True)
+            if saved[position][field] != replayed[position][field]:
+                matches[field] = False
+
     if not matches:
         return Outcome.UNKNOWN
     if all(matches.values()):
@@ -187,7 +192,7 @@ def compare(saved: Marks, replayed: Marks) -> Outcome:
 class _Observed:
     """Reports the items of an iterator.
 
-    It never calls ``iter()`` on that iterator, which would restart some.
+    It never calls ``iter()`` on that iterator, because some iterators would start again.
     """
 
     def __init__(
@@ -215,9 +220,13 @@ def _field_digests(item: object) -> dict[str, int]:
     # A number among the tensors, such as the index of the batch or its loading time, does not
     # identify samples.
     arrays = {
-        path: one for path, one in fields.items() if isinstance(one, torch.Tensor | np.ndarray)
+        path: value
+        for path, value in fields.items()
+        if isinstance(value, torch.Tensor | np.ndarray)
     }
-    shallowest = sorted(arrays or fields, key=lambda path: path.count("."))[:_MAX_FIELDS]
+    if arrays:
+        fields = dict(arrays)
+    shallowest = sorted(fields, key=lambda path: path.count("."))[:_MAX_FIELDS]
     return {path: of_value(fields[path]) for path in shallowest}
 
 

@@ -1,4 +1,4 @@
-"""Finds the loaders inside the iterable of a ``state.loop()`` call, and the values that can determine their order.
+"""Finds the loaders inside a loop's iterable, and the values that can determine their order.
 
 The *pipeline* of an iterable consists of the iterables that it holds, such as wrappers, loaders,
 samplers and streams. The search reads instance attributes without calling properties, and attaches
@@ -34,7 +34,7 @@ _CONTAINERS = (list, tuple, dict)
 _DATA = (str, bytes, range, np.ndarray, torch.Tensor, nn.Module)
 
 
-class Kind(enum.Enum):
+class VariableKind(enum.Enum):
     """The kinds of values that a pipeline can carry from one epoch to the next."""
 
     GENERATOR = enum.auto()
@@ -46,17 +46,17 @@ class Kind(enum.Enum):
 class Variable:
     """A value in a pipeline. Its paths from the iterable identify it after a restart."""
 
-    kind: Kind
+    kind: VariableKind
     owner: Any  # A generator is its own owner, because it may outlive its loader.
     name: str
     indices: Any = None
     paths: list[str] = dataclasses.field(default_factory=list)
 
     def read(self) -> Any:
-        """Return a copy of the value that ``State`` can serialize, or ``None`` if it is no longer of this kind."""
-        if self.kind is Kind.GENERATOR:
+        """Return a serializable copy of the value, or ``None`` if its kind has changed."""
+        if self.kind is VariableKind.GENERATOR:
             return accessors(self.owner).read()
-        if self.kind is Kind.INTEGER:
+        if self.kind is VariableKind.INTEGER:
             value = getattr(self.owner, self.name, None)
             return value if type(value) is int else None
         if not _is_index_list(self.indices):
@@ -66,15 +66,15 @@ class Variable:
 
     def write(self, value: Any) -> None:
         """Restore a result of :meth:`read`."""
-        if self.kind is Kind.GENERATOR:
+        if self.kind is VariableKind.GENERATOR:
             accessors(self.owner).load(value)
-        elif self.kind is Kind.INTEGER:
+        elif self.kind is VariableKind.INTEGER:
             setattr(self.owner, self.name, value)
         else:
             indices = msgspec.json.decode(value.data)
-            self.indices[:] = (
-                self.indices.new_tensor(indices) if torch.is_tensor(self.indices) else indices
-            )
+            if torch.is_tensor(self.indices):
+                indices = self.indices.new_tensor(indices)
+            self.indices[:] = indices
 
     def is_permutation_of(self, value: Any) -> bool:
         """Return whether an index list has the same elements as a result of :meth:`read`."""
@@ -93,7 +93,10 @@ class _Node(NamedTuple):
 
 
 class Pipeline:
-    """The result of a bounded search of an iterable, which never enters a module or the samples of a dataset."""
+    """The result of a bounded search of an iterable.
+
+    The search never enters a module or the samples of a dataset.
+    """
 
     def __init__(self, iterable: object) -> None:
         self.loaders: dict[str, DataLoader[Any]] = {}
@@ -102,9 +105,10 @@ class Pipeline:
         self._variables: dict[tuple[int, str], Variable] = {}
         self._datasets: set[int] = set()
         self._samplers: set[int] = set()
+
         queue: collections.deque[_Node] = collections.deque()
         if not isinstance(iterable, (Sequence, *_CONTAINERS, *_DATA)):
-            queue.append(_Node(iterable, "", (), None, ""))
+            queue.append(_Node(iterable, path="", ancestors=(), owner=None, name=""))
         for _ in range(_MAX_OBJECTS):
             if not queue:
                 break
@@ -114,9 +118,9 @@ class Pipeline:
     def dataset_lengths(self) -> dict[str, int | None]:
         """Return the length of each map-style dataset, by the path of its loader."""
         return {
-            path: skipping.length(one.dataset)
-            for path, one in self.loaders.items()
-            if skipping.is_indexed(one)
+            path: skipping.length(loader.dataset)
+            for path, loader in self.loaders.items()
+            if skipping.is_indexed(loader)
         }
 
     def find(self, paths: Iterable[str]) -> Variable | None:
@@ -133,22 +137,24 @@ class Pipeline:
         )
 
     def _visit(self, node: _Node) -> Iterator[_Node]:
-        """Record the variables that an object holds directly, and yield the members that must be searched too."""
+        """Record the variables that an object holds directly, and yield the members to search."""
         members = _members(node.value)
         if _is_loader(node.value):
             self.loaders[node.path] = node.value
-        self.has_dataset |= _is(node.value, DataLoader, IterableDataset)
+        self.has_dataset |= _has_type(node.value, DataLoader, IterableDataset)
         # A wrapper may have copied the attributes of its loader.
-        for one in (node.value, *members.values()):
-            self._note_roles(one)
-        is_container = _is(node.value, *_CONTAINERS, types.GeneratorType)
+        for member in (node.value, *members.values()):
+            self._note_roles(member)
+
+        is_container = _has_type(node.value, *_CONTAINERS, types.GeneratorType)
         if node.ancestors and not is_container and _is_indexable(node.value):
             # This may be a dataset, but Lightning also presents a sampler as one.
             members = {
-                key: one
-                for key, one in members.items()
-                if _is_searched(one) and not _is_indexable(one)
+                key: member
+                for key, member in members.items()
+                if _is_searched(member) and not _is_indexable(member)
             }
+
         owner = node.owner if is_container else node.value
         ancestors = (*node.ancestors, id(node.value))
         for key, value in members.items():
@@ -156,20 +162,21 @@ class Pipeline:
                 continue
             path = f"{node.path}.{key}"
             name = f"{node.name}.{key}" if is_container else key
-            if (
-                variable := self._variable(owner, name, value, is_attribute=not is_container)
-            ) is not None:
+            variable = self._variable(owner, name, value, is_attribute=not is_container)
+            if variable is not None:
                 variable = self._variables.setdefault((id(variable.owner), variable.name), variable)
                 variable.paths.append(f"{path}:{type(value).__module__}.{type(value).__name__}")
             elif len(ancestors) < _MAX_DEPTH and _is_searched(value):
                 yield _Node(value, path, ancestors, owner, name)
 
     def _note_roles(self, value: Any) -> None:
-        if _is(value, Sampler):
+        if _has_type(value, Sampler):
             self._samplers.add(id(value))
         elif _is_loader(value):
             self._samplers.update(
-                id(one) for one in (value.sampler, value.batch_sampler) if one is not None
+                id(sampler)
+                for sampler in (value.sampler, value.batch_sampler)
+                if sampler is not None
             )
             if skipping.is_indexed(value):
                 self._datasets.add(id(value.dataset))
@@ -178,80 +185,83 @@ class Pipeline:
         self, owner: Any, name: str, value: Any, *, is_attribute: bool
     ) -> Variable | None:
         if is_generator(value) and not isinstance(value, random.SystemRandom):
-            return Variable(Kind.GENERATOR, value, "")
+            return Variable(VariableKind.GENERATOR, value, "")
         if type(value) is int and is_attribute:
-            return Variable(Kind.INTEGER, owner, name)
+            return Variable(VariableKind.INTEGER, owner, name)
         # Outside a sampler, the integers may be labels, which must stay in the order of their
         # inputs.
-        if id(owner) in self._samplers and (
-            (id(owner), name) in self._variables or _is_index_list(value)
-        ):
-            return Variable(Kind.INDICES, owner, name, value)
+        if id(owner) not in self._samplers:
+            return None
+        if (id(owner), name) in self._variables or _is_index_list(value):
+            return Variable(VariableKind.INDICES, owner, name, value)
         return None
 
 
 def _members(value: Any) -> dict[str, Any]:
-    """Return the elements of a container, the arguments of a generator function, or the attributes of an object."""
-    if _is(value, dict):
+    """Return a container's elements, a generator's arguments, or an object's attributes."""
+    if _has_type(value, dict):
         return {
-            str(key): one
-            for key, one in list(value.items())
+            str(key): member
+            for key, member in list(value.items())
             if isinstance(key, str | int | np.integer | tuple)
         }
-    if _is(value, list, tuple):
-        return {str(index): one for index, one in enumerate(value)}
+    if _has_type(value, list, tuple):
+        return {str(index): member for index, member in enumerate(value)}
     if type(value) is enumerate:
         return {"iterator": skipping.enumerated(value)}
-    if _is(value, types.GeneratorType):
+    if _has_type(value, types.GeneratorType):
         is_unstarted = inspect.getgeneratorstate(value) == inspect.GEN_CREATED
         return dict(inspect.getgeneratorlocals(value)) if is_unstarted else {}
+    return _attributes(value)
+
+
+def _attributes(value: object) -> dict[str, Any]:
     members: dict[str, Any] = {}
     for base in reversed(type(value).__mro__):  # A counter may have its initial value in the class.
         members |= {
-            name: one
-            for name, one in vars(base).items()
-            if type(one) is int and not name.startswith("__")
+            name: member
+            for name, member in vars(base).items()
+            if type(member) is int and not name.startswith("__")
         }
+
     state: Any = object.__getstate__(value)  # With `__slots__`, this is a pair of dicts.
-    for attributes in state if isinstance(state, tuple) else (state,):
-        members |= attributes or {}
+    parts = state if isinstance(state, tuple) else (state,)
+    for attributes in parts:
+        if attributes is not None:
+            members |= attributes
     return members
 
 
 def _is_searched(value: Any) -> bool:
-    if _is(value, *_CONTAINERS):
+    if _has_type(value, *_CONTAINERS):
         return len(value) <= _MAX_CONTAINER_LENGTH
-    if _is(value, *_DATA) or type(value).__module__.startswith("reknit."):
+    if _has_type(value, *_DATA) or type(value).__module__.startswith("reknit."):
         return False
-    if _is(value, Iterator) and not _is(value, DataLoader):
+    if _has_type(value, Iterator) and not _has_type(value, DataLoader):
         # The counters of a loader's iterator describe worker processes, which a restart does not
         # preserve.
         return all(base.__module__ != DataLoader.__module__ for base in type(value).__mro__)
-    return _is(value, Iterable) or _is_indexable(value)
+    return _has_type(value, Iterable) or _is_indexable(value)
 
 
 def _is_loader(value: object) -> bool:
     # Some wrappers inherit from DataLoader without calling its constructor.
-    return _is(value, DataLoader) and "persistent_workers" in vars(value)
+    return _has_type(value, DataLoader) and "persistent_workers" in vars(value)
 
 
 def _is_indexable(value: object) -> bool:
-    return hasattr(type(value), "__getitem__") and not _is(
-        value, IterableDataset, Sampler, DataLoader
-    )
+    if _has_type(value, IterableDataset, Sampler, DataLoader):
+        return False
+    return hasattr(type(value), "__getitem__")
 
 
 def _is_index_list(value: Any) -> bool:
-    """Return whether a value is a vector of integers or a list of lists of integers, and small enough to copy."""
+    """Return whether a value is a vector or a nested list of integers, and small enough to copy."""
     if type(value) is np.ndarray:
         return value.ndim == 1 and value.dtype.kind in "iu" and value.size <= _MAX_INDICES
     if type(value) is torch.Tensor:
-        return (
-            value.ndim == 1
-            and value.dtype == torch.int64
-            and value.is_cpu
-            and len(value) <= _MAX_INDICES
-        )
+        is_vector = value.ndim == 1 and value.dtype == torch.int64
+        return is_vector and value.is_cpu and len(value) <= _MAX_INDICES
     if type(value) is not list or len(value) > _MAX_INDICES:
         return False
     kinds = set(map(type, value))
@@ -260,10 +270,13 @@ def _is_index_list(value: Any) -> bool:
     return kinds == {int}
 
 
-def _sorted(indices: list[Any]) -> list[Any]:
-    return sorted(sorted(one) if isinstance(one, list) else one for one in indices)
+def _sorted(indices: Any) -> Any:
+    """Sort a list of indices, and each batch if the list is nested."""
+    if isinstance(indices, list):
+        return sorted(map(_sorted, indices))
+    return indices
 
 
-def _is(value: object, *kinds: type) -> bool:
+def _has_type(value: object, *kinds: type) -> bool:
     # Proxies, such as the loaders of Accelerate, deceive `isinstance`.
     return issubclass(type(value), kinds)

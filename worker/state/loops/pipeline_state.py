@@ -16,7 +16,7 @@ from typing import Any, TypedDict
 from reknit.worker.state.declared.items import has_state_dict
 from reknit.worker.state.verification.step_digests import of_value
 
-from .pipeline import Kind, Pipeline, Variable
+from .pipeline import Pipeline, Variable, VariableKind
 
 _MAX_PINNED_GENERATORS = 256
 
@@ -32,7 +32,7 @@ class SavedVariable(TypedDict):
 
 
 @dataclasses.dataclass(slots=True, eq=False)
-class History:
+class VariableHistory:
     """What the loops of this process have observed about a variable."""
 
     initial: int  # The digest of its first value.
@@ -44,11 +44,11 @@ class History:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Reading:
+class VariableReading:
     """The value of a variable at one moment."""
 
     variable: Variable
-    history: History
+    history: VariableHistory
     value: Any
     digest: int
 
@@ -58,7 +58,10 @@ class Reading:
         return self.digest == self.history.initial
 
     def is_untouched(self, saved: SavedVariable) -> bool:
-        """Return whether the restarted script has left the first value, or the one that a skipped training restored."""
+        """Return whether the restarted script has not changed the value.
+
+        It is then the first value, or the one that a skipped training has restored.
+        """
         return self.digest in (saved["initial"], self.history.restored)
 
     def save(self, loaded: int | None = None) -> SavedVariable:
@@ -69,57 +72,67 @@ class Reading:
 
 
 class Histories:
-    """Keeps the history of each variable for as long as its owner exists, even if its wrappers are replaced."""
+    """Keeps the history of each variable for as long as its owner exists.
+
+    The wrappers around the owner may be replaced.
+    """
 
     def __init__(self) -> None:
-        self._by_owner: dict[int, dict[str, History]] = {}
+        self._by_owner: dict[int, dict[str, VariableHistory]] = {}
         self._pinned: collections.deque[object] = collections.deque()
         self.unclaimed: list[SavedVariable] = []
         """What the idle pipelines of resumed and skipped loops had kept, until a loop uses such a
         pipeline.
         """
 
-    def claim(self, readings: Iterable[Reading]) -> None:
-        """Remove the unclaimed values that have a path and the first value of one of these variables."""
-        used = {(path, one.history.initial) for one in readings for path in one.variable.paths}
-        self.unclaimed = [
-            saved
-            for saved in self.unclaimed
-            if used.isdisjoint((path, saved["initial"]) for path in saved["paths"])
-        ]
+    def claim(self, readings: Iterable[VariableReading]) -> None:
+        """Remove the unclaimed values that match one of these variables in path and first value."""
+        used: set[tuple[str, int]] = set()
+        for reading in readings:
+            used.update((path, reading.history.initial) for path in reading.variable.paths)
 
-    def read(self, variables: Iterable[Variable]) -> list[Reading]:
+        def is_used(saved: SavedVariable) -> bool:
+            return any((path, saved["initial"]) in used for path in saved["paths"])
+
+        self.unclaimed = [saved for saved in self.unclaimed if not is_used(saved)]
+
+    def read(self, variables: Iterable[Variable]) -> list[VariableReading]:
         """Return the current values of the variables that can be state."""
         readings = []
         for variable in variables:
             histories = self._of_owner(variable)
-            known = histories.get(variable.name)
-            is_replaced = known is not None and known.indices is not variable.indices
-            if is_replaced or (value := variable.read()) is None:
+            history = histories.get(variable.name)
+            if history is not None and history.indices is not variable.indices:
+                continue  # The sampler has replaced its list.
+            value = variable.read()
+            if value is None:
                 continue
+
             current = digest(value)
-            history = histories.setdefault(variable.name, History(current, variable.indices))
-            readings.append(Reading(variable, history, value, current))
+            history = histories.setdefault(
+                variable.name, VariableHistory(current, variable.indices)
+            )
+            readings.append(VariableReading(variable, history, value, current))
         return readings
 
     def match(
         self, pipeline: Pipeline, saved: Iterable[SavedVariable]
-    ) -> list[tuple[Reading, SavedVariable]]:
-        """Pair each saved value with the current value of its variable, if the pipeline still has that variable."""
-        found = [
-            (variable, one)
-            for one in saved
-            if (variable := pipeline.find(one["paths"])) is not None
-        ]
-        return [(reading, one) for variable, one in found for reading in self.read([variable])]
+    ) -> list[tuple[VariableReading, SavedVariable]]:
+        """Pair each saved value with the current value of its variable, if that still exists."""
+        pairs = []
+        for entry in saved:
+            variable = pipeline.find(entry["paths"])
+            if variable is not None:
+                pairs += [(reading, entry) for reading in self.read([variable])]
+        return pairs
 
-    def _of_owner(self, variable: Variable) -> dict[str, History]:
+    def _of_owner(self, variable: Variable) -> dict[str, VariableHistory]:
         key = id(variable.owner)  # An owner may be unhashable.
         if key not in self._by_owner:
             try:
                 weakref.finalize(variable.owner, self._by_owner.pop, key, None)
             except TypeError:
-                if variable.kind is not Kind.GENERATOR:
+                if variable.kind is not VariableKind.GENERATOR:
                     # A strong reference could keep the worker processes of a deleted loader alive.
                     return {}
                 self._pinned.append(variable.owner)
@@ -133,33 +146,33 @@ def digest(value: Any) -> int:
     return value if type(value) is int else of_value(value)
 
 
-def save(readings: Iterable[Reading]) -> list[SavedVariable]:
+def save(readings: Iterable[VariableReading]) -> list[SavedVariable]:
     """Return the readings that a resume of their loop needs."""
     saved = []
     for reading in readings:
         variable = reading.variable
-        loads_itself = variable.kind is Kind.INTEGER and has_state_dict(variable.owner)
+        loads_itself = variable.kind is VariableKind.INTEGER and has_state_dict(variable.owner)
         loaded = variable.read() if loads_itself else None
         has_changed = not reading.is_initial or loaded not in (None, reading.digest)
         # A generator may have been seeded from the clock.
-        if has_changed or variable.kind is Kind.GENERATOR:
+        if has_changed or variable.kind is VariableKind.GENERATOR:
             saved.append(reading.save(loaded))
     return saved
 
 
-def may_restore(current: Reading, saved: SavedVariable, *, rank_is_new: bool) -> bool:
+def may_restore(current: VariableReading, saved: SavedVariable, *, rank_is_new: bool) -> bool:
     """Return whether a resumed loop replaces the current value of a variable with the saved one."""
     if current.is_untouched(saved) or current.digest == saved["loaded"]:
         return True
     # The value belongs to another rank, and the script may have seeded each rank differently.
     if rank_is_new:
         return False
-    if current.variable.kind is Kind.INDICES:
+    if current.variable.kind is VariableKind.INDICES:
         return current.variable.is_permutation_of(saved["value"])
-    return current.variable.kind is Kind.GENERATOR
+    return current.variable.kind is VariableKind.GENERATOR
 
 
-def restore(current: Reading, saved: SavedVariable) -> None:
+def restore(current: VariableReading, saved: SavedVariable) -> None:
     """Restore a variable together with its history, which the next restart needs."""
     current.variable.write(saved["value"])
     current.history.initial = saved["initial"]

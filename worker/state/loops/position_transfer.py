@@ -1,4 +1,4 @@
-"""Applies the rules of ``resizability.py`` to the open loops, when they are saved and when they resume."""
+"""Applies the rules of ``resizability.py`` when the open loops are saved and when they resume."""
 
 from __future__ import annotations
 
@@ -16,20 +16,21 @@ from reknit.worker.state.schedule import ResizeWindow
 from reknit.worker.state.verification.step_digests import of_value
 
 from . import resizability, skipping
-from .resizability import Transfer
+from .resizability import TransferMethod
 
 if TYPE_CHECKING:
     from reknit.worker.state.coordinator import Coordinator
     from reknit.worker.state.saved import SavedState
 
-    from .frames import Frame, Loop
+    from .frames import Frame, OpenLoop
 
 _ESTIMATED = (
     'with resizable="approximate", the rest of this epoch may repeat some samples and omit others'
 )
 _INSIDE_WRAPPED_BATCH = (
-    "a wrapped loader would have to continue in the middle of a batch; pass the loader itself to state.loop(), keep "
-    'the global batch size with reknit.accumulation_steps(), or pass resizable="approximate" to repeat a few samples'
+    "a wrapped loader would have to continue in the middle of a batch; pass the loader itself to "
+    "state.loop(), keep the global batch size with reknit.accumulation_steps(), or pass "
+    'resizable="approximate" to repeat a few samples'
 )
 _COUNTED = (
     "it continues after the same number of items at the new world size, which repeats or omits "
@@ -47,7 +48,10 @@ class PositionTransfer:
     """
 
     def __init__(
-        self, coordinator: Coordinator, loops: Sequence[Loop], warn: Callable[[object, str], None]
+        self,
+        coordinator: Coordinator,
+        loops: Sequence[OpenLoop],
+        warn: Callable[[object, str], None],
     ) -> None:
         self._group = coordinator.group
         self._restriction = coordinator.epoch_restriction
@@ -57,10 +61,13 @@ class PositionTransfer:
         self._unfinished: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
 
     def is_unfinished(self, iterable: object) -> bool:
-        """Return whether the previous loop over a stream was left early, so that the next one may continue there."""
+        """Return whether the previous loop over a stream was left early.
+
+        The next loop may then continue at that position.
+        """
         return id(iterable) in self._unfinished
 
-    def loop_left(self, loop: Loop) -> None:
+    def loop_left(self, loop: OpenLoop) -> None:
         """Record whether a loop has reached the end of its stream."""
         if loop.is_exhausted or loop.remaining == 0:
             self._unfinished.pop(id(loop.iterable), None)
@@ -68,13 +75,13 @@ class PositionTransfer:
             with suppress(TypeError):  # A class with `__slots__` may not support weak references.
                 self._unfinished[id(loop.iterable)] = loop.iterable
 
-    def before_fetch(self, loop: Loop) -> None:
-        """Keep the position before a batch that is fetched ahead, because a resize discards that batch."""
+    def before_fetch(self, loop: OpenLoop) -> None:
+        """Keep the position before a batch that is fetched ahead, which a resize discards."""
         if loop.frame.fetches_ahead and loop.resizable is True:
             loop.before_fetch = copy.deepcopy(loop.iterable.state_dict())
 
-    def can_save(self, loop: Loop) -> bool:
-        """Return false while the position of a resizable stream may still be the end of its previous epoch."""
+    def can_save(self, loop: OpenLoop) -> bool:
+        """Return false while a resizable stream may still be at the end of its previous epoch."""
         return loop.resizable is not True or loop.frame.consumed > 0 or loop.total == 1
 
     def save(self, declared: Mapping[str, Any], *, collective: bool) -> dict[str, Any]:
@@ -82,72 +89,81 @@ class PositionTransfer:
         loop = self._loops[-1]
         if not skipping.saves_position(loop.iterable):
             return {"iterable": None}
+
         names = [name for name, item in declared.items() if item is loop.iterable]
-        if (
-            self._restriction.is_resizing
-            and not loop.frame.started
-            and resizability.is_stateful_stream(loop.iterable)
-        ):
+        resizes_between_epochs = self._restriction.is_resizing and not loop.frame.started
+        if resizes_between_epochs and resizability.is_stateful_stream(loop.iterable):
             return {"iterable": None, "iterable_names": names}
+
         position = loop.iterable.state_dict()
         if collective and loop.resizable is True and not loop.frame.ended:
             self._check_equal(loop, position)
         return {"iterable": position, "iterable_names": names, "before_fetch": loop.before_fetch}
 
-    def require_saved_size(self, loop: Loop, target: Frame, saved: SavedState) -> None:
+    def require_saved_size(self, loop: OpenLoop, target: Frame, saved: SavedState) -> None:
         """End this attempt if a saved loop cannot continue at the current world size.
 
         This is collective.
         """
-        is_possible = not target.is_inside_epoch or _transfer(loop, target) is not Transfer.NONE
+        is_possible = (
+            not target.is_inside_epoch or _transfer(loop, target) is not TransferMethod.NONE
+        )
         if not self._group.is_true_on_all(is_possible):
             self._restriction.require(saved.world_size)
 
-    def check_wrapper(self, loop: Loop, saved: SavedState) -> None:
-        """End this attempt if a wrapped loader cannot continue at the right sample, unless the script accepts that."""
+    def check_wrapper(self, loop: OpenLoop, saved: SavedState) -> None:
+        """End this attempt if a wrapped loader cannot continue at the right sample.
+
+        With ``resizable="approximate"``, only warn.
+        """
         if loop.wrapped is None:
             return
-        is_inside_batch = loop.frame.samples_before % loop.frame.samples_per_step
+        is_inside_batch = loop.frame.samples_before % loop.frame.samples_per_step != 0
         if is_inside_batch and loop.resizable != "approximate":
             restorable_sizes.require(saved.world_size, _INSIDE_WRAPPED_BATCH, self._group)
         if is_inside_batch or loop.wrapped.may_reorder:
             self._warn(loop.iterable, _ESTIMATED)
 
-    def convert(self, loop: Loop, target: Frame, saved: SavedState) -> None:
-        """Convert the number of started iterations after a resize, for a loop that is not redistributed."""
+    def convert(self, loop: OpenLoop, target: Frame, saved: SavedState) -> None:
+        """After a resize, convert the iteration count of a loop that is not redistributed."""
         frame = loop.frame
         if target.fetches_ahead:
             frame.started = target.consumed
         if not frame.started or target.ended:
             return
+
         transfer = _transfer(loop, target)
-        lengths = target.length, skipping.length(loop.iterable)
-        if transfer is Transfer.COUNT:
+        length = skipping.length(loop.iterable)
+        if transfer is TransferMethod.COUNT:
             # The end of the outermost range may change, because a resume can extend a run.
             is_extensible = loop is self._loops[0] and isinstance(loop.iterable, range)
-            has_other_length = target.length not in (None, lengths[1]) and not is_extensible
+            has_other_length = target.length not in (None, length) and not is_extensible
             is_changed = has_other_length or frame.fingerprint != target.fingerprint
             if is_changed or not resizability.is_enumeration(loop.iterable):
                 self._warn(loop.iterable, _COUNTED)
             return
+
+        lengths = target.length, length
         world_sizes = saved.world_size, self._group.size
         frame.started = resizability.convert_count(
             frame.started, lengths=lengths, world_sizes=world_sizes
         )
         frame.is_converted = True
-        if transfer is Transfer.ESTIMATE:
+        if transfer is TransferMethod.ESTIMATE:
             self._warn(loop.iterable, _ESTIMATED)
 
     def position_to_load(
-        self, loop: Loop, target: Frame, values: Mapping[str, Any], *, resized: bool
+        self, loop: OpenLoop, target: Frame, values: Mapping[str, Any], *, resized: bool
     ) -> Any:
         """Return the argument for the ``load_state_dict()`` of the innermost iterable, if any.
 
         This is collective.
         """
         position = values["iterable"]
-        if resized and target.is_inside_epoch and _transfer(loop, target) is Transfer.STATE_DICT:
-            position = values.get("before_fetch") if target.fetches_ahead else position
+        is_resized_inside_epoch = resized and target.is_inside_epoch
+        if is_resized_inside_epoch and _transfer(loop, target) is TransferMethod.STATE_DICT:
+            if target.fetches_ahead:
+                position = values.get("before_fetch")
             if position is None:
                 raise UsageError(
                     f"the saved state has no position of the {type(loop.iterable).__name__} that "
@@ -157,11 +173,9 @@ class PositionTransfer:
             self._check_equal(loop, position)  # The declaration may be newer than the saved state.
         elif resized:
             position = None
-        if (
-            position is None
-            and not target.is_inside_epoch
-            and resizability.is_stateful_stream(loop.iterable)
-        ):
+
+        starts_new_epoch = position is None and not target.is_inside_epoch
+        if starts_new_epoch and resizability.is_stateful_stream(loop.iterable):
             self._group.report(
                 f"the {type(loop.iterable).__name__} starts a new epoch without "
                 "load_state_dict(), so only its integer attributes and generators were restored"
@@ -182,30 +196,33 @@ class PositionTransfer:
 
     def _window(self) -> ResizeWindow:
         restricting = [
-            loop.frame for loop in self._loops if _transfer(loop, loop.frame) is Transfer.NONE
+            loop.frame for loop in self._loops if _transfer(loop, loop.frame) is TransferMethod.NONE
         ]
         if any(frame.is_inside_epoch for frame in restricting):
             return ResizeWindow.LATER
         return ResizeWindow.NOW if restricting else ResizeWindow.ALWAYS
 
-    def _check_equal(self, loop: Loop, position: Any) -> None:
+    def _check_equal(self, loop: OpenLoop, position: Any) -> None:
         if not self._group.are_equal_on_all([of_value(position)]):
             raise UsageError(
                 "resizable=True declares that the state_dict() of the "
                 f"{type(loop.iterable).__name__} is valid at any world size, but it differs "
                 "between the ranks",
-                hint="return a global position that is equal on all ranks; otherwise, remove resizable=True to resize "
-                'only between epochs, or pass resizable="approximate" to accept repeated or missed samples',
+                hint=(
+                    "return a global position that is equal on all ranks; otherwise, remove "
+                    "resizable=True to resize only between epochs, or pass "
+                    'resizable="approximate" to accept repeated or missed samples'
+                ),
             )
 
 
-def _transfer(loop: Loop, saved: Frame) -> Transfer:
+def _transfer(loop: OpenLoop, saved: Frame) -> TransferMethod:
     may_reorder = loop.wrapped is not None and loop.wrapped.may_reorder
+    has_batch_sizes = loop.frame.is_redistributable and saved.is_redistributable
     return resizability.choose_transfer(
         loop.iterable,
         loop.resizable,
-        is_redistributable=bool(loop.frame.samples_per_step and saved.samples_per_step)
-        and not may_reorder,
+        is_redistributable=has_batch_sizes and not may_reorder,
         has_dataset=loop.order.has_dataset,
         encloses_loops=loop.frame.encloses_loops,
     )

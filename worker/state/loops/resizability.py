@@ -8,6 +8,7 @@ from __future__ import annotations
 import enum
 import gc
 import itertools
+import math
 from collections.abc import Iterator, Mapping, MappingView, Sequence
 from typing import Any, Literal
 
@@ -26,7 +27,7 @@ _CONTAINERS = (Sequence, Mapping, MappingView, np.ndarray, torch.Tensor)
 _ADAPTERS = (itertools.takewhile, itertools.islice, enumerate)
 
 
-class Transfer(enum.Enum):
+class TransferMethod(enum.Enum):
     """The ways in which a loop continues at another world size."""
 
     COUNT = enum.auto()  # The number of iterations is kept, as for epochs and steps.
@@ -65,25 +66,30 @@ def choose_transfer(
     is_redistributable: bool,
     has_dataset: bool,
     encloses_loops: bool,
-) -> Transfer:
+) -> TransferMethod:
     """Return how a loop over ``iterable`` continues at another world size."""
     if resizable is True and not encloses_loops:  # Only the innermost loop saves a `state_dict()`.
-        return Transfer.STATE_DICT
+        return TransferMethod.STATE_DICT
     if is_redistributable:
-        return Transfer.SAMPLES
+        return TransferMethod.SAMPLES
     reads_data = has_dataset or skipping.saves_position(iterable)
-    if not reads_data and (encloses_loops or is_enumeration(iterable)):
-        return Transfer.COUNT
-    return Transfer.ESTIMATE if resizable == "approximate" else Transfer.NONE
+    counts_iterations = encloses_loops or is_enumeration(iterable)
+    if counts_iterations and not reads_data:
+        return TransferMethod.COUNT
+    if resizable == "approximate":
+        return TransferMethod.ESTIMATE
+    return TransferMethod.NONE
 
 
 def is_enumeration(iterable: Any) -> bool:
-    """Return whether an iterable is a counter or a container, possibly inside a progress bar or an adapter."""
+    """Return whether an iterable is a counter or a container.
+
+    It may be inside a progress bar or an adapter such as ``islice``.
+    """
     iterable = skipping.without_progress_bar(iterable)
     if isinstance(iterable, _ADAPTERS):  # They have no attribute for their source.
-        return any(
-            isinstance(one, Iterator) and is_enumeration(one) for one in gc.get_referents(iterable)
-        )
+        sources = [member for member in gc.get_referents(iterable) if isinstance(member, Iterator)]
+        return any(map(is_enumeration, sources))
     return isinstance(iterable, _COUNTERS + _CONTAINERS)
 
 
@@ -103,13 +109,13 @@ def is_stateful_stream(iterable: object) -> bool:
 def convert_count(
     count: int, *, lengths: tuple[int | None, int | None], world_sizes: tuple[int, int]
 ) -> int:
-    """Return the number of items that covers the same fraction of an epoch after a resize, rounded up.
+    """Return the number of items that covers the same fraction of an epoch after a resize.
 
     Each pair has the previous value first. Without lengths, the size of an item is assumed to be
     unchanged.
     """
     old_length, new_length = lengths
     if old_length and new_length:
-        return -(-count * new_length // old_length)
+        return math.ceil(count * new_length / old_length)
     old_size, new_size = world_sizes
-    return -(-count * old_size // new_size)
+    return math.ceil(count * old_size / new_size)

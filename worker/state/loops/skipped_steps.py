@@ -34,7 +34,8 @@ class SavedSkips(TypedDict):
 def record_inner_loop(iterations: Iterations, skipped: StepRanges) -> None:
     """Record that a loop contains another one.
 
-    Raise ``UsageError`` if it has skipped an iteration as a step.
+    Raises:
+        UsageError: If the loop has skipped an iteration as a step.
     """
     step = iterations["skipped_step"]
     if step is not None and step in skipped:
@@ -51,10 +52,10 @@ def record_inner_loop(iterations: Iterations, skipped: StepRanges) -> None:
 
 
 def yields_steps(iterations: Iterations, iterable: object) -> bool:
-    """Return whether a loop iterates over steps, as opposed to epochs, as far as its earlier iterations show."""
-    return not iterations["has_inner_loop"] and (
-        iterations["has_steps"] or isinstance(iterable, DataLoader)
-    )
+    """Return whether a loop is known to iterate over steps, as opposed to epochs."""
+    if iterations["has_inner_loop"]:
+        return False
+    return iterations["has_steps"] or isinstance(iterable, DataLoader)
 
 
 class SkippedSteps:
@@ -70,20 +71,24 @@ class SkippedSteps:
         return SavedSkips(ranges=str(self._coordinator.skipped_steps), loops=self._loops)
 
     def resume(self, saved: SavedSkips | None) -> None:
-        """Continue from a saved state, whose recorded steps may differ if the ranges have changed."""
+        """Continue from a saved state, and record whether the ranges have changed since then."""
         if saved is not None:
             self._loops = saved["loops"]
             if saved["ranges"] != str(self._coordinator.skipped_steps):
                 self._coordinator.note_change(Condition.SKIPPED_STEPS)
 
     def enter_loop(self, ordinals: Sequence[int]) -> Iterations:
-        """Return the record of a starting loop, given the ``Frame.ordinal`` of each loop around it and its own."""
+        """Return the record of a starting loop.
+
+        ``ordinals`` has the ``Frame.ordinal`` of each enclosing loop, followed by that of this
+        loop.
+        """
         if enclosing := ordinals[:-1]:
             record_inner_loop(self._iterations(enclosing), self._coordinator.skipped_steps)
         return self._iterations(ordinals)
 
     def covers_rest(self, remaining: int | None) -> bool:
-        """Return whether all ``remaining`` steps of a loop, after the current one, are to be skipped."""
+        """Return whether all ``remaining`` steps after the current one are to be skipped."""
         return self._covers(self._step + 1, remaining)
 
     def warn_if_none_runs(self, remaining: int | None) -> None:

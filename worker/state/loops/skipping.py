@@ -1,10 +1,9 @@
-"""Advances a ``DataLoader`` or another iterable to a saved position when a ``state.loop()`` call resumes."""
+"""Advances a ``DataLoader`` or another iterable to the position at which a loop resumes."""
 
 from __future__ import annotations
 
 import collections
 import itertools
-import sys
 import time
 import types
 from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
@@ -15,6 +14,7 @@ import torch
 import xxhash
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
+from reknit._utils.optional_classes import class_if_imported
 from reknit.worker.state.declared.items import has_state_dict
 
 _PROGRESS_SECONDS = 10.0
@@ -38,7 +38,7 @@ def length(iterable: object) -> int | None:
 
 
 def enumerated(numbered: enumerate[Any]) -> object:
-    """Return the iterator inside an ``enumerate`` object, which only the pickle protocol exposes."""
+    """Return the iterator inside an ``enumerate``, which only the pickle protocol exposes."""
     return numbered.__reduce__()[1][0]
 
 
@@ -47,7 +47,7 @@ def without_progress_bar(iterable: Any) -> Any:
 
     Any other iterable is returned unchanged.
     """
-    is_progress_bar = isinstance(iterable, getattr(sys.modules.get("tqdm"), "tqdm", ()))
+    is_progress_bar = isinstance(iterable, class_if_imported("tqdm", "tqdm"))
     return iterable.iterable if is_progress_bar else iterable
 
 
@@ -67,58 +67,65 @@ def fingerprint(iterable: object) -> int:
 
 def saves_position(iterable: object) -> bool:
     """Return whether an iterable saves its own position, as ``StatefulDataLoader`` does."""
-    # Accelerate's loaders always have both methods, and say in an attribute whether they work. The
-    # state of one that dispatches batches from rank 0 is taken between the batches of two ranks, so
-    # it would skip samples.
-    dispatcher = getattr(sys.modules.get("accelerate.data_loader"), "DataLoaderDispatcher", ())
-    is_usable = getattr(iterable, "use_stateful_dataloader", True) and not isinstance(
-        iterable, dispatcher
-    )
-    return has_state_dict(iterable) and is_usable
+    # The state of Accelerate's dispatcher is taken between the batches of two ranks, so it would
+    # skip samples.
+    if isinstance(iterable, class_if_imported("accelerate.data_loader", "DataLoaderDispatcher")):
+        return False
+    # Accelerate's loaders always have both methods, but they work only with this option.
+    return has_state_dict(iterable) and getattr(iterable, "use_stateful_dataloader", True)
+
+
+def has_workers(iterable: object) -> bool:
+    """Return whether an iterable is a loader with worker processes."""
+    return isinstance(iterable, DataLoader) and bool(iterable.num_workers)
+
+
+def is_plain_indexed_loader(iterable: object) -> bool:
+    """Return whether an iterable is a ``DataLoader``, not a subclass, over a map-style dataset."""
+    return type(iterable) is DataLoader and is_indexed(iterable)
 
 
 def is_indexed(iterable: object) -> bool:
-    """Return whether an iterable supports random access, like a sequence or a loader over a map-style dataset."""
+    """Return whether an iterable is a sequence or a loader over a map-style dataset."""
     if isinstance(iterable, DataLoader):
         return not isinstance(iterable.dataset, IterableDataset)
     return isinstance(iterable, Sequence)
 
 
 def is_replayed_stream(iterable: object) -> bool:
-    """Return whether an iterable is a stream that can only resume by producing all consumed items again."""
+    """Return whether an iterable is a stream that must produce all consumed items to resume."""
     source = iterable.dataset if isinstance(iterable, DataLoader) else iterable
-    return isinstance(source, IterableDataset | types.GeneratorType) and not saves_position(
-        iterable
-    )
+    is_stream = isinstance(source, IterableDataset | types.GeneratorType)
+    return is_stream and not saves_position(iterable)
 
 
-def resume_warning(iterable: object, *, replay: bool) -> str:
-    """Return the reason why a data loader may not resume deterministically, or an empty string if there is none."""
+def resume_warning(iterable: Any, *, replay: bool) -> str | None:
+    """Return the reason why a loader may not resume deterministically, if there is one."""
     if isinstance(iterable, enumerate | zip):
         return (
             "it hides the sampler and generators of a loader; pass the loader itself, and "
             "declare a counter"
         )
-    if not isinstance(iterable, DataLoader) or not iterable.num_workers:
-        return ""
+    if not has_workers(iterable):
+        return None
     if not iterable.in_order:
         return "with in_order=False, the order of the batches depends on timing"
-    if iterable.persistent_workers and (
-        replay or type(iterable) is not DataLoader or not is_indexed(iterable)
-    ):
+
+    loads_again = replay or not is_plain_indexed_loader(iterable)
+    if iterable.persistent_workers and loads_again:
         return (
             "with persistent_workers=True, loading an epoch again does not restore the state of "
             "the workers"
         )
     if saves_position(iterable):
         return "its state does not include the random generators of its worker processes"
-    return ""
+    return None
 
 
 def skips_without_loading(iterable: Any) -> bool:
     """Return whether :func:`start_at` can skip items without producing them."""
-    if type(iterable) is DataLoader:
-        return is_indexed(iterable) and not iterable.num_workers
+    if is_plain_indexed_loader(iterable):
+        return not iterable.num_workers
     return isinstance(iterable, range | list | tuple)
 
 
@@ -156,22 +163,25 @@ def discard(
     report: Callable[[str], None],
     clock: Callable[[], float] = time.monotonic,
 ) -> None:
-    """Produce and discard ``count`` items, and report the progress, because that can take as long as training did."""
+    """Produce and discard ``count`` items.
+
+    This can take as long as training did, so the progress is reported.
+    """
     if not count:
         return
     report(f"loading and discarding the {count} items that were consumed")
-    started = reported = clock()
+    started = clock()
+    reported = started
     for done, _ in enumerate(itertools.islice(iterator, count), 1):
-        if (now := clock()) - reported >= _PROGRESS_SECONDS:
+        now = clock()
+        if now - reported >= _PROGRESS_SECONDS:
             reported = now
-            report(
-                f"discarded {done} of {count} items; about "
-                f"{(now - started) / done * (count - done):.0f} s remain"
-            )
+            remaining_seconds = (now - started) / done * (count - done)
+            report(f"discarded {done} of {count} items; about {remaining_seconds:.0f} s remain")
 
 
 def can_redistribute(iterable: Any) -> bool:
-    """Return whether the rest of a loader's epoch can be redistributed after the world size changes."""
+    """Return whether the rest of a loader's epoch can be redistributed after a resize."""
     return (
         type(iterable) is DataLoader
         and type(iterable.sampler) is DistributedSampler
@@ -180,30 +190,36 @@ def can_redistribute(iterable: Any) -> bool:
 
 
 def samples_per_step(iterable: Any) -> int:
-    """Return the global batch size of a ``DataLoader`` with a ``DistributedSampler``, or 0 for other iterables."""
-    return iterable.batch_size * iterable.sampler.num_replicas if can_redistribute(iterable) else 0
+    """Return ``Frame.samples_per_step``: the global batch size, or 0 if it is unknown."""
+    if not can_redistribute(iterable):
+        return 0
+    samples: int = iterable.batch_size * iterable.sampler.num_replicas
+    return samples
 
 
 def rest_of_epoch(loader: DataLoader[Any], samples_done: int) -> DataLoader[Any]:
-    """Return a loader over this rank's share of the samples that follow the first ``samples_done`` of the epoch."""
+    """Return a loader over this rank's share of the epoch after ``samples_done`` samples."""
     sampler = loader.sampler
     assert isinstance(sampler, DistributedSampler)
     assert loader.batch_size is not None
     whole: DistributedSampler[int] = DistributedSampler(
-        sampler.dataset, 1, 0, sampler.shuffle, sampler.seed
+        sampler.dataset, num_replicas=1, rank=0, shuffle=sampler.shuffle, seed=sampler.seed
     )
     whole.set_epoch(sampler.epoch)
     rest = list(whole)[samples_done:]
+
     positions: Any = range(len(rest))
     share: Iterable[int] = DistributedSampler(
         positions, sampler.num_replicas, sampler.rank, shuffle=False, drop_last=sampler.drop_last
     )
-    indices = [rest[position] for position in share] if rest else []
+    indices = []
+    if rest:
+        indices = [rest[position] for position in share]
     return with_sampler(loader, BatchSampler(indices, loader.batch_size, loader.drop_last))
 
 
 class _Advanceable:
-    """A sampler wrapper that exposes its current iterator, so that batches can be skipped without loading them."""
+    """A sampler that exposes its iterator, so that batches can be skipped without loading them."""
 
     def __init__(self, sampler: Iterable[Any], observe: Observe) -> None:
         self._sampler = sampler
@@ -238,11 +254,12 @@ def with_sampler(
         "multiprocessing_context": loader.multiprocessing_context,
         "prefetch_factor": loader.prefetch_factor,
     }
-    batching: dict[str, Any] = (
-        {"sampler": sampler, "batch_size": None}
-        if loader.batch_sampler is None
-        else {"batch_sampler": sampler}
-    )
+    if loader.batch_sampler is None:
+        options.update(sampler=sampler, batch_size=None)
+    else:
+        options.update(batch_sampler=sampler)
+    options.update(changes)
+
     return DataLoader(
         loader.dataset,
         num_workers=loader.num_workers,
@@ -250,5 +267,5 @@ def with_sampler(
         timeout=loader.timeout,
         generator=loader.generator,
         in_order=loader.in_order,
-        **(batching | options | changes),
+        **options,
     )

@@ -1,4 +1,4 @@
-"""The two loops of ``State`` for a framework that owns the training loop, and only reports where it is."""
+"""The loops of ``State`` for a framework that owns the training loop and reports its position."""
 
 from __future__ import annotations
 
@@ -10,13 +10,14 @@ from typing import Any
 from reknit._utils.errors import UsageError
 from reknit.events import Workload
 
-from .frames import Loop
-from .nested_loops import END, Loops
+from .frames import OpenLoop
+from .iterators import END
+from .nested_loops import Loops
 from .resizability import Resizable, check_declaration
 
 
 class TrainerLoops:
-    """Stands for ``for epoch in state.loop(...): for batch in state.loop(loader):`` in the loop of a framework.
+    """Represents a framework's epochs and batches as two nested ``state.loop()`` calls.
 
     The framework decides what a step is, so a step may consume several batches. All methods are
     collective, except for :meth:`warn` and :meth:`close`. They are called in this order::
@@ -49,13 +50,11 @@ class TrainerLoops:
         self._on_close = on_close
         self._is_closed = False
         self.is_skipped = loops.is_skipped
-        """Whether the training only restores its final state, because the saved run is in a later
-        one.
-        """
+        """Whether the saved run is in a later training, so that this one only restores its end."""
         self._loops = loops
         loops.guard.can_skip_steps = False
-        self._epochs: Loop | None = None
-        self._batches: Loop | None = None
+        self._epochs: OpenLoop | None = None
+        self._batches: OpenLoop | None = None
         self.report: Callable[[str], None] = loops.report
         """Prints a message on rank 0."""
         self.report_difference = loops.report_difference
@@ -66,13 +65,13 @@ class TrainerLoops:
         self._loops.group.report_once(f"warning: the Trainer may not resume exactly: {reason}")
 
     def restore_counters(self, names: Collection[str]) -> bool:
-        """Do only the first part of :meth:`start`, for a framework whose other objects cannot be loaded yet."""
+        """Restore the named items before :meth:`start`, and return whether the run resumes."""
         return self._loops.restore_ahead(names)
 
     def start(self, counters: Collection[str]) -> bool:
-        """Return whether the run resumes.
+        """Enter the loop over the epochs, and return whether the run resumes.
 
-        If so, restore the items named in ``counters`` at once.
+        A resume restores the items named in ``counters`` immediately.
         """
         resumes = self._loops.restore_ahead(counters)
         self._epochs = self._loops.enter(range(sys.maxsize))
@@ -87,12 +86,12 @@ class TrainerLoops:
         self._loops.advance(self._epochs, encloses_loops=True)
 
     def mark_epoch_start(self) -> None:
-        """Move the start of the epoch to this point, if the framework had to open the batches before it."""
+        """Move the start of the epoch here, if the framework had to open the batches earlier."""
         assert self._epochs is not None
         self._loops.mark_iteration(self._epochs)
 
     def mark_first_batch(self) -> None:
-        """Record the generators before the first batch, if other code has run since :meth:`open_batches`."""
+        """Record the generators, if other code has run since :meth:`open_batches`."""
         assert self._batches is not None
         self._loops.mark_first_item(self._batches)
 
@@ -116,16 +115,14 @@ class TrainerLoops:
         """
         check_declaration(loader, self._resizable)
         # After a resize, the loop itself transfers the position or requests the previous size.
-        if (
-            has_other_batch_size
-            and not self.is_resized
-            and not self._loops.can_change_batch_size(loader)
-        ):
+        must_redistribute = has_other_batch_size and not self.is_resized
+        if must_redistribute and not self._loops.can_change_batch_size(loader):
             raise UsageError(
                 "the batch size has changed, but the order of this loader's samples may depend on "
                 "it, so training cannot continue at the right sample",
                 hint="resume with the previous batch size; no state was lost",
             )
+
         self._batches = self._loops.enter(loader, replay=replay, resizable=self._resizable)
         self._batches.frame.fetches_ahead = fetches_ahead
         return _until_end(

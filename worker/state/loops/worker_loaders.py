@@ -1,4 +1,4 @@
-"""Starts the epochs of loaders with worker processes, and keeps track of persistent workers between epochs."""
+"""Starts the epochs of loaders with workers, and tracks persistent workers between epochs."""
 
 from __future__ import annotations
 
@@ -27,16 +27,16 @@ _UNTRACKED = (
 
 
 @dataclasses.dataclass(slots=True)
-class _Persistent:
+class _PersistentWorkers:
     key: str
     # The script has started the current epoch itself, and may still continue it.
     is_used_outside: bool = False
     was_saved: bool = False  # A snapshot in another loop has included these workers.
-    problem: str = ""  # Why a snapshot in another loop could not include them.
+    problem: str | None = None  # Why a snapshot in another loop could not include them.
 
 
 class WorkerLoaders:
-    """Creates a :class:`LoaderIterator` for each epoch of a loader, or reuses the one that has its persistent workers.
+    """Creates a :class:`LoaderIterator` for each epoch, or reuses one with persistent workers.
 
     Persistent workers keep their generators while other loops run, so every snapshot includes them.
     A loader has no name, so it is recognized after a restart by its dataset's type and length, its
@@ -51,41 +51,40 @@ class WorkerLoaders:
         self._unclaimed = idle
         self._warn = warn
         # The references are weak, because deleting a loader must stop its workers.
-        self._persistent: weakref.WeakKeyDictionary[LoaderIterator, _Persistent] = (
+        self._persistent: weakref.WeakKeyDictionary[LoaderIterator, _PersistentWorkers] = (
             weakref.WeakKeyDictionary()
         )
-        self._latest: dict[str, _Persistent] = {}
+        self._latest: dict[str, _PersistentWorkers] = {}
         self._ambiguous: set[str] = set()
 
     def start_epoch(
         self, loader: Any, saved: LoaderState | None = None, observe: Observe = unobserved
     ) -> LoaderIterator | None:
-        """Return an iterator over ``loader``, or ``None`` if its workers' generators cannot be saved."""
-        if (
-            type(loader) is not DataLoader
-            or not loader.num_workers
-            or not skipping.is_indexed(loader)
-        ):
+        """Return an iterator, or ``None`` if the generators of the workers cannot be saved."""
+        if not skipping.is_plain_indexed_loader(loader) or not loader.num_workers:
             return None
         if not loader.persistent_workers:
             return LoaderIterator(loader, saved, observe)
         if LOADER_ITERATOR.problem():
             self._warn(loader, f"{LOADER_ITERATOR.name} failed, so {LOADER_ITERATOR.without_it}")
             return None
+
         running = torch_internals.persistent_iterator(loader)
         if running is None or saved is not None:
             return self._start_workers(loader, saved, observe)
         if not isinstance(running, LoaderIterator) or running not in self._persistent:
             self._warn(loader, _UNTRACKED)
             return None
+
         record = self._persistent[running]
-        self._warn(loader, record.problem)
+        if record.problem is not None:
+            self._warn(loader, record.problem)
         record.is_used_outside = False
         running.next_epoch(observe)
         return running
 
     def idle_states(self, active: Collection[object]) -> dict[str, LoaderState]:
-        """Return the states of the persistent workers that belong to none of the ``active`` iterators."""
+        """Return the states of the persistent workers that no ``active`` iterator uses."""
         states = dict(self._unclaimed)
         for iterator, record in self._persistent.items():
             if iterator in active:
@@ -111,12 +110,16 @@ class WorkerLoaders:
         )
         if key in self._latest:
             self._ambiguous.add(key)
-            self._warn(loader, _AMBIGUOUS if self._latest[key].was_saved else "")
+            if self._latest[key].was_saved:
+                self._warn(loader, _AMBIGUOUS)
+
         idle = self._unclaimed.pop(key, None)
-        iterator = LoaderIterator(loader, saved or idle, observe)
-        record = self._latest[key] = self._persistent[iterator] = _Persistent(
-            key, was_saved=idle is not None
-        )
+        if saved is None:
+            saved = idle
+        iterator = LoaderIterator(loader, saved, observe)
+        record = _PersistentWorkers(key, was_saved=idle is not None)
+        self._latest[key] = record
+        self._persistent[iterator] = record
 
         def next_epoch_outside() -> None:
             record.is_used_outside = True

@@ -1,4 +1,4 @@
-"""Describes the steps of a script, so that the autoscaler can compare its speed at different world sizes."""
+"""Describes a script's steps, so that the autoscaler can compare its speed across world sizes."""
 
 from __future__ import annotations
 
@@ -12,7 +12,12 @@ from . import skipping
 
 
 def of_loops(loops: Sequence[tuple[object, int | None]], world_size: int) -> Workload:
-    """Return the workload of nested loops, given the iterable and remaining iterations of each, outermost first."""
+    """Return the workload of nested loops.
+
+    Args:
+        loops: The iterable and the remaining iterations of each loop, outermost first.
+        world_size: The current number of ranks.
+    """
     innermost, _ = loops[-1]
     if length := _length(innermost):
         # With more ranks, a loader has fewer batches, but a range of steps keeps its length.
@@ -36,4 +41,5 @@ def _remaining_steps(loops: Sequence[tuple[object, int | None]]) -> int | None:
 
 def _length(iterable: object) -> int | None:
     length = skipping.length(iterable)
+    # An endless loop iterates over `range(sys.maxsize)`.
     return None if length == sys.maxsize else length

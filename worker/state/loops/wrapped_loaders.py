@@ -1,4 +1,7 @@
-"""Finds the loader inside a wrapper that yields one item for each batch, such as ``enumerate`` or Fabric's loader."""
+"""Finds the loader inside a wrapper that yields one item for each batch.
+
+Examples are ``enumerate`` and the loader of Lightning Fabric.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ _FABRIC_MODULES = ("lightning.fabric.wrappers", "lightning_fabric.wrappers")
 
 
 class WrappedLoader(NamedTuple):
-    """A loader whose first batches cover the first samples of an order that is equal at all world sizes."""
+    """A loader whose batches follow an order of samples that is equal at all world sizes."""
 
     samples_per_step: int
     length: int
@@ -30,7 +33,7 @@ class WrappedLoader(NamedTuple):
 
 
 def find(iterable: object) -> WrappedLoader | None:
-    """Describe the loader inside a wrapper that has not started, if its position is valid at another world size."""
+    """Describe the loader inside an unstarted wrapper, if its position survives a resize."""
     return None if isinstance(iterable, DataLoader) else _search(iterable, _MAX_DEPTH)
 
 
@@ -39,10 +42,7 @@ def _search(value: Any, depth: int) -> WrappedLoader | None:
     if not depth or not isinstance(value, Iterable) or isinstance(value, Sequence):
         return None
     if isinstance(value, DataLoader):
-        samples = accelerate_loaders.samples_per_step(value)
-        return (
-            WrappedLoader(samples, len(value)) if samples and skipping.is_indexed(value) else None
-        )
+        return _of_loader(value)
     if type(value) is enumerate:
         return _search(skipping.enumerated(value), depth - 1)
     if isinstance(value, types.GeneratorType):
@@ -55,33 +55,47 @@ def _search(value: Any, depth: int) -> WrappedLoader | None:
 def _search_attributes(value: object, depth: int) -> WrappedLoader | None:
     if not isinstance(value, Sized) or isinstance(value, Iterator):
         return None  # An iterator may already have consumed batches.
+
     members = getattr(value, "__dict__", {}).values()
-    found = [loader for member in members if (loader := _search(member, depth - 1)) is not None]
-    if len(found) != 1 or skipping.saves_position(value):
+    results = [_search(member, depth - 1) for member in members]
+    loaders = [loader for loader in results if loader is not None]
+    if len(loaders) != 1 or skipping.saves_position(value):
         return None
-    if skipping.length(value) != found[0].length:
+
+    loader = loaders[0]
+    if skipping.length(value) != loader.length:
         return None  # The wrapper groups, filters or repeats the batches.
-    return (
-        found[0]
-        if type(value).__module__ in _FABRIC_MODULES
-        else found[0]._replace(may_reorder=True)
-    )
+    if type(value).__module__ in _FABRIC_MODULES:
+        return loader
+    return loader._replace(may_reorder=True)
 
 
 def _iterable_of(generator: Any) -> object:
-    """Return the object whose ``__iter__`` has created a generator, unless the generator has started."""
+    """Return the object whose ``__iter__`` has created a generator that has not started."""
     if inspect.getgeneratorstate(generator) != inspect.GEN_CREATED:
         return None
-    owner = next(iter(inspect.getgeneratorlocals(generator).values()), None)
+    arguments = list(inspect.getgeneratorlocals(generator).values())
+    if not arguments:
+        return None
+    owner = arguments[0]
     method = getattr(type(owner), "__iter__", None)
     return owner if getattr(method, "__code__", None) is generator.gi_code else None
 
 
+def _of_loader(loader: DataLoader[Any]) -> WrappedLoader | None:
+    samples = accelerate_loaders.samples_per_step(loader)
+    if samples and skipping.is_indexed(loader):
+        return WrappedLoader(samples, len(loader))
+    return None
+
+
 def _of_loader_iterator(iterator: object) -> WrappedLoader | None:
-    batches: Any = (
-        None if ITERATOR_SAMPLER.problem() else torch_internals.unstarted_index_sampler(iterator)
-    )
-    sampler: Any = batches.sampler if type(batches) is BatchSampler else None
+    if ITERATOR_SAMPLER.problem():
+        return None
+    batches: Any = torch_internals.unstarted_index_sampler(iterator)
+    if type(batches) is not BatchSampler:
+        return None
+    sampler: Any = batches.sampler
     if type(sampler) is not DistributedSampler:
         return None
     samples = batches.batch_size * sampler.num_replicas

@@ -23,11 +23,9 @@ class Block(NamedTuple):
     @classmethod
     def of(cls, stored: StoredTensor) -> Block:
         """Return the block that a stored tensor or shard holds."""
-        return (
-            cls(stored.global_offset, stored.shape)
-            if stored.sharded_like
-            else cls.whole(stored.shape)
-        )
+        if stored.sharded_like:
+            return cls(stored.global_offset, stored.shape)
+        return cls.whole(stored.shape)
 
     @property
     def numel(self) -> int:
@@ -38,9 +36,8 @@ class Block(NamedTuple):
         """Return the elements that are in both blocks. The result may be empty."""
         starts = tuple(map(max, self.offset, other.offset))
         ends = map(min, self._ends(), other._ends())
-        return Block(
-            starts, tuple(max(0, end - start) for start, end in zip(starts, ends, strict=True))
-        )
+        shape = tuple(max(0, end - start) for start, end in zip(starts, ends, strict=True))
+        return Block(starts, shape)
 
     def within(self, outer: Block) -> tuple[slice, ...]:
         """Return the index that selects this block from a tensor that holds ``outer``."""
@@ -48,12 +45,17 @@ class Block(NamedTuple):
         return tuple(slice(start - origin, end - origin) for start, end, origin in corners)
 
     def split(self, max_numel: int) -> Iterator[Block]:
-        """Divide the block into nonempty blocks of at most ``max_numel`` elements that are consecutive in memory."""
+        """Divide the block into nonempty blocks of at most ``max_numel`` elements.
+
+        The blocks are consecutive in memory.
+        """
         if not self.numel:
             return
         if self.numel <= max_numel:
             yield self
             return
+
+        # Splitting the outermost possible dimension keeps each block consecutive in memory.
         dim = next(dim for dim, size in enumerate(self.shape) if size > 1)
         rows = max(1, max_numel // math.prod(self.shape[dim + 1 :]))
         for start in range(0, self.shape[dim], rows):
@@ -72,17 +74,19 @@ class Block(NamedTuple):
 
 
 def expected_holders(grid: ShardGrid, shape: tuple[int, ...], wanted: Block) -> list[int]:
-    """Return the ranks whose shards of a tensor overlap a nonempty block, if each split is that of ``torch.chunk``."""
+    """Return the ranks whose shards of a tensor overlap a nonempty block.
+
+    This assumes that each dimension is split as by ``torch.chunk``.
+    """
+    # A cell is a block that overlaps `wanted`, with its row-major number in the grid so far.
     cells = [(0, Block.whole(shape))]
     for dim, count in grid.splits:
         smaller = []
         for number, cell in cells:
-            length = -(-cell.shape[dim] // count)
+            length = math.ceil(cell.shape[dim] / count)
             rows = cell.intersect(wanted).within(cell)[dim]
-            chunks = range(rows.start // length, -(-rows.stop // length))
-            smaller += [
-                (number * count + chunk, cell.narrow(dim, chunk * length, length))
-                for chunk in chunks
-            ]
+            for chunk in range(rows.start // length, math.ceil(rows.stop / length)):
+                shard = cell.narrow(dim, chunk * length, length)
+                smaller.append((number * count + chunk, shard))
         cells = smaller
     return [grid.ranks[number] for number, _ in cells]

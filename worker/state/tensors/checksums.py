@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import collections
 import functools
+import math
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 
@@ -34,21 +35,21 @@ _ROW_BYTES = 4 * _ROW_WORDS
 _MIN_BLOCK_ROWS = 64
 _MAX_BLOCK_ROWS = 1024
 _PREFERRED_BLOCKS = 128
-# Of SplitMix64.
+# The constants of SplitMix64.
 _MULTIPLIERS = np.array([0x9E3779B97F4A7C15, 0xBF58476D1CE4E5B9, 0x94D049BB133111EB], np.uint64)
 
 
 def checksums(tensors: Sequence[torch.Tensor]) -> list[int]:
     """Return the checksum of each tensor's bytes. Each accelerator is synchronized once."""
-    on_devices = iter(
-        device_checksums([tensor for tensor in tensors if uses_device_checksum(tensor)])
-    )
-    return [
-        next(on_devices)
-        if uses_device_checksum(tensor)
-        else xxhash.xxh3_64_intdigest(tensor_bytes.raw(tensor).data)
-        for tensor in tensors
-    ]
+    on_devices = [tensor for tensor in tensors if uses_device_checksum(tensor)]
+    device_results = iter(device_checksums(on_devices))
+    results = []
+    for tensor in tensors:
+        if uses_device_checksum(tensor):
+            results.append(next(device_results))
+        else:
+            results.append(xxhash.xxh3_64_intdigest(tensor_bytes.raw(tensor).data))
+    return results
 
 
 def uses_device_checksum(tensor: torch.Tensor) -> bool:
@@ -61,11 +62,11 @@ def device_checksums(tensors: Sequence[torch.Tensor]) -> list[int]:
     downloads = Downloads()
     sums = download_row_sums(tensors, downloads)
     downloads.wait()
-    return [_combine(one) for one in sums]
+    return [_combine(tensor_sums) for tensor_sums in sums]
 
 
 class RunningChecksum:
-    """Computes the checksum of one tensor from consecutive pieces of its bytes, without an accelerator."""
+    """Computes the checksum of one tensor on the host, from consecutive pieces of its bytes."""
 
     def __init__(self, *, device_checksum: bool) -> None:
         self._hasher = None if device_checksum else xxhash.xxh3_64()
@@ -77,11 +78,13 @@ class RunningChecksum:
         if self._hasher is not None:
             self._hasher.update(data.data)
             return
-        missing = -len(self._incomplete_row) % _ROW_BYTES
+
+        missing = _row_padding(len(self._incomplete_row))
         first_row = np.concatenate([self._incomplete_row, data[:missing]])
         if len(data) < missing:
             self._incomplete_row = first_row
             return
+
         end = len(data) - (len(data) - missing) % _ROW_BYTES
         self._sums += [_sum_on_host(rows) for rows in (first_row, data[missing:end]) if len(rows)]
         self._incomplete_row = data[end:].copy()
@@ -90,9 +93,8 @@ class RunningChecksum:
         """Return the checksum of all pieces."""
         if self._hasher is not None:
             return self._hasher.intdigest()
-        return _combine(
-            torch.from_numpy(np.concatenate([*self._sums, _sum_on_host(self._incomplete_row)]))
-        )
+        sums = np.concatenate([*self._sums, _sum_on_host(self._incomplete_row)])
+        return _combine(torch.from_numpy(sums))
 
 
 def download_row_sums(tensors: Sequence[torch.Tensor], downloads: Downloads) -> list[torch.Tensor]:
@@ -103,12 +105,12 @@ def download_row_sums(tensors: Sequence[torch.Tensor], downloads: Downloads) -> 
     by_device = collections.defaultdict(list)
     for tensor in tensors:
         by_device[tensor.device].append(tensor)
-    sums = {
-        device: iter(
-            downloads.start(row_sums(*group)).split([_count_rows(tensor) for tensor in group])
-        )
-        for device, group in by_device.items()
-    }
+
+    sums = {}
+    for device, group in by_device.items():
+        on_host = downloads.start(row_sums(*group))
+        row_counts = [math.ceil(tensor.nbytes / _ROW_BYTES) for tensor in group]
+        sums[device] = iter(on_host.split(row_counts))
     return [next(sums[tensor.device]) for tensor in tensors]
 
 
@@ -122,32 +124,39 @@ def row_sums(*tensors: torch.Tensor, total_bytes: int | None = None) -> torch.Te
     only the size of the blocks.
     """
     if not tensors[0].is_cpu:
+        if total_bytes is None:
+            total_bytes = sum(tensor.nbytes for tensor in tensors)
         with suppress(torch.OutOfMemoryError):
-            return _sum_on_device(tensors, total_bytes or sum(tensor.nbytes for tensor in tensors))
-    return torch.from_numpy(
-        np.concatenate([_sum_on_host(tensor_bytes.raw(tensor)) for tensor in tensors])
-    )
+            return _sum_on_device(tensors, total_bytes)
+
+    sums = [_sum_on_host(tensor_bytes.raw(tensor)) for tensor in tensors]
+    return torch.from_numpy(np.concatenate(sums))
 
 
-def _count_rows(tensor: torch.Tensor) -> int:
-    return -(-tensor.nbytes // _ROW_BYTES)
+def _row_padding(size: int) -> int:
+    """Return the number of bytes that extend ``size`` bytes to whole rows."""
+    return -size % _ROW_BYTES
 
 
 def _sum_on_host(data: npt.NDArray[np.uint8]) -> npt.NDArray[np.int64]:
-    """Compute the row sums with ``einsum``, which reads the data once, stores no products and releases the GIL."""
+    """Compute the row sums with NumPy.
+
+    ``einsum`` reads the data once, stores no products and releases the GIL.
+    """
     whole, rest = np.split(data, [len(data) - len(data) % _ROW_BYTES])
-    parts = whole, np.concatenate([rest, np.zeros(-len(rest) % _ROW_BYTES, np.uint8)])
+    last_row = np.concatenate([rest, np.zeros(_row_padding(len(rest)), np.uint8)])
     keys = _keys(HOST).numpy()
-    return np.concatenate(
-        [np.einsum("ij,j->i", part.view(np.int32).reshape(-1, _ROW_WORDS), keys) for part in parts]
-    )
+    sums = []
+    for part in (whole, last_row):
+        rows = part.view(np.int32).reshape(-1, _ROW_WORDS)
+        sums.append(np.einsum("ij,j->i", rows, keys))
+    return np.concatenate(sums)
 
 
 def _sum_on_device(tensors: Sequence[torch.Tensor], total_bytes: int) -> torch.Tensor:
     device = tensors[0].device
-    block_rows = min(
-        max(total_bytes // _ROW_BYTES // _PREFERRED_BLOCKS, _MIN_BLOCK_ROWS), _MAX_BLOCK_ROWS
-    )
+    preferred_rows = total_bytes // _ROW_BYTES // _PREFERRED_BLOCKS
+    block_rows = min(max(preferred_rows, _MIN_BLOCK_ROWS), _MAX_BLOCK_ROWS)
     keys = _keys(device)
     sums = [
         torch.cat(pieces).view(torch.int32).view(-1, _ROW_WORDS).mul(keys).sum(1)
@@ -159,7 +168,7 @@ def _sum_on_device(tensors: Sequence[torch.Tensor], total_bytes: int) -> torch.T
 def _blocks(
     tensors: Iterable[torch.Tensor], size: int, device: torch.device
 ) -> Iterator[list[torch.Tensor]]:
-    """Pad each tensor to whole rows, and yield the pieces of each ``size`` bytes of their concatenation."""
+    """Concatenate the tensors, padded to whole rows, and yield the pieces of each block."""
     padding = torch.zeros(_ROW_BYTES, dtype=torch.uint8, device=device)
     pieces = []
     free = size
@@ -168,7 +177,8 @@ def _blocks(
         while start < tensor.nbytes:
             length = min(free, tensor.nbytes - start)
             pieces.append(tensor_bytes.on_device(tensor, start, start + length))
-            if missing := -length % _ROW_BYTES:
+            missing = _row_padding(length)
+            if missing:
                 pieces.append(padding[:missing])
             start += length
             free -= length + missing
@@ -182,10 +192,8 @@ def _blocks(
 
 def _combine(sums: torch.Tensor) -> int:
     """Mix the row sums of a tensor with their positions, and add them up."""
-    mixed = (
-        sums.numpy().view(np.uint64)
-        + np.arange(1, len(sums) + 1, dtype=np.uint64) * _MULTIPLIERS[0]
-    )
+    positions = np.arange(1, len(sums) + 1, dtype=np.uint64)
+    mixed = sums.numpy().view(np.uint64) + positions * _MULTIPLIERS[0]
     for multiplier in _MULTIPLIERS[1:]:
         mixed = (mixed ^ (mixed >> 32)) * multiplier
     return int(mixed.sum())

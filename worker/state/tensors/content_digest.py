@@ -16,6 +16,9 @@ import numpy as np
 import torch
 import xxhash
 
+UNREADABLE = 0
+"""The digest of a value whose content cannot be read. No other value has this digest."""
+
 _PLAIN = (
     type(None),
     bool,
@@ -35,17 +38,17 @@ _MAX_DEPTH = 12
 
 
 class OpaqueValueError(TypeError):
-    """The value contains an object whose content cannot be read, such as a file, a function or a native object."""
+    """A value contains an object whose content cannot be read, such as a file or a function."""
 
 
 def digest(value: Any) -> int:
-    """Return a nonzero digest of ``value``, or 0 if it contains an object whose content cannot be read."""
+    """Return a digest of ``value``, or ``UNREADABLE`` if a part of its content cannot be read."""
     hasher = xxhash.xxh3_64()
     try:
-        _update(hasher, value, 0)
+        _update(hasher, value, depth=0)
     except (OpaqueValueError, RuntimeError, ValueError, AttributeError):
-        return 0
-    return hasher.intdigest() or 1
+        return UNREADABLE
+    return max(hasher.intdigest(), UNREADABLE + 1)
 
 
 def _update(hasher: xxhash.xxh3_64, value: Any, depth: int) -> None:
@@ -54,68 +57,66 @@ def _update(hasher: xxhash.xxh3_64, value: Any, depth: int) -> None:
     match value:
         # Most samples are of these types, and the checks below are slow.
         case _ if type(value) in (tuple, list):
-            _sequence(hasher, value, depth + 1)
+            _hash_sequence(hasher, value, depth + 1)
         case torch.Tensor():
-            _tensor(hasher, value)
+            _hash_tensor(hasher, value)
         case np.ndarray() | np.generic() if not value.dtype.hasobject:
-            _header(hasher, "array", value.dtype, value.shape)
+            _hash_header(hasher, "array", value.dtype, value.shape)
             hasher.update(np.ascontiguousarray(value).tobytes())
         case _ if isinstance(value, _PLAIN):
             # repr() is exact, including for floats.
-            _header(hasher, type(value).__name__, repr(value))
+            _hash_header(hasher, type(value).__name__, repr(value))
         case bytes() | bytearray():
-            _header(hasher, "bytes", len(value))
+            _hash_header(hasher, "bytes", len(value))
             hasher.update(value)
         case np.ndarray() | Mapping() | Set():
-            _container(hasher, value, depth + 1)
+            _hash_container(hasher, value, depth + 1)
         case Sequence():
-            _sequence(hasher, value, depth + 1)
+            _hash_sequence(hasher, value, depth + 1)
         case _:
-            _other(hasher, value, depth + 1)
+            _hash_object(hasher, value, depth + 1)
 
 
-def _container(hasher: xxhash.xxh3_64, value: Any, depth: int) -> None:
+def _hash_container(hasher: xxhash.xxh3_64, value: Any, depth: int) -> None:
     match value:
         case np.ndarray():
-            _header(hasher, "objects", value.shape)
+            _hash_header(hasher, "objects", value.shape)
             items = value.ravel().tolist()
         case Mapping():
-            _header(hasher, "mapping", len(value))
+            _hash_header(hasher, "mapping", len(value))
             items = [part for pair in value.items() for part in pair]
         case _:
-            _header(hasher, "set", *sorted(_separate_digest(item, depth) for item in value))
+            _hash_header(hasher, "set", *sorted(_separate_digest(item, depth) for item in value))
             items = []
     for item in items:
         _update(hasher, item, depth)
 
 
-def _sequence(hasher: xxhash.xxh3_64, value: Sequence[Any], depth: int) -> None:
-    _header(hasher, "sequence", len(value))
+def _hash_sequence(hasher: xxhash.xxh3_64, value: Sequence[Any], depth: int) -> None:
+    _hash_header(hasher, "sequence", len(value))
     for item in list(value):
         _update(hasher, item, depth)
 
 
-def _header(hasher: xxhash.xxh3_64, *items_to_hash: object) -> None:
-    hasher.update("\0".join(map(str, items_to_hash)).encode(errors="surrogatepass") + b"\n")
+def _hash_header(hasher: xxhash.xxh3_64, *fields: object) -> None:
+    hasher.update("\0".join(map(str, fields)).encode(errors="surrogatepass") + b"\n")
 
 
-def _tensor(hasher: xxhash.xxh3_64, tensor: torch.Tensor) -> None:
-    if (
-        type(tensor) is torch.Tensor
-        and tensor.dtype in _NUMPY_DTYPES
-        and tensor.layout is torch.strided
-    ):
+def _hash_tensor(hasher: xxhash.xxh3_64, tensor: torch.Tensor) -> None:
+    is_plain = type(tensor) is torch.Tensor and tensor.layout is torch.strided
+    if is_plain and tensor.dtype in _NUMPY_DTYPES:
         # The result is the same as below, where the calls into torch take longer than hashing a
         # typical sample.
         array = tensor.numpy(force=True)
-        _header(hasher, "tensor", tensor.dtype, array.shape)
+        _hash_header(hasher, "tensor", tensor.dtype, array.shape)
         hasher.update(np.ascontiguousarray(array).data)
         return
+
     plain = tensor.detach()
     if plain.layout is not torch.strided:
         plain = plain.to_dense()
     plain = plain.resolve_conj().resolve_neg().cpu().contiguous()
-    _header(hasher, "tensor", plain.dtype, tuple(plain.shape))
+    _hash_header(hasher, "tensor", plain.dtype, tuple(plain.shape))
     if plain.numel():
         hasher.update(plain.view(-1).view(torch.uint8).numpy().data)
 
@@ -126,13 +127,14 @@ def _separate_digest(value: Any, depth: int) -> int:
     return int(hasher.intdigest())
 
 
-def _other(hasher: xxhash.xxh3_64, value: Any, depth: int) -> None:
+def _hash_object(hasher: xxhash.xxh3_64, value: Any, depth: int) -> None:
     """Hash an image, or an object that stores its content in attributes."""
-    _header(hasher, "object", type(value).__qualname__)
+    _hash_header(hasher, "object", type(value).__qualname__)
     if callable(getattr(value, "tobytes", None)) and hasattr(value, "size"):
         _update(hasher, (getattr(value, "mode", ""), value.size, value.tobytes()), depth)
     elif dataclasses.is_dataclass(value):
-        _update(hasher, {f.name: getattr(value, f.name) for f in dataclasses.fields(value)}, depth)
+        fields = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+        _update(hasher, fields, depth)
     elif callable(value) or not hasattr(value, "__dict__"):
         raise OpaqueValueError(type(value).__name__)
     else:

@@ -35,7 +35,7 @@ class DeviceQueue:
     def use(self, device: torch.device | None) -> None:
         """Follow the rank's accelerator, unless the script has only queried it.
 
-        An event would create a context.
+        Recording an event would create a CUDA context on a device that is otherwise unused.
         """
         if device is None or device == self.device:
             return
@@ -56,9 +56,11 @@ class DeviceQueue:
             self.poll()
 
     def poll(self) -> None:
-        """Complete the steps that the device has finished, without waiting for the remaining ones."""
+        """Complete the steps that the device has finished, without waiting."""
         count = 0
-        while count < len(self._events) and self._events[count][1].query():
+        for _, event in self._events:
+            if not event.query():
+                break
             count += 1
         if count:
             self._complete(count)

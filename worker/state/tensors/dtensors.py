@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import sys
 from typing import Any
 
 import torch
 
 from reknit._utils.errors import StateError
+from reknit._utils.optional_classes import class_if_imported
 from reknit.checkpoint.description import ShardGrid, StoredTensor
 from reknit.checkpoint.formats.non_tensor_codec import parse_dtype
 
@@ -17,10 +17,10 @@ from .blocks import Block
 
 def is_dtensor(tensor: object) -> bool:
     """Return whether an object is a DTensor, without importing that package."""
-    # This is much faster, and runs for each saved tensor.
+    # This function runs for each saved tensor, and `isinstance` is much slower.
     if type(tensor) in (torch.Tensor, torch.nn.Parameter):
         return False
-    return isinstance(tensor, getattr(sys.modules.get("torch.distributed.tensor"), "DTensor", ()))
+    return isinstance(tensor, class_if_imported("torch.distributed.tensor", "DTensor"))
 
 
 def local(tensor: Any) -> torch.Tensor:
@@ -45,8 +45,12 @@ def shard_grid(tensor: Any) -> ShardGrid:
     # that.
     sharded.sort(key=lambda axis: type(placements[axis]) is not torch.distributed.tensor.Shard)
     replicated = [axis for axis in range(mesh.ndim) if axis not in sharded]
-    coordinate = mesh.get_coordinate() or [0] * mesh.ndim
-    ranks = mesh.mesh.permute(*replicated, *sharded)[tuple(coordinate[axis] for axis in replicated)]
+
+    coordinate = mesh.get_coordinate()
+    if coordinate is None:  # This rank is not part of the mesh.
+        coordinate = [0] * mesh.ndim
+    replica = tuple(coordinate[axis] for axis in replicated)
+    ranks = mesh.mesh.permute(*replicated, *sharded)[replica]
     splits = tuple((placements[axis].dim, mesh.size(axis)) for axis in sharded)
     return ShardGrid(splits, tuple(ranks.flatten().tolist()))
 
@@ -72,7 +76,7 @@ def placeholder(entry: StoredTensor, template: Any) -> torch.Tensor:
             stride=whole.stride(),
         )
 
-    # It depends only on the global shape and on the placements.
+    # The shape of the shard depends only on the global shape and on the placements.
     (chunk,) = wrap(whole).__create_chunk_list__()
     tensor: torch.Tensor = wrap(whole.new_empty(chunk.sizes))
     return tensor
@@ -86,16 +90,20 @@ def sharding(tensor: Any) -> tuple[Any, Any] | None:
 def own_block(tensor: Any) -> Block:
     """Return this rank's shard of a DTensor, or the whole of a plain tensor, as a block."""
     shape = tuple(local(tensor).shape)
-    return Block(shard_offset(tensor), shape) if is_dtensor(tensor) else Block.whole(shape)
+    if is_dtensor(tensor):
+        return Block(shard_offset(tensor), shape)
+    return Block.whole(shape)
 
 
 def copy_overlap(
     target: torch.Tensor, target_block: Block, source: torch.Tensor, source_block: Block
 ) -> None:
-    """Copy the elements that two plain tensors have in common, given the block that each of them holds."""
+    """Copy the elements that two plain tensors have in common, given the block of each."""
     if target_block == source_block:
         tensor_bytes.upload(target.detach(), source)
-    elif (common := target_block.intersect(source_block)).numel:
-        tensor_bytes.upload(
-            target.detach()[common.within(target_block)], source[common.within(source_block)]
-        )
+        return
+
+    overlap = target_block.intersect(source_block)
+    if overlap.numel:
+        destination = target.detach()[overlap.within(target_block)]
+        tensor_bytes.upload(destination, source[overlap.within(source_block)])

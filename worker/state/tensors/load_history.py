@@ -1,4 +1,4 @@
-"""Recognizes tensors that still have their saved values, so that nested loops do not read them again."""
+"""Recognizes tensors that still have their saved values, so that a resume reads them only once."""
 
 from __future__ import annotations
 
@@ -39,34 +39,38 @@ class LoadHistory:
                 self._checksums[stored, block] = stored.checksum
             elif (stored, block) not in self._checksums:
                 unknown[stored] = tensor
-        self._checksums |= _compute(unknown)
+        self._checksums |= _compute_checksums(unknown)
 
     def intact(self, tensors: Mapping[StoredTensor, torch.Tensor]) -> set[StoredTensor]:
-        """Return the saved tensors whose recorded values are in the given tensors, which must have the saved dtypes."""
-        known = {
-            stored: one
-            for stored, one in tensors.items()
-            if (stored, dtensors.own_block(one)) in self._checksums
+        """Return the keys of the tensors that still have their recorded values.
+
+        The tensors must have the saved dtypes.
+        """
+        recorded = {
+            stored: tensor
+            for stored, tensor in tensors.items()
+            if (stored, dtensors.own_block(tensor)) in self._checksums
         }
         return {
             stored
-            for (stored, block), value in _compute(known).items()
+            for (stored, block), value in _compute_checksums(recorded).items()
             if value == self._checksums[stored, block]
         }
 
 
-def _compute(tensors: Mapping[StoredTensor, torch.Tensor]) -> dict[tuple[StoredTensor, Block], int]:
+def _compute_checksums(
+    tensors: Mapping[StoredTensor, torch.Tensor],
+) -> dict[tuple[StoredTensor, Block], int]:
     """Hash each tensor.
 
-    One that was saved from an accelerator has the same checksum there and on the host.
+    A tensor that was saved from an accelerator has the same checksum there and on the host.
     """
-    found: dict[tuple[StoredTensor, Block], int] = {}
+    results: dict[tuple[StoredTensor, Block], int] = {}
     for on_device, algorithm in ((True, device_checksums), (False, checksums)):
-        if group := {
-            stored: one for stored, one in tensors.items() if stored.device_checksum == on_device
-        }:
-            keys = [(stored, dtensors.own_block(one)) for stored, one in group.items()]
-            found.update(
-                zip(keys, algorithm([dtensors.local(one) for one in group.values()]), strict=True)
-            )
-    return found
+        group = [stored for stored in tensors if stored.device_checksum == on_device]
+        if not group:
+            continue
+        shards = [dtensors.local(tensors[stored]) for stored in group]
+        for stored, checksum in zip(group, algorithm(shards), strict=True):
+            results[stored, dtensors.own_block(tensors[stored])] = checksum
+    return results

@@ -16,51 +16,63 @@ from .dtensors import is_dtensor
 
 
 def read(module: nn.Module, *, gradients: bool) -> dict[str, Any]:
-    """Return the module state that ``state_dict()`` omits, such as gradients and ``requires_grad`` flags."""
-    parameters = dict(module.named_parameters())
-    submodules = dict(module.named_modules())
-    buffers = [
-        (f"{path}.{name}".removeprefix("."), buffer, torch_internals.is_persistent(submodule, name))
-        for path, submodule in submodules.items()
-        for name, buffer in torch_internals.own_buffers(submodule).items()
-        if buffer is None or has_plain_data(buffer)
-    ]
-    return (_read_gradients(module) if gradients else {}) | {
-        # A forward pass may register, resize or replace a buffer, which `load_state_dict()` cannot
-        # repeat. Persistent buffers share their data with the state dict.
-        "buffers": {
-            name: None if buffer is None else buffer.detach() for name, buffer, _ in buffers
-        },
-        "transient": [name for name, _, is_persistent in buffers if not is_persistent],
-        "frozen": [name for name, parameter in parameters.items() if not parameter.requires_grad],
-        "evaluating": [name for name, submodule in submodules.items() if not submodule.training],
-        "skips_buffer_broadcast": [
-            name
-            for name, submodule in submodules.items()
-            if isinstance(submodule, DistributedDataParallel)
-            and not submodule.require_forward_param_sync
-        ],
-    }
+    """Return the buffers and the flags of a module, and optionally its gradients."""
+    extras = _read_gradients(module) if gradients else {}
+    return extras | _read_buffers(module) | _read_flags(module)
+
+
+def _read_buffers(module: nn.Module) -> dict[str, Any]:
+    """Return all buffers. The persistent ones share their data with the state dict.
+
+    A forward pass may register, resize or replace a buffer, which ``load_state_dict()`` cannot
+    repeat.
+    """
+    buffers: dict[str, torch.Tensor | None] = {}
+    transient = []
+    for prefix, submodule in module.named_modules():
+        for name, buffer in torch_internals.own_buffers(submodule).items():
+            if buffer is not None and not has_plain_data(buffer):
+                continue
+            path = f"{prefix}.{name}".removeprefix(".")
+            buffers[path] = None if buffer is None else buffer.detach()
+            if not torch_internals.is_persistent(submodule, name):
+                transient.append(path)
+    return {"buffers": buffers, "transient": transient}
+
+
+def _read_flags(module: nn.Module) -> dict[str, Any]:
+    frozen = [name for name, parameter in module.named_parameters() if not parameter.requires_grad]
+    evaluating = []
+    skips_broadcast = []
+    for name, submodule in module.named_modules():
+        if not submodule.training:
+            evaluating.append(name)
+        is_ddp = isinstance(submodule, DistributedDataParallel)
+        if is_ddp and not submodule.require_forward_param_sync:
+            skips_broadcast.append(name)
+    return {"frozen": frozen, "evaluating": evaluating, "skips_buffer_broadcast": skips_broadcast}
 
 
 def _read_gradients(module: nn.Module) -> dict[str, Any]:
     """Return the gradients, which are state while they are being accumulated."""
-    parameters = dict(module.named_parameters())
     views = _bucket_views(module)
-    gradients = {
-        name: parameter.grad for name, parameter in parameters.items() if parameter.grad is not None
-    }
-    return {
-        "grad": {name: grad for name, grad in gradients.items() if not grad.is_sparse},
+    dense = {}
+    sparse = {}
+    in_buckets = []
+    for name, parameter in module.named_parameters():
+        gradient = parameter.grad
+        if gradient is None:
+            continue
+        if gradient.is_sparse:
+            coalesced = gradient.coalesce()
+            sparse[name] = (coalesced.indices(), coalesced.values())
+        else:
+            dense[name] = gradient
         # DDP divides a gradient in a bucket by the world size, but multiplies any other by the
         # reciprocal.
-        "in_buckets": [name for name, parameter in parameters.items() if parameter in views],
-        "sparse_grad": {
-            name: (grad.coalesce().indices(), grad.coalesce().values())
-            for name, grad in gradients.items()
-            if grad.is_sparse
-        },
-    }
+        if parameter in views:
+            in_buckets.append(name)
+    return {"grad": dense, "in_buckets": in_buckets, "sparse_grad": sparse}
 
 
 def load_buffers(
@@ -70,7 +82,7 @@ def load_buffers(
     transient: bool,
     to_saved_device: Callable[[torch.Tensor], torch.Tensor] = lambda tensor: tensor,
 ) -> None:
-    """Restore the buffers that :func:`read` returned, in place if their shape and dtype are unchanged.
+    """Restore the buffers, in place if their shape and dtype are unchanged.
 
     Args:
         module: The module, which can load its state dict afterward.
@@ -85,9 +97,12 @@ def load_buffers(
     written: set[int] = set()
     for name, saved in extras["buffers"].items():
         path, _, attribute = name.rpartition(".")
-        # If a layer is missing, `load_state_dict()` reports it.
-        if (owner := submodules.get(path)) is None or (name in non_persistent and not transient):
+        owner = submodules.get(path)
+        if owner is None:
+            continue  # `load_state_dict()` reports the missing layer.
+        if name in non_persistent and not transient:
             continue
+
         buffers = torch_internals.own_buffers(owner)
         if saved is not None and id(saved) not in targets:
             live = buffers.get(attribute)
@@ -95,30 +110,26 @@ def load_buffers(
                 written.add(id(live))
                 live.detach().copy_(saved)
                 targets[id(saved)] = live
+            elif live is None or live.is_meta:
+                targets[id(saved)] = to_saved_device(saved)
             else:
-                targets[id(saved)] = (
-                    to_saved_device(saved)
-                    if live is None or live.is_meta
-                    else saved.to(live.device)
-                )
+                targets[id(saved)] = saved.to(live.device)
+
+        target = targets.get(id(saved))
         if attribute in buffers:
-            buffers[attribute] = targets.get(id(saved))
+            buffers[attribute] = target
         else:
-            owner.register_buffer(
-                attribute, targets.get(id(saved)), persistent=name not in non_persistent
-            )
+            owner.register_buffer(attribute, target, persistent=name not in non_persistent)
 
 
 def _can_hold(live: torch.Tensor, saved: torch.Tensor) -> bool:
-    if (
-        not has_plain_data(live)
-        or live.is_inference()
-        or (live.dtype, live.shape) != (saved.dtype, saved.shape)
-    ):
+    if not has_plain_data(live) or live.is_inference():
         return False
-    return not any(
-        stride == 0 and size > 1 for stride, size in zip(live.stride(), live.shape, strict=True)
-    )
+    if live.dtype != saved.dtype or live.shape != saved.shape:
+        return False
+    dimensions = zip(live.stride(), live.shape, strict=True)
+    is_expanded = any(stride == 0 and size > 1 for stride, size in dimensions)
+    return not is_expanded
 
 
 def load_flags(module: nn.Module, extras: dict[str, Any]) -> None:
@@ -134,13 +145,14 @@ def load_flags(module: nn.Module, extras: dict[str, Any]) -> None:
 
 
 def _bucket_views(module: nn.Module) -> dict[torch.Tensor, torch.Tensor]:
-    return {
-        parameter: parameter.grad
-        for submodule in module.modules()
-        if isinstance(submodule, DistributedDataParallel) and submodule.gradient_as_bucket_view
-        for parameter in submodule.parameters()
-        if parameter.grad is not None and torch_internals.is_view(parameter.grad)
-    }
+    """Return the gradients that are views of DDP's buckets, by parameter."""
+    views: dict[torch.Tensor, torch.Tensor] = {}
+    for submodule in module.modules():
+        if isinstance(submodule, DistributedDataParallel) and submodule.gradient_as_bucket_view:
+            for parameter in submodule.parameters():
+                if parameter.grad is not None and torch_internals.is_view(parameter.grad):
+                    views[parameter] = parameter.grad
+    return views
 
 
 def clear_gradients(module: nn.Module) -> dict[torch.Tensor, torch.Tensor]:
@@ -178,7 +190,9 @@ def load_gradients(
                 indices, values, parameter.shape, device="cpu", check_invariants=True
             )
             parameter.grad = sparse.to(parameter.device)
-        if (grad := extras["grad"].get(name)) is None:
+
+        grad = extras["grad"].get(name)
+        if grad is None:
             continue
         if name in in_buckets and parameter in views and _can_hold(views[parameter], grad):
             grad = views[parameter]

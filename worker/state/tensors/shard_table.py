@@ -19,7 +19,9 @@ def encode(description: Description) -> bytes:
     shards = [stored for stored in description.tensors if stored.sharded_like]
     for path, index in description.aliases.items():
         shards.append(msgspec.structs.replace(description.tensors[index], path=path))
-    return zlib.compress(msgpack_codec.encode(shards), zlib.Z_BEST_SPEED) if shards else b""
+    if not shards:
+        return b""
+    return zlib.compress(msgpack_codec.encode(shards), zlib.Z_BEST_SPEED)
 
 
 def decode(data: bytes | memoryview) -> dict[str, StoredTensor]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import types
 
 import numpy as np
@@ -12,26 +13,31 @@ _UPLOAD_BYTES = 1024 * 1024
 
 
 def on_device(tensor: torch.Tensor, start: int, stop: int) -> torch.Tensor:
-    """Return a nonempty range of a tensor's bytes as a one-dimensional ``uint8`` tensor on the same device.
+    """Return a nonempty range of a tensor's bytes as a ``uint8`` vector on the same device.
 
     The result is a view if possible. Otherwise, the memory that it needs is proportional to the
     size of the range.
     """
     if stop - start == tensor.nbytes:
         return _flatten(tensor)
-    rows = tensor.detach().view(-1) if tensor.is_contiguous() else tensor.detach()
+
+    rows = tensor.detach()
+    if rows.is_contiguous():
+        rows = rows.view(-1)
     row_bytes = rows.nbytes // len(rows)
     first = start // row_bytes
-    rows = rows[first : -(-stop // row_bytes)]
+    rows = rows[first : math.ceil(stop / row_bytes)]
     start -= first * row_bytes
     stop -= first * row_bytes
     if rows.dim() == 1 or row_bytes <= stop - start:
         return _flatten(rows)[start:stop]
+
+    # The range is shorter than a row, so it overlaps at most two rows.
     if len(rows) == 1:
         return on_device(rows[0], start, stop)
-    return torch.cat(
-        [on_device(rows[0], start, row_bytes), on_device(rows[1], 0, stop - row_bytes)]
-    )
+    head = on_device(rows[0], start, row_bytes)
+    tail = on_device(rows[1], 0, stop - row_bytes)
+    return torch.cat([head, tail])
 
 
 def to_host(tensor: torch.Tensor) -> torch.Tensor:
@@ -42,10 +48,11 @@ def to_host(tensor: torch.Tensor) -> torch.Tensor:
     plain = tensor.detach()
     if plain.is_cpu or plain.is_contiguous():
         return plain.cpu()
-    span = 1 + sum(
-        (size - 1) * stride for size, stride in zip(plain.shape, plain.stride(), strict=True)
-    )
-    return plain.as_strided((span,), (1,)).cpu().as_strided(plain.shape, plain.stride())
+
+    dimensions = zip(plain.shape, plain.stride(), strict=True)
+    last_offset = sum((size - 1) * stride for size, stride in dimensions)
+    memory = plain.as_strided((last_offset + 1,), (1,)).cpu()
+    return memory.as_strided(plain.shape, plain.stride())
 
 
 def upload(target: torch.Tensor, source: torch.Tensor) -> None:
@@ -57,18 +64,17 @@ def upload(target: torch.Tensor, source: torch.Tensor) -> None:
         target.copy_(source)
         return
     longest = target.shape.index(max(target.shape))
-    for target_half, source_half in zip(
-        target.chunk(2, longest), source.chunk(2, longest), strict=True
-    ):
+    halves = zip(target.chunk(2, longest), source.chunk(2, longest), strict=True)
+    for target_half, source_half in halves:
         upload(target_half, source_half)
 
 
 def _flatten(tensor: torch.Tensor) -> torch.Tensor:
     # A tensor with one element can have any stride, which a view with another dtype would reject.
     flat = tensor.detach().resolve_conj().resolve_neg().contiguous().view(-1)
-    return (
-        flat if flat.stride(0) == 1 else flat.clone(memory_format=torch.contiguous_format)
-    ).view(torch.uint8)
+    if flat.stride(0) != 1:
+        flat = flat.clone(memory_format=torch.contiguous_format)
+    return flat.view(torch.uint8)
 
 
 def raw(tensor: torch.Tensor) -> npt.NDArray[np.uint8]:

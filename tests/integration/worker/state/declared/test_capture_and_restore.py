@@ -23,10 +23,10 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 import reknit
 from reknit._utils.errors import StateError, UsageError
 from reknit.worker.state.ddp import bucket_views
-from reknit.worker.state.declared import restore
 from reknit.worker.state.declared.capture import capture
 from reknit.worker.state.declared.items import Items
 from reknit.worker.state.declared.restore import Restorer
+from reknit.worker.state.declared.tensor_reader import tensor_indices
 from reknit.worker.state.group import Group
 from reknit.worker.state.saved import SavedState
 from reknit.worker.state.snapshots.contents import PartContents
@@ -206,9 +206,7 @@ def as_on_accelerator(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Provide a process group, and restore CPU tensors in the same way as those of an
     accelerator.
     """
-    monkeypatch.setattr(
-        Restorer, "_on_accelerator", lambda _, coded: restore._tensor_indices(coded)
-    )
+    monkeypatch.setattr(Restorer, "_on_accelerator", lambda _, coded: tensor_indices(coded))
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     yield
     dist.destroy_process_group()
@@ -300,7 +298,8 @@ source, target = build("cpu"), build("fake")
 for name in ("moved", "offloaded"):
     source["optimizer"].state[source[name].weight]["momentum_buffer"] = torch.ones(2, 2)
 Restorer(Items(target), SavedState(InMemory(source), 0, 1)).restore(source.keys())
-assert [state["momentum_buffer"].device.type for state in target["optimizer"].state.values()] == ["fake", "cpu"]
+states = target["optimizer"].state.values()
+assert [state["momentum_buffer"].device.type for state in states] == ["fake", "cpu"]
 """
 
 

@@ -33,7 +33,7 @@ from reknit.worker.state.deferred_sigterm import DeferredSigterm
 from reknit.worker.state.group import Group
 from reknit.worker.state.loops import skipping
 from reknit.worker.state.loops.data_order import DataOrder, OrderContext
-from reknit.worker.state.loops.pipeline import Kind, Pipeline
+from reknit.worker.state.loops.pipeline import Pipeline, VariableKind
 from reknit.worker.state.loops.pipeline_state import Histories
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
@@ -342,7 +342,7 @@ def test_search_enters_neither_datasets_nor_modules_and_ends_in_cycles() -> None
     dataset.rng = model.rng = random.Random()
     wrapper = Wrapper([DataLoader(dataset), model, torch.arange(9)])
     wrapper.inner.append(wrapper)
-    assert {variable.kind for variable in Pipeline(wrapper).variables} == {Kind.INTEGER}
+    assert {variable.kind for variable in Pipeline(wrapper).variables} == {VariableKind.INTEGER}
 
 
 def test_loader_is_freed_after_its_loop() -> None:

@@ -72,9 +72,7 @@ class Attempt:
 
     def __init__(self, idle: Any = None) -> None:
         self.warnings: list[str] = []
-        self.loaders = WorkerLoaders(
-            idle or {}, lambda _, reason: self.warnings.extend(filter(None, [reason]))
-        )
+        self.loaders = WorkerLoaders(idle or {}, lambda _, reason: self.warnings.append(reason))
 
     def epoch(self, loader: DataLoader, saved: Any = None) -> LoaderIterator:
         batches = self.loaders.start_epoch(loader, saved)

@@ -11,11 +11,11 @@ from tqdm import tqdm
 
 import reknit
 from reknit._utils.errors import UsageError
-from reknit.worker.state.loops.resizability import Transfer, choose_transfer, convert_count
+from reknit.worker.state.loops.resizability import TransferMethod, choose_transfer, convert_count
 from reknit.worker.state.schedule import Measurements, ResizeWindow, allows_deferred_resize
 
 
-def transfer(iterable: object, resizable: Any = False, **facts: bool) -> Transfer:
+def transfer(iterable: object, resizable: Any = False, **facts: bool) -> TransferMethod:
     defaults = {"is_redistributable": False, "has_dataset": False, "encloses_loops": False}
     return choose_transfer(iterable, resizable, **(defaults | facts))
 
@@ -28,22 +28,23 @@ def test_loops_over_steps_keep_their_count() -> None:
         tqdm(range(9), disable=True),
         itertools.takewhile(bool, range(9)),
     ):
-        assert transfer(steps) is Transfer.COUNT
+        assert transfer(steps) is TransferMethod.COUNT
 
 
 def test_stream_keeps_the_size_unless_it_is_declared() -> None:
     stream = (index for index in range(9))
-    assert transfer(stream) is Transfer.NONE
-    assert transfer(itertools.islice(stream, 3)) is Transfer.NONE
-    assert transfer(stream, resizable=True) is Transfer.STATE_DICT
-    assert transfer(stream, "approximate") is Transfer.ESTIMATE
-    assert transfer(stream, "approximate", is_redistributable=True) is Transfer.SAMPLES
+    assert transfer(stream) is TransferMethod.NONE
+    assert transfer(itertools.islice(stream, 3)) is TransferMethod.NONE
+    assert transfer(stream, resizable=True) is TransferMethod.STATE_DICT
+    assert transfer(stream, "approximate") is TransferMethod.ESTIMATE
+    assert transfer(stream, "approximate", is_redistributable=True) is TransferMethod.SAMPLES
 
 
 def test_enclosing_loop_keeps_the_size_only_when_it_reads_data() -> None:
-    assert transfer(object(), encloses_loops=True) is Transfer.COUNT
+    assert transfer(object(), encloses_loops=True) is TransferMethod.COUNT
     assert (
-        transfer(object(), resizable=True, encloses_loops=True, has_dataset=True) is Transfer.NONE
+        transfer(object(), resizable=True, encloses_loops=True, has_dataset=True)
+        is TransferMethod.NONE
     )
 
 

@@ -1,0 +1,239 @@
+"""Reads saved tensors, and avoids allocating or reading a tensor twice during one resume."""
+
+from __future__ import annotations
+
+import collections
+import functools
+from collections.abc import Callable, Mapping
+from typing import Any, Protocol
+
+import numpy as np
+import torch
+
+from reknit.checkpoint.description import Description, StoredTensor
+from reknit.checkpoint.formats.non_tensor_codec import (
+    has_plain_data,
+    leaves,
+    parse_dtype,
+    tensor_index,
+)
+from reknit.worker.process.accelerator import HOST
+from reknit.worker.state.tensors import devices, dtensors, tensor_bytes
+from reknit.worker.state.tensors.load_history import LoadHistory
+
+from .capture import identity
+from .items import Items
+
+
+class RestoreSource(Protocol):
+    """A snapshot, a checkpoint, or the state that a ring worker has received from a peer."""
+
+    description: Description
+    resized: bool  # Whether it was saved with another world size.
+
+    def read_into(self, stored: StoredTensor, target: torch.Tensor) -> None:
+        """Copy a saved tensor into a tensor of the same global shape, on any device."""
+
+
+class TensorReader:
+    """Reads the tensors of a saved state, which are identified by their indices in its description.
+
+    Args:
+        items: The items of the ``State``, which determine the devices and the sharding.
+        saved: The saved state.
+        history: Recognizes the tensors that are still intact after an earlier restore.
+
+    Attributes:
+        contained: The tensors of declared containers, which are always restored in place.
+        current: The tensors of the item that is being loaded, which may still be intact.
+        released: The optimizer state and the gradients that were taken from their owners, which may
+            still be intact.
+        reusable: The indices of the released tensors that share no memory.
+        may_repeat: Whether another restore follows, for which the checksums must be recorded.
+    """
+
+    def __init__(self, items: Items, saved: RestoreSource, history: LoadHistory) -> None:
+        self._items = items
+        self._saved = saved
+        self._history = history
+        self._stored = saved.description.tensors
+        self._accelerator = items.accelerator()
+        self._templates: dict[str, Any] = {}
+
+        contained = items.contained_tensors(saved.description.items)
+        self.contained = {
+            index: contained[entry.declared_index]
+            for index, entry in enumerate(self._stored)
+            if entry.declared_index in contained
+        }
+        self.current: dict[int, torch.Tensor] = {}
+        self.released: dict[int, torch.Tensor] = {}
+        self.reusable: set[int] = set()
+        self.may_repeat = False
+
+    def read(
+        self, index: int, *, on_device: bool = True, target: torch.Tensor | None = None
+    ) -> torch.Tensor:
+        """Return a saved tensor, in ``target`` or else on its saved device or on the host."""
+        target = self.contained.get(index, target)
+        if target is not None:
+            self._overwrite(index, target)
+            return target
+        if not on_device:
+            return self._read_new(index, HOST)
+
+        reused = self.reuse(index)
+        if reused is not None:
+            return reused
+        return self._read_new(index, self.device(index))
+
+    def weight_reader(
+        self, coded: Any, targets: Mapping[int, torch.Tensor]
+    ) -> Callable[[int], torch.Tensor]:
+        """Return a reader for a module or an engine, which copies weights to the device itself.
+
+        It may keep the tensors of ``set_extra_state()`` and of an engine's extras, so those are
+        moved first.
+        """
+        kept = kept_indices(coded)
+
+        @functools.cache
+        def read(index: int) -> torch.Tensor:
+            if index in kept:
+                return self.read(index)
+            return self.read(index, on_device=False, target=targets.get(index))
+
+        return read
+
+    def match(self, coded: Any, current: Mapping[str, torch.Tensor]) -> dict[int, torch.Tensor]:
+        """Return the tensors that can hold the saved tensor with the same path, by its index."""
+        indices = {path: index for path, index in tensor_indices(coded).items() if path in current}
+        keys = {path: shard_identity(current[path]) for path in indices}
+        # Tensors that are tied at the start of a run may have separated.
+        sources = collections.defaultdict(set)
+        for path, index in indices.items():
+            sources[keys[path]].add(index)
+        return {
+            index: current[path]
+            for path, index in indices.items()
+            if len(sources[keys[path]]) == 1 and self._has_layout(current[path], index)
+        }
+
+    def reuse(self, index: int) -> torch.Tensor | None:
+        """Return a released tensor if it is intact and can replace a new one.
+
+        A changed one is freed.
+        """
+        tensor = self.released.get(index)
+        if tensor is None or index not in self.reusable or not self.can_hold(tensor, index):
+            return None
+        del self.released[index]
+        return tensor if self._history.intact({self._stored[index]: tensor}) else None
+
+    def fill(self, index: int, target: torch.Tensor) -> None:
+        """Give a tensor the saved values.
+
+        They are read only if the result of an earlier restore is not intact.
+        """
+        entry = self._stored[index]
+        earlier = self.current.pop(index, self.released.pop(index, None))
+        if earlier is None or not self._history.intact({entry: earlier}):
+            self._saved.read_into(entry, target)
+            if self.may_repeat:
+                self._history.record({entry: target})
+        elif earlier is not target:
+            dtensors.local(target).detach().copy_(dtensors.local(earlier).detach())
+
+    def allocate(self, index: int, device: torch.device) -> torch.Tensor:
+        """Return an uninitialized tensor with the layout of a saved one."""
+        entry = self._stored[index]
+        if not entry.sharded_like:
+            return torch.empty(entry.shape, dtype=parse_dtype(entry.dtype), device=device)
+        return torch.empty_like(dtensors.placeholder(entry, self._template(entry)), device=device)
+
+    def can_hold(self, tensor: torch.Tensor, index: int) -> bool:
+        """Return whether a tensor can take the place of a newly allocated one."""
+        if not self._has_layout(tensor, index):
+            return False
+        shard = dtensors.local(tensor)
+        return shard.is_contiguous() and shard.device == self.device(index)
+
+    def device(self, index: int) -> torch.device:
+        """Return the device to which a saved tensor is restored."""
+        return devices.resolve(self._stored[index], self._accelerator)
+
+    def _overwrite(self, index: int, target: torch.Tensor) -> None:
+        if self._has_layout(target, index):
+            self.current[index] = target
+            self.fill(index, target)
+        else:
+            update_in_place(target, self._read_new(index, HOST))
+
+    def _read_new(self, index: int, device: torch.device) -> torch.Tensor:
+        tensor = self.allocate(index, device)
+        self.fill(index, tensor)
+        return tensor
+
+    def _has_layout(self, tensor: torch.Tensor, index: int) -> bool:
+        """Return whether a tensor is writable, and has the saved shape, dtype and sharding."""
+        entry = self._stored[index]
+        shard = dtensors.local(tensor)
+        if not has_plain_data(shard) or shard.is_inference() or 0 in shard.stride():
+            return False
+        shape = entry.global_shape if entry.sharded_like else entry.shape
+        expected = shape, parse_dtype(entry.dtype), dtensors.sharding(self._template(entry))
+        return (tensor.shape, tensor.dtype, dtensors.sharding(tensor)) == expected
+
+    def _template(self, entry: StoredTensor) -> Any:
+        if entry.sharded_like and entry.sharded_like not in self._templates:
+            self._templates = dict(self._items.sharded_tensors())
+        return self._templates.get(entry.sharded_like)
+
+
+def tensor_indices(coded: Any) -> dict[str, int]:
+    """Return the index of each tensor in a saved value, by path."""
+    indices = {}
+    for path, leaf in leaves(coded, ""):
+        index = tensor_index(leaf)
+        if index is not None:
+            indices[path] = index
+    return indices
+
+
+def kept_indices(coded: Any) -> set[int]:
+    """Return the indices of the tensors that a module or an engine may keep instead of copying."""
+    paths = tensor_indices(coded)
+    return {
+        index
+        for path, index in paths.items()
+        if "._extra_state" in path or path.startswith(".extras.")
+    }
+
+
+def shard_identity(tensor: torch.Tensor) -> tuple[Any, ...] | None:
+    """Return the ``identity`` of this rank's shard, or ``None`` if it has no plain data."""
+    shard = dtensors.local(tensor)
+    return identity(shard) if has_plain_data(shard) else None
+
+
+def update_in_place(declared: Any, saved: Any) -> Any:
+    """Copy a saved value into the declared object, to which the script may hold a reference."""
+    if isinstance(declared, torch.Tensor):
+        with torch.no_grad():
+            if declared.shape != saved.shape:
+                declared.resize_(saved.shape)
+            if dtensors.is_dtensor(declared):
+                declared.copy_(saved)
+            else:
+                tensor_bytes.upload(declared, saved)
+    elif isinstance(declared, np.ndarray):
+        declared[...] = saved
+    elif isinstance(declared, dict | set):
+        declared.clear()
+        declared.update(saved)
+    elif isinstance(declared, list | collections.deque | bytearray):
+        declared.clear()
+        declared.extend(saved)
+    else:
+        return saved
+    return declared

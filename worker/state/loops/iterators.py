@@ -1,0 +1,282 @@
+"""Creates the iterator of a ``state.loop()`` call, at its first item or at the saved position."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any
+
+from torch.utils.data import DataLoader
+
+from reknit.worker.state.coordinator import Coordinator
+from reknit.worker.state.declared import random_state
+from reknit.worker.state.declared.random_state import RandomState
+from reknit.worker.state.saved import SavedState
+
+from . import accelerate_loaders, skipping
+from .accelerate_loaders import AccelerateIterator, PrefetchState
+from .frames import Frame, OpenLoop
+from .loader_iterator import LoaderState, fresh_state
+from .position_transfer import PositionTransfer
+from .resume import LoopResume
+from .worker_loaders import WorkerLoaders
+
+END = object()
+"""Takes the place of an item when an iterator is exhausted."""
+
+_DRAWS_GLOBALLY = (
+    "it draws from a global random generator, so replaying it may yield other items; pass a "
+    "DataLoader to state.loop() unwrapped, and give a stream its own generator or a state_dict()"
+)
+_REPLAYED_STREAM = (
+    "a stream that was passed to state.loop() cannot save its position, so a resume must read all "
+    'consumed items again; to avoid that, see "Resume a stream without reading it again" in '
+    "docs/how-to/state-recipes.md"
+)
+_SAMPLER_DIFFERS = (
+    "its sampler yielded other indices after the restart; the prefetched batches were restored, "
+    "but later ones may differ; give the sampler its own generator, seeded from the epoch"
+)
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _SavedIterator:
+    """The saved state of an iterator. All fields are ``None`` for a loop that does not resume."""
+
+    position: Any = None  # The `state_dict()` of an iterable that has one.
+    workers: LoaderState | None = None
+    prefetching: PrefetchState | None = None
+
+
+class LoopIterators:
+    """Creates the iterators of loops, and skips their consumed items as cheaply as possible.
+
+    Args:
+        coordinator: The coordinator of this rank.
+        transfer: Converts a position that was saved at another world size.
+        warn: Called with an iterable and the reason why it may not resume exactly.
+        restore_random: Restores the global generators, if a resume is still in progress.
+    """
+
+    def __init__(
+        self,
+        coordinator: Coordinator,
+        transfer: PositionTransfer,
+        warn: Callable[[object, str], None],
+        restore_random: Callable[[RandomState], None],
+    ) -> None:
+        self._coordinator = coordinator
+        self._group = coordinator.group
+        self._transfer = transfer
+        self._warn = warn
+        self._restore_random = restore_random
+        self.worker_loaders = WorkerLoaders({}, warn)
+
+    def restore_idle_workers(self, resume: LoopResume) -> None:
+        """Keep the saved states of persistent workers until a loop uses their loader."""
+        idle = {} if resume.saved.resized else resume.values["idle_loaders"]
+        self.worker_loaders = WorkerLoaders(idle, self._warn)
+
+    def check_iterable(self, loop: OpenLoop) -> None:
+        """Warn if the iterable of a loop would resume inexactly or slowly."""
+        if loop.wrapped is None or loop.wrapped.hides_workers:
+            source = accelerate_loaders.source(loop.iterable)
+            if reason := skipping.resume_warning(source, replay=loop.replay):
+                self._warn(loop.iterable, reason)
+        if not loop.replay and skipping.is_replayed_stream(loop.iterable):
+            self._group.report_once(_REPLAYED_STREAM)
+        for loader in loop.order.wrapped_loaders.values():
+            if reason := skipping.resume_warning(loader, replay=True):
+                self._warn(loop.iterable, reason)
+
+    def start(self, loop: OpenLoop) -> None:
+        """Give a loop an iterator that starts at the first item."""
+        source = accelerate_loaders.source(loop.iterable)
+        loop.iterator = self._open(loop, source, _SavedIterator())
+
+    def resume(self, loop: OpenLoop, depth: int, resume: LoopResume) -> object:
+        """Give a loop an iterator that continues at the saved position.
+
+        Returns:
+            The source of the items. If the epoch was redistributed, it is a shorter loader.
+        """
+        saved = resume.saved
+        target = resume.frames[depth]
+        is_innermost = resume.is_innermost(depth)
+        loop.frame.continue_from(target, is_innermost=is_innermost)
+        self._transfer.require_saved_size(loop, target, saved)
+
+        comparing: AbstractContextManager[None] = nullcontext()
+        if is_innermost and not target.ended:
+            comparing = _check_data(loop, resume)
+
+        source = accelerate_loaders.source(loop.iterable)
+        if loop.frame.is_redistributable and target.is_redistributable:
+            source = self._redistribute(loop, source, target, saved)
+        elif saved.resized:
+            self._transfer.convert(loop, target, saved)
+        if target.ended and not isinstance(source, Sequence):
+            return source  # The loop keeps its empty iterator. Only a sequence can be extended.
+
+        position = None
+        if is_innermost:
+            position = self._transfer.position_to_load(
+                loop, target, resume.values, resized=saved.resized
+            )
+        workers = _saved_workers(loop, depth, resume)
+        prefetching = _saved_prefetching(loop, depth, resume)
+        with comparing:
+            loop.iterator = self._open(loop, source, _SavedIterator(position, workers, prefetching))
+        return source
+
+    def fetch(self, loop: OpenLoop) -> Any:
+        """Return the next item of a loop, or ``END``.
+
+        For one of the first items, warn if producing it draws from a global generator.
+        """
+        loop.fetched += 1
+        # A wrapper may start its loader, which draws the seed of its workers, when the first batch
+        # is requested.
+        is_wrapped = loop.prefetching is not None or bool(loop.order.wrapped_loaders)
+        if is_wrapped and loop.fetched == 1:
+            with loop.order.protecting_workers():
+                return next(loop.iterator, END)
+
+        item_to_check = 2 if is_wrapped else 1
+        if loop.fetched != item_to_check or not _is_replayed_in_this_process(loop.iterable):
+            return next(loop.iterator, END)
+
+        before = random_state.capture(None)
+        item = next(loop.iterator, END)
+        if random_state.capture(None) != before:
+            self._warn(loop.iterable, _DRAWS_GLOBALLY)
+        return item
+
+    def _redistribute(self, loop: OpenLoop, source: Any, target: Frame, saved: SavedState) -> Any:
+        """Convert the position to the current global batch size, and return the loader to use."""
+        frame = loop.frame
+        frame.samples_before = target.samples_before
+        if saved.resized or frame.samples_per_step != target.samples_per_step:
+            frame.samples_before += frame.started * target.samples_per_step
+            frame.started = 0
+        if not frame.samples_before:
+            return source
+
+        if saved.resized and not target.ended:
+            self._transfer.check_wrapper(loop, saved)
+        if not skipping.is_indexed(source):
+            frame.started = frame.samples_before // frame.samples_per_step
+            frame.samples_before = 0
+            return source
+        if accelerate_loaders.is_prepared(loop.iterable):
+            return accelerate_loaders.rest_of_epoch(source, frame.samples_before)
+        return skipping.rest_of_epoch(source, frame.samples_before)
+
+    def _open(self, loop: OpenLoop, source: Any, saved: _SavedIterator) -> Iterator[Any]:
+        """Return an iterator that has advanced past the iterations that have already started."""
+        count = loop.frame.started
+        if not accelerate_loaders.is_prepared(loop.iterable):
+            return self._open_source(loop, source, saved, count)
+
+        is_dispatched = source is loop.iterable
+        base = loop.iterable.base_dataloader if is_dispatched else source
+
+        def open_source(skipped: int) -> Iterator[Any]:
+            with self._coordinator.sigterm.protecting_workers(base):
+                if is_dispatched:
+                    return loop.order.digest.items(iter(base))
+                state = saved if skipped else _SavedIterator()
+                return self._open_source(loop, base, state, skipped)
+
+        loop.prefetching = AccelerateIterator(loop.iterable, open_source, saved.prefetching)
+        can_skip = not is_dispatched and not loop.replay and skipping.is_indexed(source)
+        if can_skip or saved.position is not None:
+            loop.prefetching.skip(count)
+        else:
+            loop.prefetching.replay(count, self._group.report)
+        return loop.prefetching
+
+    def _open_source(
+        self, loop: OpenLoop, iterable: Any, saved: _SavedIterator, count: int
+    ) -> Iterator[Any]:
+        """Return an iterator over ``iterable`` that has advanced past ``count`` items."""
+        if saved.position is not None:
+            iterable.load_state_dict(saved.position)
+            return iter(iterable)
+
+        digest = loop.order.digest
+        if not loop.replay:
+            loop.batches = self.worker_loaders.start_epoch(iterable, saved.workers, digest.indices)
+        if loop.batches is not None and saved.workers is not None:
+            skipping.advance(loop.batches, count - loop.batches.position)
+            if loop.batches.sampler_differs:
+                self._warn(iterable, _SAMPLER_DIFFERS)
+            return loop.batches
+
+        def before_first_item() -> None:
+            if loop.frame.at_first_item is not None:
+                self._restore_random(loop.frame.at_first_item)
+
+        if not loop.replay and skipping.skips_without_loading(iterable):
+            observe = digest.indices if isinstance(iterable, DataLoader) else digest.items
+            return skipping.start_at(iterable, count, before_first_item, observe)
+        if not count and skipping.saves_position(loop.iterable):
+            return iter(iterable)  # A resume skips nothing that it could compare.
+
+        iterator = digest.items(iter(iterable)) if loop.batches is None else loop.batches
+        before_first_item()
+        skipping.discard(iterator, count, self._group.report)
+        return iterator
+
+
+def _is_replayed_in_this_process(iterable: object) -> bool:
+    if skipping.has_workers(iterable) or skipping.is_indexed(iterable):
+        return False
+    return not skipping.saves_position(iterable)
+
+
+def _check_data(loop: OpenLoop, resume: LoopResume) -> AbstractContextManager[None]:
+    """Check the innermost loop's datasets, and return a context that compares the skipped items."""
+    saved = resume.saved
+    target = resume.frames[-1]
+    order = resume.values["orders"][-1]
+    may_be_sharded = saved.resized and not loop.frame.is_redistributable
+    loop.order.check_lengths(order, saved.step, may_depend_on_world_size=may_be_sharded)
+    if _has_other_batches(loop, target, saved):
+        return nullcontext()
+    return loop.order.comparing(order, target.started)
+
+
+def _has_other_samples(loop: OpenLoop, saved: SavedState) -> bool:
+    return saved.resized or loop.order.has_other_dataset
+
+
+def _has_other_batches(loop: OpenLoop, target: Frame, saved: SavedState) -> bool:
+    return _has_other_samples(loop, saved) or loop.frame.samples_per_step != target.samples_per_step
+
+
+def _saved_prefetching(loop: OpenLoop, depth: int, resume: LoopResume) -> PrefetchState | None:
+    state: PrefetchState | None = resume.values["prefetching"][depth]
+    if state is not None and _has_other_samples(loop, resume.saved):
+        return PrefetchState(epoch=state["epoch"], before_fetch=b"", exhausted=False)
+    return state
+
+
+def _saved_workers(loop: OpenLoop, depth: int, resume: LoopResume) -> LoaderState | None:
+    """Return the state from which a loader's workers resume, or ``None`` if they must replay."""
+    loader = loop.iterable
+    if not skipping.has_workers(loader):
+        return None
+
+    state: LoaderState | None = resume.values["loaders"][depth]
+    has_other_workers = state is not None and not _matches_workers(state, loader)
+    if has_other_workers or _has_other_batches(loop, resume.frames[depth], resume.saved):
+        return fresh_state(loader, loop.frame.started)
+    return state
+
+
+def _matches_workers(state: LoaderState, loader: DataLoader[Any]) -> bool:
+    if state["seed_source"] and not loader.persistent_workers:
+        return False
+    return len(state["workers"]) == loader.num_workers

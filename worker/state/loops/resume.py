@@ -1,0 +1,220 @@
+"""Restores the items and the generators while the loops return to their saved position."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import Any
+
+import msgspec
+import torch
+
+from reknit._compat import torch_internals
+from reknit._compat.torch_features import RNG_TRACKER
+from reknit._utils import msgpack_codec
+from reknit._utils.errors import StateError
+from reknit.checkpoint.description import LOOPS
+from reknit.worker.state import prepared_schedulers
+from reknit.worker.state.coordinator import Coordinator
+from reknit.worker.state.declared import random_state
+from reknit.worker.state.declared.items import Items
+from reknit.worker.state.declared.random_state import RandomState
+from reknit.worker.state.declared.restore import Restorer
+from reknit.worker.state.options import Options
+from reknit.worker.state.saved import SavedState
+from reknit.worker.state.tensors import dtensors
+from reknit.worker.state.tensors.load_history import LoadHistory
+from reknit.worker.state.verification.restore_check import check_restored
+
+from . import skipping
+from .data_order import DataOrder
+from .frames import LoopPosition, Moment, OpenLoop
+
+
+class LoopResume:
+    """A resume that has not reached the innermost saved loop yet.
+
+    The restarted script enters each enclosing loop at its saved iteration, and runs the code that
+    precedes the inner loop again. The items are therefore restored before that code, which may read
+    them, and again after it, because it may have changed them.
+
+    Args:
+        saved: The snapshot or checkpoint.
+        items: The items of the ``State``.
+        coordinator: The coordinator of this rank.
+        options: The options of the ``State``, which a Trainer may change during the resume.
+        device: The accelerator whose generator is restored.
+
+    Attributes:
+        frames: The saved position of each loop, outermost first.
+        values: Everything else that the loops have saved, such as the states of their iterators.
+    """
+
+    def __init__(
+        self,
+        saved: SavedState,
+        items: Items,
+        coordinator: Coordinator,
+        options: Options,
+        device: torch.device | None,
+    ) -> None:
+        self.saved = saved
+        self._items = items
+        self._coordinator = coordinator
+        self._options = options
+        self._device = device
+        self._load_history = LoadHistory()
+        self._shared_generators: set[str] = set()
+
+        description = saved.description
+        items.check_saved(description.items)
+        self._position: LoopPosition = msgpack_codec.decode(description.position, LoopPosition)
+        self.frames = self._position.frames
+        self.values: dict[str, Any] = Restorer(items, saved).decode(description.items[LOOPS][1])
+
+    def is_innermost(self, depth: int) -> bool:
+        """Return whether the state was saved in the loop at this depth."""
+        return depth == len(self.frames) - 1
+
+    def prepare_generators(self) -> None:
+        """Prepare to restore the generators, before the first loop starts. This is collective."""
+        self._find_shared_generators()
+        self._restore_rng_tracker()
+
+    def restore_ahead(self, names: Collection[str]) -> None:
+        """Restore the named items before the first loop starts."""
+        self._items.check_saved(self.saved.description.items, names)
+        self._restorer().restore(names, is_final=False)
+
+    def enter_loop(self, order: DataOrder, depth: int) -> None:
+        """Return the data pipeline and the generators to the start of a saved loop."""
+        # The enclosing iteration may have seeded the generators again.
+        self._find_shared_generators()
+        order.resume(self.values["orders"][depth], rank_is_new=self.saved.rank_is_new)
+        self.restore_random(self.frames[depth].at_start)
+
+    def enter_iteration(self, loop: OpenLoop, depth: int) -> None:
+        """Restore the state with which the saved iteration of an enclosing loop runs again."""
+        if not self.saved.resized:
+            self.check_fingerprint(loop, depth)
+        self._coordinator.bucket_orders.restore(self.values.get("buckets", {}), early=True)
+
+        names = self._item_names()
+        if self.saved.resized or self.values["iterable"] is None:
+            # The loop over a declared iterable decides whether the saved position is valid.
+            names -= set(self.values.get("iterable_names", ()))
+        # The script may still add objects or parameter groups before it reaches the inner loop.
+        self._restorer().restore(names, ignore_errors=True, is_final=False)
+        self._return_to(self.values["iterations"][depth])
+
+    def skip_finished_loop(self, depth: int, ordinal: int) -> Moment | None:
+        """Restore and return the moment at which an earlier inner loop had ended."""
+        moment: Moment | None = self.values["siblings"][depth][ordinal]
+        self._return_to(moment)
+        return moment
+
+    def restore_all(self, loops: Sequence[OpenLoop]) -> set[str]:
+        """Restore and verify the whole state, once the saved ``loops`` are open again.
+
+        Returns:
+            The names of the restored items that no loop iterates over.
+        """
+        coordinator = self._coordinator
+        group = coordinator.group
+        names = self._item_names()
+        not_iterated = set(names)
+        for loop in loops:
+            not_iterated -= self._names_of(loop.iterable)
+
+        innermost = loops[-1]
+        if skipping.saves_position(innermost.iterable):
+            # The iterable has been loaded already, and would resume in the next epoch again.
+            names -= self._names_of(innermost.iterable)
+
+        coordinator.bucket_orders.restore(self.values.get("buckets", {}))
+        restorer = self._restorer()
+        restorer.restore(names, is_true_on_all=group.is_true_on_all)
+        check_restored(
+            self._items, self.saved, not_iterated - self._options.skip_restore_check, group
+        )
+        restorer.restore_generators(names)  # Reading an item back may have drawn from them.
+        self.restore_random(self._position.random)
+        coordinator.optimizer_steps.restored(
+            self._items, inside_accumulation=self.saved.header.inside_accumulation
+        )
+
+        if self.saved.resized and not coordinator.trainings.is_skipped:
+            has_same_iterations = innermost.frame.has_batch_size_of(self.frames[-1])
+            prepared_schedulers.resize(
+                self._items, self.saved, group, has_same_iterations=has_same_iterations
+            )
+        return not_iterated
+
+    def restore_random(self, state: RandomState) -> None:
+        """Restore the global generators to a saved state."""
+        if self.saved.rank_is_new:
+            # A new rank must draw the same numbers as an existing rank only where all ranks do so.
+            current = random_state.capture(self._device)
+            state = random_state.merge(current, state, self._shared_generators)
+        random_state.restore(state, self._device)
+
+    def check_fingerprint(self, loop: OpenLoop, depth: int) -> None:
+        """Raise ``StateError`` if the iterable of a loop differs from the saved one."""
+        if loop.frame.fingerprint != self.frames[depth].fingerprint:
+            raise StateError(
+                f"the {type(loop.iterable).__name__} that was passed to state.loop() differs from "
+                "the saved one",
+                hint=(
+                    "compute it only from constants, declared scalars and random generators that "
+                    "State saves"
+                ),
+            )
+
+    def _item_names(self) -> set[str]:
+        return self.saved.description.items.keys() - {LOOPS}
+
+    def _names_of(self, iterable: object) -> set[str]:
+        return {name for name, item in self._items.values.items() if item is iterable}
+
+    def _restorer(self) -> Restorer:
+        return Restorer(
+            self._items, self.saved, self._options.skip_restore_check, self._load_history
+        )
+
+    def _return_to(self, moment: Moment | None) -> None:
+        if moment is None:
+            return
+        generators, small_values = moment
+        self.restore_random(msgspec.msgpack.decode(generators, type=RandomState))
+        self._items.restore_small_values(small_values)
+
+    def _restore_rng_tracker(self) -> None:
+        """Keep DTensor's first random operator from broadcasting the generator of rank 0."""
+        # After a resize, DTensor must synchronize the generators of the new mesh, as in a new run.
+        if self.saved.resized or not self._position.has_rng_tracker:
+            return
+
+        sharded: list[Any] = list(filter(dtensors.is_dtensor, self._items.parameters()))
+        meshes = [
+            tensor.device_mesh for tensor in sharded if tensor.device_mesh.device_type != "cpu"
+        ]
+        if not meshes:
+            return
+
+        if problem := RNG_TRACKER.problem():
+            self._coordinator.group.report(
+                f"warning: {RNG_TRACKER.name} failed ({problem}), so {RNG_TRACKER.without_it}"
+            )
+        else:
+            torch_internals.create_rng_tracker(meshes[0])
+
+    def _find_shared_generators(self) -> None:
+        """If the job has grown, find the generators that the script keeps equal on all ranks.
+
+        This is collective.
+        """
+        group = self._coordinator.group
+        if group.size <= self.saved.world_size:
+            return
+        digests = random_state.digests(random_state.capture(self._device), self._position.random)
+        by_rank = group.all_gather(digests, dict[str, int])
+        self._shared_generators = random_state.shared_generators(by_rank)
