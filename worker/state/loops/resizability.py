@@ -73,9 +73,10 @@ def choose_transfer(
     if is_redistributable:
         return TransferMethod.SAMPLES
     reads_data = has_dataset or skipping.saves_position(iterable)
-    counts_iterations = encloses_loops or is_enumeration(iterable)
-    if counts_iterations and not reads_data:
-        return TransferMethod.COUNT
+    if not reads_data:
+        counts_iterations = encloses_loops or is_enumeration(iterable)
+        if counts_iterations:
+            return TransferMethod.COUNT
     if resizable == "approximate":
         return TransferMethod.ESTIMATE
     return TransferMethod.NONE

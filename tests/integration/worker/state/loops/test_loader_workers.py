@@ -120,8 +120,13 @@ def assert_resumes(
         assert attempt.warnings == []
 
 
-@pytest.mark.parametrize("persistent", [False, True])
-@pytest.mark.parametrize("name", OPTIONS)
+# Workers that are not persistent start in every epoch, which is slow. They differ only in how the
+# seed is drawn, so they are tested with the loaders that affect this draw.
+@pytest.mark.parametrize(
+    ("name", "persistent"),
+    [(name, True) for name in OPTIONS]
+    + [("eager", False), ("generator", False), ("shuffle", False)],
+)
 def test_resumed_loader_equals_plain_loader(name: str, persistent: bool) -> None:
     assert_resumes(OPTIONS[name], [(0, 3), (1, 6), (1, 11)], persistent_workers=persistent)
 
