@@ -129,7 +129,7 @@ def test_fingerprint_tolerates_sample_that_raises() -> None:
 
 VALUES = """
 import dataclasses, enum, numpy as np, torch
-from reknit.worker.state import content_digest
+from reknit.worker.state.tensors import content_digest
 @dataclasses.dataclass
 class Box:
     name: str

@@ -305,11 +305,13 @@ assert [state["momentum_buffer"].device.type for state in states] == ["fake", "c
 
 @pytest.mark.slow
 def test_moments_follow_only_the_model_that_has_moved_to_an_accelerator(
-    monkeypatch: pytest.MonkeyPatch,
+    monkeypatch: pytest.MonkeyPatch, pytestconfig: pytest.Config
 ) -> None:
-    """The fake device needs a process of its own."""
+    """The fake device needs a separate process."""
     directory = Path(__file__).parent
-    monkeypatch.setenv("PYTHONPATH", str(directory.parents[2] / "bench" / "workloads"), prepend=":")
+    monkeypatch.setenv(
+        "PYTHONPATH", str(pytestconfig.rootpath / "bench" / "workloads"), prepend=":"
+    )
     subprocess.run([sys.executable, "-c", MOVED_MODEL], cwd=directory, check=True)
 
 
