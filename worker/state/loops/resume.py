@@ -27,7 +27,7 @@ from reknit.worker.state.verification.restore_check import check_restored
 
 from . import skipping
 from .data_order import DataOrder
-from .frames import LoopPosition, Moment, OpenLoop
+from .frames import Frame, LoopPosition, Moment, OpenLoop
 
 
 class LoopResume:
@@ -68,7 +68,7 @@ class LoopResume:
         description = saved.description
         items.check_saved(description.items)
         self._position: LoopPosition = msgpack_codec.decode(description.position, LoopPosition)
-        self.frames = self._position.frames
+        self.frames: list[Frame] = self._position.frames
         self.values: dict[str, Any] = Restorer(items, saved).decode(description.items[LOOPS][1])
 
     def is_innermost(self, depth: int) -> bool:
