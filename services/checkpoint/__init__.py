@@ -1,1 +1,1 @@
-"""The checkpoint service, which applies the retention policy and removes the files of interrupted saves."""
+"""The checkpoint service, which deletes expired checkpoints and the files of interrupted saves."""

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
+from typing import NamedTuple
 
 from reknit._utils.errors import CheckpointError
 from reknit.checkpoint.commit import make_durable
@@ -28,6 +29,14 @@ from reknit.checkpoint.storage import StoragePath, exists
 from .decide import Catalog
 
 
+class _Directory(NamedTuple):
+    """The directory of a checkpoint, which may not have been committed."""
+
+    path: StoragePath
+    step: int
+    checkpoint: str
+
+
 def clean_up_checkpoints(
     root: StoragePath,
     job: str,
@@ -39,7 +48,7 @@ def clean_up_checkpoints(
     keep_every: float = 0.0,
     event_log: str = "",
 ) -> dict[str, str]:
-    """Delete the files of interrupted saves, and the checkpoints that the retention policy does not keep.
+    """Delete the files of interrupted saves, and apply the retention policy.
 
     Args:
         root: The checkpoint directory of all jobs.
@@ -61,43 +70,86 @@ def clean_up_checkpoints(
         entries = list((root / job).iterdir())
     except FileNotFoundError:
         return {}
-    directories = {parsed: path for path in entries if (parsed := parse_directory(path.name))}
+    directories = _parse_directories(entries)
     listed = [_pin_if_requested(item, catalog) for item in list_manifests(root, job)]
-    # A term that begins after this check inherits everything in the listing, including the
+    committed = {
+        directory.checkpoint for directory in _parse_directories(item.path for item in listed)
+    }
+    unlisted = [directory for directory in directories if directory.checkpoint not in committed]
+
+    # A term that starts after this check inherits everything in the listing, including the
     # checkpoints that are kept.
     records = RunRecords(root, job)
     term = records.held_term(run, event_log)
-    committed = {parsed[1] for item in listed if (parsed := parse_directory(item.path.name))}
+
     # This is empty until the run has a checkpoint, because the nodes of a resumed run may still be
     # saving until then.
-    ended_runs = ancestry((item.manifest for item in listed if item.manifest is not None), run) - {
-        run
-    }
-    owners = {run_of(checkpoint) for _, checkpoint in directories if checkpoint not in committed}
-    owners.update(filter(None, (run_of_saver_claim(path.name) for path in entries)))
-    ended_runs |= _fenced_runs(records, term, among=owners - ended_runs - {run})
+    manifests = [item.manifest for item in listed if item.manifest is not None]
+    ended_runs = ancestry(manifests, run) - {run}
+    if term is not None:
+        # Runs of earlier terms can no longer commit, and their files may have filled the disk.
+        other_runs = _owning_runs(unlisted, entries) - ended_runs - {run}
+        ended_runs |= records.runs_before(term, other_runs)
+
     _remove_saver_claims(entries, ended_runs)
-    for (step, checkpoint), path in directories.items():
-        if checkpoint in committed or has_manifest(path):
-            committed.add(checkpoint)
-            continue
-        owner = run_of(checkpoint)
-        is_abandoned = (
-            catalog.is_abandoned(checkpoint, step) if owner == run else owner in ended_runs
-        )
-        if is_abandoned:
-            _remove_uncommitted(path)
-    deleted = {
-        checkpoint: "its files are missing"
-        for checkpoint in catalog.kept
-        if checkpoint not in committed
-    }
+    for directory in unlisted:
+        if has_manifest(directory.path):
+            committed.add(directory.checkpoint)
+        elif _is_abandoned(directory, run, catalog, ended_runs):
+            _remove_uncommitted(directory.path)
+
+    missing = [checkpoint for checkpoint in catalog.kept if checkpoint not in committed]
+    deleted = dict.fromkeys(missing, "its files are missing")
+    deleted |= _apply_retention(listed, run, keep=keep, goal=goal, keep_every=keep_every)
+
+    for directory in directories:
+        if directory.checkpoint in catalog.kept:
+            remove_reports(directory.path)
+    return deleted
+
+
+def _parse_directories(paths: Iterable[StoragePath]) -> list[_Directory]:
+    directories = []
+    for path in paths:
+        if parsed := parse_directory(path.name):
+            step, checkpoint = parsed
+            directories.append(_Directory(path, step, checkpoint))
+    return directories
+
+
+def _owning_runs(directories: Iterable[_Directory], entries: Iterable[StoragePath]) -> set[str]:
+    """Return the runs that own one of the directories, or a saver's claim among the entries."""
+    runs = {run_of(directory.checkpoint) for directory in directories}
+    for path in entries:
+        if run := run_of_saver_claim(path.name):
+            runs.add(run)
+    return runs
+
+
+def _is_abandoned(
+    directory: _Directory, run: str, catalog: Catalog, ended_runs: Collection[str]
+) -> bool:
+    owner = run_of(directory.checkpoint)
+    if owner == run:
+        return catalog.is_abandoned(directory.checkpoint, directory.step)
+    return owner in ended_runs
+
+
+def _apply_retention(
+    listed: Sequence[Listed], run: str, *, keep: int, goal: str, keep_every: float
+) -> dict[str, str]:
+    """Delete the expired checkpoints, and return the reason for each, by ID."""
     expired = find_deletable(listed, run=run, keep=keep, goal=goal, keep_every=keep_every)
     expired += tuple(find_expired_abandoned(listed, run=run, keep=keep))
-    if expired:
-        for item in listed[:keep]:
-            if item.manifest is not None and not item.problem:
-                make_durable(item.path, item.manifest)
+    if not expired:
+        return {}
+
+    # The latest checkpoints must survive a power failure before their predecessors are deleted.
+    for item in listed[:keep]:
+        if item.manifest is not None and not item.problem:
+            make_durable(item.path, item.manifest)
+
+    deleted = {}
     for path, manifest, reason in expired:
         if exists(path / PIN):  # The checkpoint was pinned after it was listed.
             continue
@@ -105,25 +157,15 @@ def clean_up_checkpoints(
         with contextlib.suppress(CheckpointError):
             delete(path)
         deleted[manifest.checkpoint] = reason
-    for (_, checkpoint), path in directories.items():
-        if checkpoint in catalog.kept:
-            remove_reports(path)
     return deleted
 
 
 def _pin_if_requested(item: Listed, catalog: Catalog) -> Listed:
-    """Protect the target of a pending rollback, which the checkpoint of the restart itself could displace."""
+    """Protect a pending rollback's target, which the restart's own checkpoint could displace."""
     steps = {request.rollback_to for request in catalog.history.pending}
-    is_target = item.manifest is not None and item.manifest.step in steps
-    return dataclasses.replace(item, pinned=True) if is_target else item
-
-
-def _fenced_runs(records: RunRecords, term: int | None, among: Collection[str]) -> set[str]:
-    """Return the runs that can no longer commit.
-
-    Their files may be the reason why the disk is full.
-    """
-    return set() if term is None else records.runs_before(term, among)
+    if item.manifest is not None and item.manifest.step in steps:
+        return dataclasses.replace(item, pinned=True)
+    return item
 
 
 def _remove_saver_claims(entries: Iterable[StoragePath], runs: Collection[str]) -> None:

@@ -36,19 +36,22 @@ class Catalog:
     kept: tuple[str, ...] = ()  # The IDs of the committed checkpoints that have not been deleted.
     committed: CheckpointCommitted | None = None  # The latest commit.
     failed: CheckpointFailed | None = None  # The latest failure since then.
-    # Its pending rollbacks need their checkpoints.
+    # The run's history, whose pending rollbacks need their checkpoints.
     history: History = dataclasses.field(default_factory=History)
 
     def is_abandoned(self, checkpoint: str, step: int) -> bool:
         """Return whether a checkpoint of this run that has no manifest is no longer needed."""
         if self.committed is not None and checkpoint == self.committed.checkpoint:
             return False  # Its manifest may not be visible on this machine yet.
+
         is_from_saver = is_saver_checkpoint(checkpoint)
-        if is_from_saver and self.failed is not None and checkpoint == self.failed.checkpoint:
-            return True  # The saver has exited, and its next attempt has another ID.
         generation = generation_of(checkpoint)
-        if self.failed is not None and generation < generation_of(self.failed.checkpoint):
-            return True  # The files of lost writers may be the reason why the disk is full.
+        if self.failed is not None:
+            if is_from_saver and checkpoint == self.failed.checkpoint:
+                return True  # The saver has exited, and its next attempt has another ID.
+            if generation < generation_of(self.failed.checkpoint):
+                return True  # The files of lost writers may be the reason why the disk is full.
+
         if self.committed is None or generation > generation_of(self.committed.checkpoint):
             return False
         is_repeated = is_from_saver and is_saver_checkpoint(self.committed.checkpoint)
@@ -84,11 +87,15 @@ class Cleanup:
 
 
 def decide(state: CheckpointState, input_: ReducerInput) -> Decision[CheckpointState]:
-    """Update a job's state, repeat a lost request, and clean up after the replay and after each checkpoint."""
+    """Apply one input to a job's state, and repeat a request that restarted workers have lost.
+
+    A cleanup follows the replay of the event log, and each checkpoint.
+    """
     state = _apply(state, input_.event)
     spec = state.spec
     if spec is None or not spec.checkpoint_dir:
         return Decision(state)
+
     state = _track_request(state, spec.run, input_)
     if isinstance(input_.event, Event):
         changed = history.with_event(state.catalog.history, spec.run, input_.event)
@@ -97,18 +104,23 @@ def decide(state: CheckpointState, input_: ReducerInput) -> Decision[CheckpointS
         )
     if not input_.live:
         return Decision(state)
-    cleanup = Cleanup(
-        spec.checkpoint_dir,
-        spec.run,
-        spec.checkpoint_keep,
-        spec.keep_best,
-        state.catalog,
-        spec.keep_every,
-    )
-    return Decision(
-        dataclasses.replace(state, needs_cleanup=False, repetition=None),
-        out=() if state.repetition is None or state.over else (state.repetition,),
-        do=(cleanup,) if state.needs_cleanup else (),
+
+    publications: tuple[Publication, ...] = ()
+    if state.repetition is not None and not state.over:
+        publications = (state.repetition,)
+    actions = (_cleanup_of(spec, state.catalog),) if state.needs_cleanup else ()
+    state = dataclasses.replace(state, needs_cleanup=False, repetition=None)
+    return Decision(state, out=publications, do=actions)
+
+
+def _cleanup_of(spec: JobSubmitted, catalog: Catalog) -> Cleanup:
+    return Cleanup(
+        directory=spec.checkpoint_dir,
+        run=spec.run,
+        keep=spec.checkpoint_keep,
+        best=spec.keep_best,
+        catalog=catalog,
+        keep_every=spec.keep_every,
     )
 
 
@@ -120,10 +132,9 @@ def _track_request(state: CheckpointState, run: str, input_: ReducerInput) -> Ch
     if (request := state.request) is None:
         return state
     match event:
-        case CheckpointCommitted() if (
-            run_of(event.checkpoint) == run and event.step >= request.at_step
-        ):
-            return dataclasses.replace(state, request=None, repetition=None)
+        case CheckpointCommitted() if run_of(event.checkpoint) == run:
+            if event.step >= request.at_step:
+                return dataclasses.replace(state, request=None, repetition=None)
         case CheckpointRestored() | MilestoneReached(milestone="restore") if event.run == run:
             repeated = CheckpointRequested(
                 at_step=max(request.at_step, event.step + 1), reason=request.reason
@@ -142,11 +153,11 @@ def _apply(state: CheckpointState, event: object) -> CheckpointState:
             return CheckpointState(state.job, event)
         case JobFinished() if lifecycle.is_run_end(event, run, over=state.over):
             return dataclasses.replace(state, over=True)
-        case CheckpointCommitted() if (
-            run_of(event.checkpoint) == run and event.checkpoint not in catalog.kept
-        ):
-            catalog = Catalog((*catalog.kept, event.checkpoint), event, history=catalog.history)
-            return dataclasses.replace(state, catalog=catalog, needs_cleanup=True)
+        case CheckpointCommitted() if run_of(event.checkpoint) == run:
+            if event.checkpoint not in catalog.kept:
+                kept = (*catalog.kept, event.checkpoint)
+                catalog = Catalog(kept=kept, committed=event, history=catalog.history)
+                return dataclasses.replace(state, catalog=catalog, needs_cleanup=True)
         case CheckpointFailed() if run_of(event.checkpoint) == run:
             # Each writer reports its own failure.
             if catalog.failed is None or catalog.failed.checkpoint != event.checkpoint:

@@ -10,7 +10,7 @@ import os
 import secrets
 import socket
 from collections.abc import AsyncIterator
-from typing import Any
+from typing import Any, NamedTuple
 
 from reknit._utils import log
 from reknit._utils.background_tasks import Tasks
@@ -19,8 +19,9 @@ from reknit.bus.bus import Bus
 from reknit.bus.service_runner.service import Service, run_process, run_service
 from reknit.config.address import split
 
-from .decide import PROBE_DELAYS, PROBE_TIMEOUT, QUIET_TICK, TcpProbe, decide, is_quiet
+from .decide import QUIET_TICK, decide, is_quiet
 from .job_expiry import expire_periodically
+from .probes import PROBE_DELAYS, PROBE_TIMEOUT, TcpProbe
 from .state import MembershipState
 
 NAME = "membership"
@@ -35,7 +36,7 @@ def main() -> None:
     prober = TcpProber(proposer)
 
     @contextlib.asynccontextmanager
-    async def beside(bus: Bus, _runner: object) -> AsyncIterator[None]:
+    async def run_background_tasks(bus: Bus, _runner: object) -> AsyncIterator[None]:
         async with prober.probes, Tasks() as tasks:
             tasks.start(expire_periodically(bus))
             yield
@@ -51,13 +52,18 @@ def main() -> None:
         disconnects=True,
         act=prober.act,
         span="verdict",
-        beside=beside,
+        beside=run_background_tasks,
     )
     run_process(NAME, run_service(service))
 
 
+class _ProbeFailure(NamedTuple):
+    error: str
+    refused: bool  # True if the port is closed, and False if the host is unreachable.
+
+
 class TcpProber:
-    """Probes possibly failed workers over TCP, and publishes `worker.unreachable` for each failed probe."""
+    """Probes suspected workers over TCP, and publishes `worker.unreachable` for each failure."""
 
     def __init__(self, observer: str) -> None:
         self._observer = observer
@@ -68,15 +74,17 @@ class TcpProber:
         self.probes.start(self._check(bus, job, action))
 
     async def _check(self, bus: Bus, job: str, probe: TcpProbe) -> None:
-        found = await check(probe.address)
-        if found is None:
+        failure = await _probe(probe.address)
+        if failure is None:
             return
-        refused, error = found
-        if not refused and not probe.reports_timeout:
+        if not failure.refused and not probe.reports_timeout:
             return
-        out = probe.failed(job, self._observer, error, refused=refused, unique=secrets.token_hex(6))
+
+        report = probe.failed(
+            job, self._observer, failure.error, refused=failure.refused, unique=secrets.token_hex(6)
+        )
         try:
-            await bus.publish(job, out.event, id=out.id)
+            await bus.publish(job, report.event, id=report.id)
         except ReknitError as problem:
             _log.warning(
                 "failed to publish the result of a TCP probe",
@@ -86,13 +94,8 @@ class TcpProber:
             )
 
 
-async def check(address: str) -> tuple[bool, str] | None:
-    """Probe an address by connecting to it repeatedly.
-
-    Returns:
-        ``None`` if no attempt failed or the address is invalid. Otherwise ``(refused, error)``,
-        where ``refused`` is True if the port is closed and False if the host is unreachable.
-    """
+async def _probe(address: str) -> _ProbeFailure | None:
+    """Connect to an address repeatedly, and return the first failure. Ignore an invalid address."""
     try:
         host, port = split(address)
     except UsageError:
@@ -104,17 +107,17 @@ async def check(address: str) -> tuple[bool, str] | None:
     return None
 
 
-async def _connect(host: str, port: int) -> tuple[bool, str] | None:
+async def _connect(host: str, port: int) -> _ProbeFailure | None:
     try:
         async with asyncio.timeout(PROBE_TIMEOUT):
             _, writer = await asyncio.open_connection(host, port)
-    except ConnectionRefusedError as error:
-        return True, os.strerror(error.errno or errno.ECONNREFUSED)
+    except ConnectionRefusedError:
+        return _ProbeFailure(os.strerror(errno.ECONNREFUSED), refused=True)
     except TimeoutError:
-        return False, f"timed out after {PROBE_TIMEOUT:g} s"
+        return _ProbeFailure(f"timed out after {PROBE_TIMEOUT:g} s", refused=False)
     except OSError as error:
         if error.errno in _UNREACHABLE:
-            return False, os.strerror(error.errno)
+            return _ProbeFailure(os.strerror(error.errno), refused=False)
         return None  # A local error, such as too many open files, is no evidence about the worker.
     writer.close()
     with contextlib.suppress(OSError):

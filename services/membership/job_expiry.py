@@ -35,14 +35,16 @@ async def expire_periodically(bus: Bus) -> None:
 
 
 async def expire_jobs(bus: Bus, now: float, *, may_begin: bool = True) -> None:
-    """Expire the jobs that are due at a time on the broker's clock, and complete any interrupted expiry."""
+    """Expire the jobs that are due at broker time `now`, and complete any interrupted expiry."""
     event_log = bus.event_log_id
     for job, age in (await _read_ages(bus, "*", now)).items():
         obsolete_through = age.obsolete_through
+        is_due = may_begin and expiry.is_due(age, now)
         # The event log is the only store of the progress and the results of `reknit.lease`.
-        if may_begin and expiry.is_due(age, now) and await bus.last(job, LeaseGranted) is None:
+        if is_due and await bus.last(job, LeaseGranted) is None:
             await _announce(bus, job, now)
-            obsolete_through = (await _read_ages(bus, job, now))[job].obsolete_through
+            ages = await _read_ages(bus, job, now)
+            obsolete_through = ages[job].obsolete_through
         if obsolete_through is not None:
             await bus.delete_events(job, obsolete_through, event_log)
 

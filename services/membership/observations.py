@@ -1,4 +1,4 @@
-"""Records heartbeats and disconnect notifications, and uses them to determine whether workers are alive.
+"""Records heartbeats and disconnect notifications, which show whether workers are alive.
 
 If the broker is down or this process was suspended, no heartbeats arrive from any sender (see
 `is_local_outage`). To avoid declaring all workers dead, missed heartbeats are ignored during such
@@ -13,6 +13,7 @@ from reknit._utils import frozen
 from reknit.events import (
     AgentJoined,
     Event,
+    EvidenceSource,
     NodeHeartbeat,
     RingBroken,
     WorkerHeartbeat,
@@ -24,19 +25,42 @@ from reknit.events import (
 from reknit.events.heartbeats import INTERVAL, RESTART_MODE_INTERVAL
 
 from . import tracing
+from .participants import WorkerIncarnation
 from .phi_accrual import EVIDENCE, LATE, Window
-from .state import LocalObservations, LogState, WorkerIncarnation, node_key, put
+from .quarantine import Quarantine, active_quarantines
+from .state import (
+    Computation,
+    LocalObservations,
+    LogState,
+    ReachabilityReport,
+    is_node_key,
+    node_key,
+    put,
+    restrict,
+    without,
+)
 
 # Intervals without any heartbeat after which the service assumes a local outage.
 OUTAGE_INTERVALS = 3
+# Seconds without any heartbeat after which disconnects and failed probes count as evidence again.
 CUT_OFF = 60.0
-"""Seconds without any heartbeat after which disconnects and failed probes count as evidence
-again.
-"""
 NEW_MEMBER = Window(0.0, expected=1.0)  # A new member's first heartbeat may take a second or two.
 CHUNK_BYTES = 512 << 10  # Typical size of an all-reduce chunk, in bytes.
 # Bytes per second. Above this rate, a short probe measures CPU load rather than bandwidth.
 SLOW_LINK = 50e6
+COMPUTING_PHASES = ("compute", "user", "evaluate")
+
+
+def update_timer(since: float | None, now: float, *, is_active: bool) -> float | None:
+    """Return since when a condition has held, or ``None`` if it does not hold now."""
+    if not is_active:
+        return None
+    return now if since is None else since
+
+
+def has_elapsed(since: float | None, seconds: float, now: float) -> bool:
+    """Return whether a timer has been running for at least `seconds`."""
+    return since is not None and now - since >= seconds
 
 
 def is_local_outage(local: LocalObservations, now: float) -> bool:
@@ -49,7 +73,7 @@ def is_local_outage(local: LocalObservations, now: float) -> bool:
 
 
 def is_cut_off(local: LocalObservations, now: float) -> bool:
-    """Return whether this service seems to have lost contact with all workers within the last `CUT_OFF` seconds.
+    """Return whether this service lost contact with all workers less than `CUT_OFF` seconds ago.
 
     If the broker and this service are partitioned from all workers, every worker appears both
     disconnected and unreachable. These two kinds of evidence then have a single, local cause.
@@ -62,7 +86,7 @@ def apply_heartbeats(
     local: LocalObservations,
     heartbeats: Iterable[tuple[WorkerHeartbeat | NodeHeartbeat, float]],
 ) -> LocalObservations:
-    """Update the failure detector's observations with a batch of (heartbeat, time of receipt) pairs.
+    """Update the observations with a batch of (heartbeat, time of receipt) pairs.
 
     This copies mappings that grow with the job, so the caller passes heartbeats in batches.
     """
@@ -78,38 +102,46 @@ def apply_heartbeats(
     snapshot_parts = dict(local.snapshot_parts)
     snapshot_addresses = dict(local.snapshot_addresses)
     interval = INTERVAL if log_state.mode == "ring" else RESTART_MODE_INTERVAL
+
     for heartbeat, now in heartbeats:
         # After a total outage, senders that are still reconnecting get a new timeout.
         if now - last_heartbeat > OUTAGE_INTERVALS * interval:
             streams = {key: window.restart_timeout(now) for key, window in streams.items()}
             disconnected = {}
-            noticed = {k: at for k, at in noticed.items() if k[0] != "unreachable"}
+            noticed = {
+                (source, worker): at
+                for (source, worker), at in noticed.items()
+                if source != "unreachable"
+            }
         last_heartbeat = now
+
         if isinstance(heartbeat, NodeHeartbeat):
             key = node_key(heartbeat.node)
             if heartbeat.rtt:
                 rtt[heartbeat.node] = _estimate_latencies(heartbeat)
             if heartbeat.silent or heartbeat.isolated:
-                reports[heartbeat.node] = (now, reported_unreachable(heartbeat))
+                reports[heartbeat.node] = ReachabilityReport(now, _reported_unreachable(heartbeat))
             else:
                 reports.pop(heartbeat.node, None)
             snapshot_parts[heartbeat.node] = heartbeat.snapshot_parts
             snapshot_addresses[heartbeat.node] = heartbeat.snapshot_address
             stalls[heartbeat.node] = {
-                (r.worker, r.incarnation): r.stall for r in heartbeat.ranks if r.stall is not None
+                (rank.worker, rank.incarnation): rank.stall
+                for rank in heartbeat.ranks
+                if rank.stall is not None
             }
-        elif (
-            known := log_state.workers.get(heartbeat.worker)
-        ) is not None and known.incarnation == heartbeat.incarnation:
+        elif log_state.is_registered((heartbeat.worker, heartbeat.incarnation)):
             key = heartbeat.worker
             latest[key] = heartbeat
             _update_working(working, heartbeat, now)
         else:
             # The worker has not registered yet, or the heartbeat is from an earlier incarnation.
             continue
+
         window = streams.get(key)
         streams[key] = window.with_heartbeat(now) if window else Window(now, last_received=now)
         disconnected.pop(key, None)
+
     return frozen.replace(
         local,
         last_heartbeat=last_heartbeat,
@@ -127,61 +159,61 @@ def apply_heartbeats(
     )
 
 
-def reported_unreachable(heartbeat: NodeHeartbeat) -> tuple[str, ...] | None:
-    """Return the nodes that a heartbeat's sender cannot reach, or ``None`` if the sender itself is isolated."""
+def _reported_unreachable(heartbeat: NodeHeartbeat) -> tuple[str, ...] | None:
+    """Return the nodes that the sender cannot reach, or ``None`` if it is isolated itself."""
     return None if heartbeat.isolated else heartbeat.silent
 
 
 def _update_working(
-    working: dict[str, tuple[int, int, float]], heartbeat: WorkerHeartbeat, now: float
+    working: dict[str, Computation], heartbeat: WorkerHeartbeat, now: float
 ) -> None:
     """Record when the worker started to compute its current step."""
-    before = working.get(heartbeat.worker)
-    if heartbeat.phase not in ("compute", "user", "evaluate"):
+    if heartbeat.phase not in COMPUTING_PHASES:
         working.pop(heartbeat.worker, None)
-    elif before is None or before[:2] != (heartbeat.incarnation, heartbeat.step):
-        working[heartbeat.worker] = (
-            heartbeat.incarnation,
-            heartbeat.step,
-            now - heartbeat.in_phase,
-        )
+        return
+
+    before = working.get(heartbeat.worker)
+    position = (heartbeat.incarnation, heartbeat.step)
+    if before is None or (before.incarnation, before.step) != position:
+        started_at = now - heartbeat.in_phase
+        working[heartbeat.worker] = Computation(heartbeat.incarnation, heartbeat.step, started_at)
 
 
 def note_event(
     log_state: LogState, local: LocalObservations, event: Event, now: float
 ) -> LocalObservations:
-    """Update the failure detector's timers when an event, such as a registration or a broken connection, arrives."""
-    if isinstance(event, WorldChanged):
-        return _new_world(log_state, local, event, now)
-    if isinstance(event, RingBroken) and event in log_state.breaks:
-        since = now if local.breaks_since is None else local.breaks_since
-        noticed = local.noticed
-        if ("ring", event.peer) not in noticed:
-            noticed = put(noticed, ("ring", event.peer), now)
-        local = frozen.replace(local, breaks_since=since, noticed=noticed)
-    elif isinstance(event, WorkerStuck):
-        local = frozen.replace(local, noticed=put(local.noticed, ("frozen", event.worker), now))
-    elif isinstance(event, WorkerUnreachable):
-        local = frozen.replace(
-            local, noticed=put(local.noticed, ("unreachable", event.worker), now)
-        )
-    elif (
-        isinstance(event, WorkerRegistered)
-        and (event.worker, event.incarnation) not in log_state.member_keys
-    ):
-        # Monitor the worker from now on, even if it never sends a heartbeat.
-        return frozen.replace(
-            local, streams=put(local.streams, event.worker, NEW_MEMBER.restart_timeout(now))
-        )
-    elif isinstance(event, AgentJoined):  # Discard observations about the node's previous agent.
-        key = node_key(event.node)
-        gone = {k: at for k, at in local.disconnected.items() if k != key}
-        local = frozen.replace(
-            local,
-            disconnected=gone,
-            streams=put(local.streams, key, NEW_MEMBER.restart_timeout(now)),
-        )
+    """Update the failure detector's timers with an event, such as a broken connection."""
+    match event:
+        case WorldChanged():
+            local = _new_world(log_state, local, event, now)
+        case RingBroken() if event in log_state.breaks:
+            if local.breaks_since is None:
+                local = frozen.replace(local, breaks_since=now)
+            if ("ring", event.peer) not in local.noticed:
+                local = _note_report(local, "ring", event.peer, now)
+        case WorkerStuck():
+            local = _note_report(local, "frozen", event.worker, now)
+        case WorkerUnreachable():
+            local = _note_report(local, "unreachable", event.worker, now)
+        case WorkerRegistered() if (event.worker, event.incarnation) not in log_state.member_keys:
+            local = _start_monitoring(local, event.worker, now)
+        case AgentJoined():
+            # Discard observations about the node's previous agent.
+            key = node_key(event.node)
+            local = frozen.replace(local, disconnected=without(local.disconnected, key))
+            local = _start_monitoring(local, key, now)
     return local
+
+
+def _note_report(
+    local: LocalObservations, source: EvidenceSource, worker: str, now: float
+) -> LocalObservations:
+    return frozen.replace(local, noticed=put(local.noticed, (source, worker), now))
+
+
+def _start_monitoring(local: LocalObservations, key: str, now: float) -> LocalObservations:
+    """Start the timeout of a worker or agent, which may never send a heartbeat."""
+    return frozen.replace(local, streams=put(local.streams, key, NEW_MEMBER.restart_timeout(now)))
 
 
 def _new_world(
@@ -191,21 +223,29 @@ def _new_world(
         return frozen.replace(tracing.reset(local, event), world_at=now)
     if log_state.world is not event:
         return local
+
     streams = dict(local.streams)
     for member in event.members:
         heartbeat = local.heartbeats.get(member.worker)
-        if member.worker not in streams or (
-            heartbeat and heartbeat.incarnation != member.incarnation
-        ):
+        is_restarted = heartbeat is not None and heartbeat.incarnation != member.incarnation
+        if member.worker not in streams or is_restarted:
             streams[member.worker] = NEW_MEMBER.restart_timeout(now)
-    names = {m.worker for m in event.members} | {w.worker for w in log_state.waiting}
+
+    names = {member.worker for member in event.members}
+    names.update(worker.worker for worker in log_state.waiting)
+    agents = set(filter(is_node_key, streams))
+    noticed = {
+        (source, worker): at
+        for (source, worker), at in local.noticed.items()
+        if source != "ring" and worker in names
+    }
     return frozen.replace(
         tracing.reset(local, event),
-        streams={k: w for k, w in streams.items() if k in names or k.startswith("@")},
-        heartbeats={k: p for k, p in local.heartbeats.items() if k in names},
-        working={k: w for k, w in local.working.items() if k in names},
-        checks={k: c for k, c in local.checks.items() if k in names},
-        noticed={k: at for k, at in local.noticed.items() if k[0] != "ring" and k[1] in names},
+        streams=restrict(streams, names | agents),
+        heartbeats=restrict(local.heartbeats, names),
+        working=restrict(local.working, names),
+        checks=restrict(local.checks, names),
+        noticed=noticed,
         world_at=now,
         breaks_since=None,
         joins_since=None,
@@ -217,75 +257,79 @@ def _new_world(
 def record_disconnect(
     log_state: LogState, local: LocalObservations, client_id: int, name: str, now: float
 ) -> tuple[LocalObservations, tuple[WorkerIncarnation, ...]]:
-    """Record that a client disconnected from the broker, and return the new observations and the workers to probe.
+    """Record a client's disconnect, and return the new observations and the workers to probe.
 
     A connection is matched by its registered client ID or, after a reconnect, by its name.
     """
-    gone = dict(local.disconnected)
-    to_check: list[WorkerIncarnation] = []
-    for worker in log_state.workers.values():
-        if worker.key in log_state.endings:
-            continue
+
+    def is_client(expected_name: str, registered_id: int) -> bool:
+        has_same_id = bool(registered_id) and registered_id == client_id
+        return has_same_id or name == expected_name
+
+    disconnected = dict(local.disconnected)
+    suspects: list[WorkerIncarnation] = []
+    for worker in log_state.live_workers:
         node = log_state.nodes.get(worker.node)
-        if name == worker.worker or (worker.client_id and worker.client_id == client_id):
-            gone[worker.worker] = now
-            to_check.append(worker.key)
-        elif node is not None and (
-            name == f"agent/{node.node}" or (node.client_id and node.client_id == client_id)
-        ):
-            gone[node_key(node.node)] = now
-            to_check.append(worker.key)
-    return frozen.replace(local, disconnected=gone), tuple(to_check)
+        if is_client(worker.worker, worker.client_id):
+            disconnected[worker.worker] = now
+            suspects.append(worker.key)
+        elif node is not None and is_client(f"agent/{node.node}", node.client_id):
+            disconnected[node_key(node.node)] = now
+            suspects.append(worker.key)
+    return frozen.replace(local, disconnected=disconnected), tuple(suspects)
 
 
 def phi_of(local: LocalObservations, key: str, now: float) -> float:
-    """Return the phi accrual suspicion level of a worker or agent, which grows while its heartbeats are missing.
+    """Return the suspicion level of a worker or agent, which grows while heartbeats are missing.
 
     The result is 0 if the sender is unknown, or if this service is not receiving any heartbeats.
     """
     window = local.streams.get(key)
-    return 0.0 if window is None or is_local_outage(local, now) else window.phi(now)
+    if window is None or is_local_outage(local, now):
+        return 0.0
+    return window.phi(now)
 
 
-def is_unresponsive(local: LocalObservations, key: str, now: float) -> bool:
-    """Return whether a worker or agent has missed enough heartbeats to be suspected of failure."""
-    return phi_of(local, key, now) >= EVIDENCE
+def is_unresponsive(
+    local: LocalObservations, key: str, now: float, *, at_least: float = 0.0
+) -> bool:
+    """Return whether a sender is suspected, and has sent nothing for `at_least` seconds."""
+    return phi_of(local, key, now) >= EVIDENCE and local.streams[key].silence(now) >= at_least
 
 
-def latest_report(local: LocalObservations, node: str) -> tuple[str, ...] | None:
-    """Return the nodes that this node last reported as unreachable, or ``None`` if it is isolated itself."""
-    report = local.reports.get(node)
-    return report[1] if report is not None else ()
+def has_new_report(local: LocalObservations, heartbeat: NodeHeartbeat) -> bool:
+    """Return whether the peers that a node cannot reach differ from those in its last report."""
+    report = local.reports.get(heartbeat.node)
+    previous = () if report is None else report.unreachable
+    return previous != _reported_unreachable(heartbeat)
 
 
 def is_late(local: LocalObservations, key: str, now: float) -> bool:
-    """Return whether a worker's or agent's heartbeats are late enough to confirm reports that it is unreachable."""
+    """Return whether a sender's heartbeats are late enough to confirm that it is unreachable."""
     return phi_of(local, key, now) >= LATE
 
 
 def node_is_gone(local: LocalObservations, node: str, now: float, *, at_least: float = 0.0) -> bool:
-    """Return whether a node's agent has been disconnected or unresponsive for `at_least` seconds."""
+    """Return whether an agent has been disconnected or unresponsive for `at_least` seconds."""
     key = node_key(node)
-    since = local.disconnected.get(key)
-    if since is not None and now - since >= at_least:
+    if has_elapsed(local.disconnected.get(key), at_least, now):
         return True
-    return is_unresponsive(local, key, now) and local.streams[key].silence(now) >= at_least
+    return is_unresponsive(local, key, now, at_least=at_least)
 
 
-def has_heartbeat_since(
-    log_state: LogState, local: LocalObservations, worker: str, at: float
+def has_open_report(
+    log_state: LogState, local: LocalObservations, source: EvidenceSource, worker: str
 ) -> bool:
-    """Return whether the worker's current incarnation has sent a heartbeat after `at`."""
+    """Return whether a worker was reported as failed, and has not sent a heartbeat since."""
+    reported_at = local.noticed.get((source, worker))
+    if reported_at is None:
+        return False
+
     window = local.streams.get(worker)
+    if window is None or window.last_received <= reported_at:
+        return True
     heartbeat = local.heartbeats.get(worker)
-    known = log_state.workers.get(worker)
-    return (
-        window is not None
-        and heartbeat is not None
-        and known is not None
-        and heartbeat.incarnation == known.incarnation
-        and window.last_received > at
-    )
+    return heartbeat is None or not log_state.is_registered((worker, heartbeat.incarnation))
 
 
 def _estimate_latencies(heartbeat: NodeHeartbeat) -> dict[str, float]:
@@ -299,8 +343,13 @@ def _estimate_latencies(heartbeat: NodeHeartbeat) -> dict[str, float]:
         for node, rate in heartbeat.bandwidth.items()
         if 0 < rate < SLOW_LINK
     }
-    return (
-        {node: ms + transfer_ms.get(node, 0.0) for node, ms in heartbeat.rtt.items()}
-        if transfer_ms
-        else heartbeat.rtt
-    )
+    if not transfer_ms:
+        return heartbeat.rtt
+    return {node: ms + transfer_ms.get(node, 0.0) for node, ms in heartbeat.rtt.items()}
+
+
+def quarantined_nodes(
+    log_state: LogState, local: LocalObservations, now: float
+) -> dict[str, Quarantine]:
+    """Return the nodes whose new workers are currently not admitted, each with its quarantine."""
+    return active_quarantines(log_state.node_histories, now + local.ahead)

@@ -14,8 +14,8 @@ import math
 from reknit.events.heartbeats import INTERVAL
 
 LATE = 2.0  # Threshold at which late heartbeats corroborate independent gossip reports.
-SLOW = 3.0
-EVIDENCE = 8.0
+SLOW = 3.0  # Threshold at which a suspected worker delays the eviction of other workers.
+EVIDENCE = 8.0  # Threshold at which missed heartbeats are evidence of a failure.
 SIZE = 32  # Number of intervals in a window: 8 s at 4 Hz.
 # Number of intervals after which the measured statistics replace the initial estimate.
 MIN_SAMPLES = 4
@@ -23,6 +23,7 @@ PAUSE = 0.25  # Acceptable pause in seconds, which tolerates one lost heartbeat.
 # Seconds. A busy but healthy two-core machine can delay a thread by this much.
 MIN_DEVIATION = 0.15
 MAX_PHI = 300.0  # Upper bound of phi. The normal tail underflows to 0 at about this value.
+_MAX_GAP = 4  # The longest gap that is recorded, as a multiple of the nominal interval.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -40,40 +41,44 @@ class Window:
     last_received: float = -math.inf  # Time of the latest actual heartbeat.
 
     def with_heartbeat(self, now: float) -> Window:
-        """Return a copy of the sliding window of heartbeat intervals that includes a heartbeat received at `now`.
+        """Return a copy of the window that includes a heartbeat received at `now`.
 
         Long gaps are capped so that they do not mask the next failure.
         """
-        cap = 4 * (self.expected if len(self.intervals) < MIN_SAMPLES else INTERVAL)
-        intervals = (*self.intervals, min(max(0.0, now - self.last), cap))[-SIZE:]
-        known = len(intervals) >= MIN_SAMPLES
-        return Window(
-            now, intervals, sum(intervals) / len(intervals) if known else self.expected, now
-        )
+        nominal = self.expected if len(self.intervals) < MIN_SAMPLES else INTERVAL
+        gap = min(self.silence(now), _MAX_GAP * nominal)
+        intervals = (*self.intervals, gap)[-SIZE:]
+
+        expected = self.expected
+        if len(intervals) >= MIN_SAMPLES:
+            expected = sum(intervals) / len(intervals)
+        return Window(last=now, intervals=intervals, expected=expected, last_received=now)
 
     def restart_timeout(self, now: float) -> Window:
-        """Return a copy of the heartbeat history whose timeout restarts at `now`, without recording an interval.
+        """Return a copy whose timeout restarts at `now`, without recording an interval.
 
         This is used after an outage of the receiver, for which the sender is not at fault.
         """
         return dataclasses.replace(self, last=now)
 
     def silence(self, now: float) -> float:
-        """Return the seconds since the latest heartbeat, or since the timeout was restarted if that is later."""
+        """Return the seconds since the latest heartbeat or restart of the timeout."""
         return max(0.0, now - self.last)
 
     def phi(self, now: float) -> float:
-        """Return how strongly the time since the last heartbeat suggests a failure, from 0 to `MAX_PHI`."""
+        """Return how strongly the missing heartbeats suggest a failure, from 0 to `MAX_PHI`."""
         if self.silence(now) <= PAUSE + self.expected:
             return 0.0  # This fast path keeps the check cheap with thousands of senders.
-        if len(self.intervals) >= MIN_SAMPLES:
-            count = len(self.intervals)
-            mean = self.expected
-            variance = sum((x - mean) ** 2 for x in self.intervals) / count
-        else:
-            mean = self.expected
-            variance = (self.expected / 2) ** 2
-        deviation = max(math.sqrt(variance), MIN_DEVIATION)
-        z = (self.silence(now) - mean - PAUSE) / deviation
-        tail = 0.5 * math.erfc(z / math.sqrt(2.0))
-        return min(MAX_PHI, -math.log10(tail)) if tail > 0.0 else MAX_PHI
+
+        deviation = max(math.sqrt(self._variance()), MIN_DEVIATION)
+        z_score = (self.silence(now) - self.expected - PAUSE) / deviation
+        tail = 0.5 * math.erfc(z_score / math.sqrt(2.0))
+        if tail <= 0.0:
+            return MAX_PHI
+        return min(MAX_PHI, -math.log10(tail))
+
+    def _variance(self) -> float:
+        if len(self.intervals) < MIN_SAMPLES:
+            return (self.expected / 2) ** 2
+        squared_errors = sum((interval - self.expected) ** 2 for interval in self.intervals)
+        return squared_errors / len(self.intervals)

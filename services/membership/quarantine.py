@@ -1,4 +1,4 @@
-"""Temporarily blocks new workers on nodes that repeatedly disconnect or whose workers repeatedly fail.
+"""Temporarily blocks new workers on nodes that repeatedly disconnect or fail.
 
 Each rejoin requires a membership change and a state transfer, and each failure interrupts a step.
 New workers on an unreliable node are therefore not admitted for an exponentially growing period.
@@ -12,7 +12,7 @@ a rejoin, as in route flap damping (RFC 2439).
 *Failures.* After three worker failures within ten minutes, a node is quarantined for 1, 2, 4
 minutes and so on, up to one hour. The backoff level decreases by one for each hour after a
 quarantine. Processes that were terminated externally are not counted. If another node has more than
-half as many failures, the training script is the likely cause, which `run_outcome` handles. The
+half as many failures, the training script is the likely cause, so the retry policy applies. The
 only node of a job is never quarantined for failures.
 """
 
@@ -45,20 +45,23 @@ QUARANTINE_DECAY = 3600.0  # Seconds after a quarantine after which one level is
 # Seconds by which a service's estimate of the broker's clock may lag behind stored timestamps.
 SLACK = 5.0
 
+_MAX_DOUBLINGS = 32  # Prevents an overflow.
+_EXTERNAL_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGKILL, signal.SIGTERM)
+
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class NodeFailureHistory:
-    """A node's history of rejoins and worker failures, which determines whether the node is quarantined."""
+    """A node's rejoins and worker failures, which determine whether it is quarantined."""
 
     rejoins: int = 0  # Total number of rejoins in this run.
     flaps: int = 0  # Number of rejoins that have not been forgiven.
     flapped_at: float = 0.0  # Time of the latest rejoin.
     backoff_until: float = 0.0  # End of the backoff for flapping.
-    failures: tuple[tuple[float, str], ...] = ()  # Time and description of recent worker failures.
+    failures: tuple[float, ...] = ()  # The times of recent worker failures.
     failed: int = 0  # Total number of worker failures.
     quarantines: int = 0  # Number of quarantines that have not been forgiven.
     quarantined_until: float = 0.0  # End of the latest quarantine.
-    why: str = ""  # Reason for the latest quarantine.
+    reason: str = ""  # Reason for the latest quarantine.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -72,44 +75,47 @@ class Quarantine:
     reason: str  # Human-readable explanation.
 
 
-def rejoined(damper: NodeFailureHistory, at: float) -> NodeFailureHistory:
+def rejoined(history: NodeFailureHistory, at: float) -> NodeFailureHistory:
     """Record that a node rejoined, either with a new agent or with previously evicted workers."""
-    flaps = max(0, damper.flaps - int((at - damper.flapped_at) // FLAP_DECAY)) + 1
-    hold = backoff_seconds(flaps)
+    forgiven = int((at - history.flapped_at) // FLAP_DECAY)
+    flaps = max(0, history.flaps - forgiven) + 1
+    backoff_until = history.backoff_until
+    if backoff := backoff_seconds(flaps):
+        backoff_until = max(backoff_until, at + backoff)
     return dataclasses.replace(
-        damper,
-        rejoins=damper.rejoins + 1,
+        history,
+        rejoins=history.rejoins + 1,
         flaps=flaps,
         flapped_at=at,
-        backoff_until=max(damper.backoff_until, at + hold) if hold else damper.backoff_until,
+        backoff_until=backoff_until,
     )
 
 
-def record_worker_rejoin(damper: NodeFailureHistory, at: float) -> NodeFailureHistory:
+def record_worker_rejoin(history: NodeFailureHistory, at: float) -> NodeFailureHistory:
     """Record that an evicted worker rejoined.
 
     Workers of one node that rejoin together are counted once.
     """
-    return damper if damper.rejoins and at - damper.flapped_at < SAME_FLAP else rejoined(damper, at)
+    if history.rejoins and at - history.flapped_at < SAME_FLAP:
+        return history
+    return rejoined(history, at)
 
 
 def backoff_seconds(flaps: int) -> float:
-    """Return the seconds that a node must wait before it is admitted again, given its number of recent rejoins."""
+    """Return the seconds until a node with this number of recent rejoins is admitted again."""
     if flaps <= FREE_FLAPS:
         return 0.0
-    return min(MAX_BACKOFF, BACKOFF * 2.0 ** min(flaps - FREE_FLAPS - 1, 32))
+    doublings = min(flaps - FREE_FLAPS - 1, _MAX_DOUBLINGS)
+    return min(MAX_BACKOFF, BACKOFF * 2.0**doublings)
 
 
 def is_external(event: WorkerExited) -> bool:
-    """Return whether a user or the platform terminated the process, so that neither script nor node is at fault."""
-    return (
-        -event.code in (signal.SIGHUP, signal.SIGINT, signal.SIGKILL, signal.SIGTERM)
-        and not event.out_of_memory
-    )
+    """Return whether a user or the platform, not the script or the node, ended the process."""
+    return -event.code in _EXTERNAL_SIGNALS and not event.out_of_memory
 
 
 def failed(
-    dampers: Mapping[str, NodeFailureHistory],
+    histories: Mapping[str, NodeFailureHistory],
     node: str,
     at: float,
     text: str,
@@ -118,88 +124,92 @@ def failed(
 ) -> Mapping[str, NodeFailureHistory]:
     """Record a worker failure on a node, and return the updated failure histories of all nodes.
 
-    The node is quarantined if its workers fail much more often than those of other nodes.
+    The node is quarantined if its workers fail much more often than those of other nodes, unless
+    it is `alone`, which means that the job cannot run without it.
     """
     if not node:
-        return dampers
-    damper = dampers.get(node, NodeFailureHistory())
-    if at < damper.quarantined_until:  # Failures during a quarantine do not extend it.
-        return {**dampers, node: dataclasses.replace(damper, failed=damper.failed + 1)}
-    recent = tuple(f for f in damper.failures if at - f[0] < WINDOW)
-    damper = dataclasses.replace(damper, failures=(*recent, (at, text)), failed=damper.failed + 1)
-    others = max((_recent(d, at) for name, d in dampers.items() if name != node), default=0)
-    if (
-        not alone
-        and len(damper.failures) >= FAILURES
-        and others <= OTHERS_SHARE * len(damper.failures)
-    ):
-        span = _span(at - damper.failures[0][0])
-        damper = _quarantined(
-            damper, at, f"{len(damper.failures)} workers failed within {span} (last error: {text})"
-        )
-    return {**dampers, node: damper}
+        return histories
+    history = histories.get(node, NodeFailureHistory())
+    if at < history.quarantined_until:  # Failures during a quarantine do not extend it.
+        return {**histories, node: dataclasses.replace(history, failed=history.failed + 1)}
+
+    failures = (*_recent_failures(history, at), at)
+    history = dataclasses.replace(history, failures=failures, failed=history.failed + 1)
+    if alone or len(failures) < FAILURES:
+        return {**histories, node: history}
+
+    other_counts = [
+        len(_recent_failures(other, at)) for name, other in histories.items() if name != node
+    ]
+    if max(other_counts, default=0) <= OTHERS_SHARE * len(failures):
+        span = _format_span(at - failures[0])
+        reason = f"{len(failures)} workers failed within {span} (last error: {text})"
+        history = _quarantined(history, at, reason)
+    return {**histories, node: history}
 
 
 def quarantine(
-    dampers: Mapping[str, NodeFailureHistory], node: str, at: float, reason: str
+    histories: Mapping[str, NodeFailureHistory], node: str, at: float, reason: str
 ) -> Mapping[str, NodeFailureHistory]:
-    """Quarantine a node regardless of its failure count, and return the updated failure histories of all nodes."""
-    damper = dampers.get(node, NodeFailureHistory())
-    return {
-        **dampers,
-        node: _quarantined(dataclasses.replace(damper, failed=damper.failed + 1), at, reason),
-    }
+    """Quarantine a node regardless of its failure count, and return the histories of all nodes."""
+    history = histories.get(node, NodeFailureHistory())
+    history = dataclasses.replace(history, failed=history.failed + 1)
+    return {**histories, node: _quarantined(history, at, reason)}
 
 
-def _recent(damper: NodeFailureHistory, at: float) -> int:
-    return sum(at - when < WINDOW for when, _ in damper.failures)
+def _recent_failures(history: NodeFailureHistory, at: float) -> list[float]:
+    return [failed_at for failed_at in history.failures if at - failed_at < WINDOW]
 
 
-def _quarantined(damper: NodeFailureHistory, at: float, reason: str) -> NodeFailureHistory:
-    served = max(0.0, at - damper.quarantined_until) if damper.quarantines else 0.0
-    number = max(0, damper.quarantines - int(served // QUARANTINE_DECAY)) + 1
+def _quarantined(history: NodeFailureHistory, at: float, reason: str) -> NodeFailureHistory:
+    forgiven = int(max(0.0, at - history.quarantined_until) // QUARANTINE_DECAY)
+    number = max(0, history.quarantines - forgiven) + 1
     seconds = quarantine_seconds(number)
     return dataclasses.replace(
-        damper,
+        history,
         failures=(),  # Counting restarts after the quarantine.
         quarantines=number,
         quarantined_until=at + seconds,
-        why=reason,
+        reason=reason,
     )
 
 
 def quarantine_seconds(number: int) -> float:
     """Return the duration in seconds of a node's n-th quarantine."""
-    return min(MAX_QUARANTINE, QUARANTINE * 2.0 ** min(number - 1, 32)) if number else 0.0
+    if number == 0:
+        return 0.0
+    return min(MAX_QUARANTINE, QUARANTINE * 2.0 ** min(number - 1, _MAX_DOUBLINGS))
 
 
-def active_quarantine(damper: NodeFailureHistory, at: float) -> Quarantine | None:
-    """Return a node's active backoff or quarantine at broker time `at`, whichever ends later, or ``None``.
+def active_quarantine(history: NodeFailureHistory, at: float) -> Quarantine | None:
+    """Return a node's backoff or quarantine at broker time `at`, whichever ends later, if any.
 
     A period that starts in the future is ignored, because it means that the broker's clock was set
     back.
     """
-    found = []
-    if damper.flapped_at - SLACK <= at < damper.backoff_until:
-        seconds = damper.backoff_until - damper.flapped_at
-        reason = f"rejoined {damper.rejoins} times; backing off for {seconds:g} s"
-        found.append(Quarantine("flapping", damper.backoff_until, seconds, damper.rejoins, reason))
-    seconds = quarantine_seconds(damper.quarantines)
-    if damper.quarantined_until - seconds - SLACK <= at < damper.quarantined_until:
-        reason = f"quarantined for {seconds:g} s: {damper.why}"
-        found.append(
-            Quarantine("failing", damper.quarantined_until, seconds, damper.failed, reason)
+    periods = []
+    if history.flapped_at - SLACK <= at < history.backoff_until:
+        seconds = history.backoff_until - history.flapped_at
+        reason = f"rejoined {history.rejoins} times; backing off for {seconds:g} s"
+        periods.append(
+            Quarantine("flapping", history.backoff_until, seconds, history.rejoins, reason)
         )
-    return max(found, key=lambda k: k.until, default=None)
+    seconds = quarantine_seconds(history.quarantines)
+    if history.quarantined_until - seconds - SLACK <= at < history.quarantined_until:
+        reason = f"quarantined for {seconds:g} s: {history.reason}"
+        periods.append(
+            Quarantine("failing", history.quarantined_until, seconds, history.failed, reason)
+        )
+    return max(periods, key=lambda period: period.until, default=None)
 
 
 def active_quarantines(
-    dampers: Mapping[str, NodeFailureHistory], at: float
+    histories: Mapping[str, NodeFailureHistory], at: float
 ) -> dict[str, Quarantine]:
     """Return the nodes that are in backoff or quarantine at broker time `at`."""
-    found = ((node, active_quarantine(damper, at)) for node, damper in dampers.items())
-    return {node: why for node, why in found if why is not None}
+    periods = {node: active_quarantine(history, at) for node, history in histories.items()}
+    return {node: period for node, period in periods.items() if period is not None}
 
 
-def _span(seconds: float) -> str:
+def _format_span(seconds: float) -> str:
     return f"{seconds:.0f} s" if seconds < 120 else f"{seconds / 60:.0f} min"

@@ -33,11 +33,9 @@ from reknit.job.run.memory import generation_of
 from .state import LogState, RunRequests, put
 
 REQUEST_LIFETIME = 15.0  # A launcher repeats its request for as long as it waits.
+# An old log may still be in use behind a partition, and handshakes and checkpoint IDs must differ
+# between the sides. Each log therefore has a separate range of generations.
 GENERATIONS_PER_LOG = 1_000_000
-"""An old log may still be in use behind a partition.
-
-Handshakes and checkpoint IDs must differ between the sides.
-"""
 
 
 def apply(runs: RunRequests, log_state: LogState, event: Event, seq: int, at: float) -> RunRequests:
@@ -49,21 +47,23 @@ def apply(runs: RunRequests, log_state: LogState, event: Event, seq: int, at: fl
         case RunRequested(after=runs.submitted_seq) if event.spec.run not in runs.decided:
             runs = replace(runs, new=event.spec, requested_at=at)
         case RunRemembered():
-            known = runs.remembered.get(event.spec.run, event)
-            runs = replace(
-                runs,
-                remembered=put(runs.remembered, event.spec.run, max(known, event, key=_recency)),
-            )
+            previous = runs.remembered.get(event.spec.run, event)
+            latest = max(previous, event, key=_recency)
+            runs = replace(runs, remembered=put(runs.remembered, event.spec.run, latest))
         case RunEndRequested(run=log_state.run) if runs.end is None:
             runs = replace(runs, end=event)
         case RunRefused():
             runs = replace(runs, decided=runs.decided | {event.run})
         case JobSubmitted():
-            runs = RunRequests(seq, runs.remembered, runs.decided | {event.run}, runs.has_started)
-        case WorldChanged(status="running") | WorkerLeasing() if (
-            log_state.open and event.run == log_state.run
-        ):
-            runs = runs if runs.has_started else replace(runs, has_started=True)
+            runs = RunRequests(
+                submitted_seq=seq,
+                remembered=runs.remembered,
+                decided=runs.decided | {event.run},
+                has_started=runs.has_started,
+            )
+        case WorldChanged(status="running") | WorkerLeasing() if event.run == log_state.run:
+            if log_state.open and not runs.has_started:
+                runs = replace(runs, has_started=True)
         case JobScaled() | HostsListed() | JobStopRequested():
             runs = replace(runs, standing=runs.standing | {type(event)})
     return runs
@@ -81,11 +81,20 @@ def propose(
     if runs.new is not None and broker_time - runs.requested_at < REQUEST_LIFETIME:
         return _open(runs, log_state, runs.new, "replaced by a new run")
     memory = runs.remembered.get(log_state.run)
-    return _restate(runs, log_state, memory) if log_state.open and memory is not None else []
+    if log_state.open and memory is not None:
+        return _restate(runs, log_state, memory)
+    return []
+
+
+def _term_of(spec: JobSubmitted | None) -> int:
+    """Return the term of a run for comparisons, in which a missing term precedes all others."""
+    if spec is None or spec.term is None:
+        return 0
+    return spec.term
 
 
 def _recency(memory: RunRemembered) -> tuple[int, int]:
-    return memory.spec.term or 0, generation_of(memory)
+    return _term_of(memory.spec), generation_of(memory)
 
 
 def _end(log_state: LogState, request: RunEndRequested, *, withdrawn: bool = False) -> JobFinished:
@@ -101,9 +110,12 @@ def _end(log_state: LogState, request: RunEndRequested, *, withdrawn: bool = Fal
 def _end_on_request(
     runs: RunRequests, log_state: LogState, request: RunEndRequested
 ) -> JobFinished:
-    """Withdraw a new run that has lost its claim, because the holders of the term may need its nodes and its broker."""
-    is_new = log_state.spec is not None and log_state.spec.continuation is None
-    if request.superseded and is_new and not runs.has_started:
+    """End the run, or withdraw it if it is new and has lost its claim.
+
+    The holders of the term may need the nodes and the broker of such a run.
+    """
+    is_new = log_state.settings.continuation is None and not runs.has_started
+    if request.superseded and is_new:
         return _end(log_state, msgspec.structs.replace(request, outcome="stopped"), withdrawn=True)
     return _end(log_state, request)
 
@@ -125,7 +137,7 @@ def _continue(
     """Continue a remembered run in the next term, unless a later run may have trained."""
     spec = memory.spec
     current = log_state.spec
-    current_term = 0 if current is None else current.term or 0
+    current_term = _term_of(current)
     has_missed_term = spec.term is not None and current_term > spec.term + 1
     is_continuing = current is not None and current.continuation is not None
     if runs.has_started or has_missed_term or is_continuing:
@@ -133,12 +145,14 @@ def _continue(
             run=spec.run, reason=f"run {log_state.run} has replaced run {spec.run}"
         )
         return [Publication(refusal, id=f"refused/{spec.run}")]
+
+    first_term = spec.term if spec.continuation is None else spec.continuation.first_term
     term = None if spec.term is None else max(spec.term, current_term) + 1
     earlier_logs = max(spec.generation_base, generation_of(memory)) // GENERATIONS_PER_LOG + 1
     continuation = Continuation(
         generation_base=earlier_logs * GENERATIONS_PER_LOG,
         checkpoint=memory.checkpoint,
-        first_term=spec.term if spec.continuation is None else spec.continuation.first_term,
+        first_term=first_term,
     )
     continued = msgspec.structs.replace(spec, term=term, continuation=continuation)
     return _open(runs, log_state, continued, f"other nodes continue run {spec.run}")
@@ -155,3 +169,11 @@ def _restate(runs: RunRequests, log_state: LogState, memory: RunRemembered) -> l
         name = f"remembered/{log_state.run}/{memory.world.generation}"
         publications.append(Publication(memory.world, id=name, expect_last=log_state.world_seq))
     return publications
+
+
+def describe_join_timeout(seconds: float, awaited: str | None) -> str:
+    """Return why a run ends after its wait for nodes has timed out."""
+    return (
+        f"timed out after {seconds:g} s waiting for {awaited}; requeue the job, or raise "
+        "--rdzv-conf join_timeout"
+    )

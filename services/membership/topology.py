@@ -1,4 +1,4 @@
-"""Orders nodes by location and latency, so that the ring crosses each host, rack and zone boundary only once.
+"""Orders nodes so that the ring crosses each host, rack and zone boundary only once.
 
 Location labels such as `--label rack=r7` take precedence. Measured round-trip times decide the
 order where the labels do not. They are rounded up to 0.5, 1, 2, 4, ... ms, because smaller
@@ -17,7 +17,8 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from reknit.config.labels import LEVELS
 
-from .state import LocalObservations, LogState, Node
+from .participants import Node
+from .state import LocalObservations, LogState
 
 MIN_RTT_MS = 0.5  # Round-trip times below this many milliseconds count as equal.
 
@@ -28,35 +29,48 @@ Place = tuple[str, ...]
 @functools.lru_cache(maxsize=1 << 16)
 def natural_sort_key(name: str) -> tuple[tuple[int, int, str], ...]:
     """Return a natural sort key, which orders n2 before n10."""
-    parts = re.findall(r"\d+|\D+", name)
-    return tuple((0, int(p), "") if p.isdigit() else (1, 0, p) for p in parts)
+    key = []
+    for part in re.findall(r"\d+|\D+", name):
+        # The first element sorts numbers before text.
+        if part.isdigit():
+            key.append((0, int(part), ""))
+        else:
+            key.append((1, 0, part))
+    return tuple(key)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Topology:
     """The locations of a job's nodes and the latencies between them."""
 
-    # Nodes by name. An unknown node is treated as having no labels and a host of its own.
+    # Nodes by name. An unknown node is treated as having no labels and a separate host.
     nodes: Mapping[str, Node] = dataclasses.field(default_factory=dict)
     # Round-trip time in milliseconds, by measuring node and then by target node.
     rtt: Mapping[str, Mapping[str, float]] = dataclasses.field(default_factory=dict)
 
     def place(self, node: str) -> Place:
         """Return a node's location as a tuple of its region, zone, rack, host and name."""
-        known = self.nodes.get(node) or Node(node, 0)
-        return (*(known.labels.get(level, "") for level in LEVELS), known.host or node, node)
+        record = self.nodes.get(node)
+        if record is None:
+            record = Node(node, nproc=0)
+        labels = [record.labels.get(level, "") for level in LEVELS]
+        host = record.host or node
+        return (*labels, host, node)
 
     def shared_levels(self, node: str, other: str) -> int:
         """Return the number of location levels that two nodes share, starting from the coarsest."""
         shared = 0
-        for a, b in zip(self.place(node), self.place(other), strict=True):
-            if a != b:
+        for label, other_label in zip(self.place(node), self.place(other), strict=True):
+            if label != other_label:
                 break
             shared += 1
         return shared
 
     def order(self, nodes: Iterable[str]) -> list[str]:
-        """Return nodes in ring order, keeping each zone, rack and host contiguous and low-latency groups adjacent."""
+        """Return nodes in ring order.
+
+        Each zone, rack and host is contiguous, and groups with a low latency are adjacent.
+        """
         return self._arranged(sorted(set(nodes), key=natural_sort_key), 0, closed=True)
 
     def _arranged(self, nodes: list[str], level: int, *, closed: bool) -> list[str]:
@@ -68,11 +82,14 @@ class Topology:
         groups = list(parts.values())
         if len(groups) == 1:
             return self._arranged(nodes, level + 1, closed=closed)
-        chain = _order_by_latency(len(groups), self._latencies(groups), closed=closed)
-        return [node for i in chain for node in self._arranged(groups[i], level + 1, closed=False)]
+
+        ordered = []
+        for index in _order_by_latency(len(groups), self._latencies(groups), closed=closed):
+            ordered += self._arranged(groups[index], level + 1, closed=False)
+        return ordered
 
     def _latencies(self, groups: Sequence[Sequence[str]]) -> dict[tuple[int, int], float]:
-        """Return the lowest measured round-trip time between each pair of groups, keyed by their sorted indices."""
+        """Return the lowest round-trip time between each pair of groups, by sorted indices."""
         group_of = {node: i for i, nodes in enumerate(groups) for node in nodes}
         latencies: dict[tuple[int, int], float] = {}
         for node, i in group_of.items():
@@ -85,18 +102,16 @@ class Topology:
 
 
 def round_latency(ms: float) -> float:
-    """Round a latency in milliseconds up to 0.5, 1, 2, 4 and so on, so that measurement noise is ignored."""
-    return (
-        MIN_RTT_MS * 2.0 ** max(0, math.ceil(math.log2(ms / MIN_RTT_MS)))
-        if ms > MIN_RTT_MS
-        else MIN_RTT_MS
-    )
+    """Round a latency up to 0.5, 1, 2, 4, ... ms, so that measurement noise is ignored."""
+    if ms <= MIN_RTT_MS:
+        return MIN_RTT_MS
+    return MIN_RTT_MS * 2.0 ** math.ceil(math.log2(ms / MIN_RTT_MS))
 
 
 def _order_by_latency(
     count: int, latencies: Mapping[tuple[int, int], float], *, closed: bool
 ) -> list[int]:
-    """Order groups of nodes to minimize the latency between neighbors, using the nearest-neighbor heuristic.
+    """Order groups of nodes by repeatedly appending the group with the lowest latency.
 
     The original order is kept if its total latency is no higher. A pair that is missing from
     `latencies` gets the median latency. If `closed`, the last group connects to the first.
@@ -110,8 +125,9 @@ def _order_by_latency(
         return latencies.get((min(i, j), max(i, j)), default)
 
     def length(order: Sequence[int]) -> float:
-        links = zip(order, [*order[1:], order[0]] if closed else order[1:], strict=False)
-        return sum(latency(i, j) for i, j in links)
+        if closed:
+            order = [*order, order[0]]
+        return sum(latency(i, j) for i, j in itertools.pairwise(order))
 
     chain = [0]
     left = original[1:]
@@ -120,13 +136,14 @@ def _order_by_latency(
         nearest = min(left, key=lambda j: (latency(here, j), j))
         left.remove(nearest)
         chain.append(nearest)
+
     # The closing link may be the worst of all, which one 2-opt move can fix.
     if closed and count > 3:
         first = chain[0]
         last = chain[-1]
         cost = [
-            latency(a, last) + latency(b, first) - latency(a, b)
-            for a, b in itertools.pairwise(chain[1:-1])
+            latency(a, last) + latency(report, first) - latency(a, report)
+            for a, report in itertools.pairwise(chain[1:-1])
         ]
         if min(cost) < latency(last, first):
             cut = cost.index(min(cost)) + 2
@@ -135,5 +152,7 @@ def _order_by_latency(
 
 
 def build_topology(log_state: LogState, local: LocalObservations | None = None) -> Topology:
-    """Return the locations of a job's nodes, including the measured latencies between them if `local` is given."""
-    return Topology(log_state.nodes, local.rtt if local is not None else {})
+    """Return the locations of a job's nodes, and their measured latencies if `local` is given."""
+    if local is None:
+        return Topology(log_state.nodes)
+    return Topology(log_state.nodes, local.rtt)

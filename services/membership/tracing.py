@@ -1,4 +1,4 @@
-"""Assigns each membership change to a distributed trace: either that of a joining worker, or a new trace."""
+"""Assigns each membership change to the trace of a joining worker, or to a new trace."""
 
 from __future__ import annotations
 
@@ -30,15 +30,15 @@ STALE_AFTER = 10.0
 def record_trace_cause(
     log_state: LogState, local: LocalObservations, event: Event, trace: str, wall: float
 ) -> LocalObservations:
-    """Record the trace of a joining worker, or the time of the first event that leads to a membership change."""
+    """Record a joining worker's trace, or the time of the first cause of a membership change."""
     if isinstance(event, WorkerRegistered | WorkerCaughtUp):
         if not trace or local.join_traces.get(event.worker) == trace:
             return local
         return frozen.replace(local, join_traces={**local.join_traces, event.worker: trace})
     if wall and _may_cause_change(log_state, event):
-        return frozen.replace(
-            local, since=wall if wall - local.since > STALE_AFTER else min(local.since, wall)
-        )
+        is_stale = wall - local.since > STALE_AFTER
+        since = wall if is_stale else min(local.since, wall)
+        return frozen.replace(local, since=since)
     return local
 
 
@@ -50,35 +50,41 @@ def trace_for_change(
     The result is a pair: the traceparent of a joining worker's existing trace, or the description
     of a new trace to start. Both are empty if the change is not traced.
     """
-    since = max(local.since - START_MARGIN, 0.0)
-    if dead.intersection(world.removed):
-        return "", TraceStart("worker.died", world.reason, since)
-    if world.partitioned:
-        return "", TraceStart("ring.split", world.reason, since)
-    if log_state.breaks:
-        return "", TraceStart("ring.broken", world.reason, since)
-    if world.removed:
-        return "", TraceStart("worker.left", since=since)
+    if start := _trace_of_disruption(log_state, local, world, dead):
+        return "", start
     if world.status != "running":
         return "", None
-    join_trace = next(
-        (trace for member in world.members if (trace := local.join_traces.get(member.worker))), ""
-    )
-    return join_trace, None if join_trace else TraceStart(
-        "worker.joined" if world.added else "ring.changed"
-    )
+
+    for member in world.members:
+        if trace := local.join_traces.get(member.worker):
+            return trace, None
+    name = "worker.joined" if world.added else "ring.changed"
+    return "", TraceStart(name)
+
+
+def _trace_of_disruption(
+    log_state: LogState, local: LocalObservations, world: WorldChanged, dead: frozenset[str]
+) -> TraceStart | None:
+    """Return the trace to start if the ring has lost a worker or a link."""
+    since = max(local.since - START_MARGIN, 0.0)
+    if dead.intersection(world.removed):
+        return TraceStart("worker.died", world.reason, since)
+    if world.partitioned:
+        return TraceStart("ring.split", world.reason, since)
+    if log_state.breaks:
+        return TraceStart("ring.broken", world.reason, since)
+    if world.removed:
+        return TraceStart("worker.left", since=since)
+    return None
 
 
 def reset(local: LocalObservations, world: WorldChanged) -> LocalObservations:
-    """Reset the tracing state after a membership change, so that the next change gets its own trace."""
-    inside = {m.worker for m in world.members} if world.status == "running" else set()
-    return frozen.replace(
-        local,
-        since=0.0,
-        join_traces={
-            worker: trace for worker, trace in local.join_traces.items() if worker not in inside
-        },
-    )
+    """Reset the tracing state, so that the next membership change gets a separate trace."""
+    join_traces = dict(local.join_traces)
+    if world.status == "running":
+        for member in world.members:
+            join_traces.pop(member.worker, None)
+    return frozen.replace(local, since=0.0, join_traces=join_traces)
 
 
 def _may_cause_change(log_state: LogState, event: Event) -> bool:

@@ -69,11 +69,9 @@ class _Service:
     def __init__(self, context: ServerContext, bus: Bus) -> None:
         self._context = context
         self._bus = bus
-        tls = (
-            MutualTls(context.endpoint.key, context.job, context.encrypt_links)
-            if context.endpoint.key
-            else None
-        )
+        tls = None
+        if context.endpoint.key:
+            tls = MutualTls(context.endpoint.key, context.job, context.encrypt_links)
         self._server = ReductionServer(
             context.job, context.name, context.secret, context.host, tls=tls, on_round=self._trace
         )
@@ -98,6 +96,7 @@ class _Service:
                 self._offer()
                 if self._error is None:
                     _log.info("ready", job=self._context.job, address=self._server.address)
+
                 sending = tasks.start(self._send_heartbeats())
                 await self._stop.wait()
                 if self._error is not None:
@@ -122,34 +121,33 @@ class _Service:
             case JobFinished() if lifecycle.is_run_end(event, run, over=self._over):
                 self._over = True
             case ReductionServerJoined(server=self._context.name) if self._live:
-                if event.address == self._server.address:
-                    self._registered = True
-                elif self._registered:
-                    message = (
-                        f"another reduction server, at {event.address}, has taken the name "
-                        f"{event.server!r}"
-                    )
-                    self._fail(
-                        UsageError(message, hint="give each server its own name with --name")
-                    )
+                self._on_offer_with_own_name(event)
+
+    def _on_offer_with_own_name(self, offer: ReductionServerJoined) -> None:
+        if offer.address == self._server.address:
+            self._registered = True
+        elif self._registered:
+            message = (
+                f"another reduction server, at {offer.address}, has taken the name {offer.server!r}"
+            )
+            self._fail(UsageError(message, hint="give each server its own name with --name"))
 
     def _offer(self) -> None:
         """Offer this server to the job's current run, if there is one."""
         context = self._context
         submitted = self._submitted
-        if not self._live or submitted is None or self._over or self._stop.is_set():
+        if not self._live or self._stop.is_set():
             return
-        if submitted.secret_check and submitted.secret_check != secret_check(
-            context.secret, context.job
-        ):
+        if submitted is None or self._over:
+            return
+
+        expected = submitted.secret_check
+        if expected and expected != secret_check(context.secret, context.job):
             message = f"this server's secret does not match the secret of job {context.job!r}"
-            self._fail(
-                Unauthorized(
-                    message,
-                    hint="pass the same --secret-file or REKNIT_SECRET as on the job's nodes",
-                )
-            )
+            hint = "pass the same --secret-file or REKNIT_SECRET as on the job's nodes"
+            self._fail(Unauthorized(message, hint=hint))
             return
+
         offer = ReductionServerJoined(
             run=submitted.run, server=context.name, address=self._server.address, pid=os.getpid()
         )
@@ -173,7 +171,7 @@ class _Service:
             await asyncio.sleep(heartbeats.INTERVAL)
 
     async def _drain(self) -> None:
-        """Ask the workers to disconnect after their current round, and wait for that for at most the grace period."""
+        """Make the workers disconnect after their round, and wait up to the grace period."""
         context = self._context
         server = self._server
         server.draining = True
@@ -182,17 +180,22 @@ class _Service:
                 run=self._submitted.run, server=context.name, address=server.address
             )
             self._bus.post(context.job, left)
+
         deadline = time.monotonic() + context.grace
         while server.workers and time.monotonic() < deadline:  # noqa: ASYNC110 - Other threads change the number.
             await asyncio.sleep(_DRAIN_POLL_INTERVAL)
         await self._bus.flush(_FLUSH_TIMEOUT)
         _log.info("stopped", **dataclasses.asdict(server.counters))
 
+    def _should_trace(self, report: RoundReport) -> bool:
+        if report.error:
+            return True
+        return not report.round.probe and time.monotonic() - self._traced_at >= _TRACE_INTERVAL
+
     def _trace(self, report: RoundReport) -> None:
-        if not report.error and (
-            report.round.probe or time.monotonic() - self._traced_at < _TRACE_INTERVAL
-        ):
+        if not self._should_trace(report):
             return
+
         self._traced_at = time.monotonic()
         attributes: dict[str, telemetry.Value] = {
             "server": self._context.name,

@@ -4,7 +4,7 @@ Each connection has a thread that waits for the description of a round and sends
 When all workers of a round have sent it, one more thread computes the round. That thread reads the
 terms of each chunk in the canonical order, so terms that arrive early wait in the kernel's socket
 buffers. The server therefore holds only a few chunks per round, and TCP's flow control slows down a
-worker that is ahead of the others.
+worker that is ahead of its peers.
 """
 
 from __future__ import annotations
@@ -32,10 +32,9 @@ from reknit.network.reduction.addition import Dtype, add
 from reknit.network.reduction.rounds import KEEPALIVE, MAX_ROUND, PURPOSE, Round
 
 _MAX_WORKERS = 4096
+# The time after which the kernel closes a connection whose worker is unreachable or has stopped
+# reading.
 _UNACKNOWLEDGED_MILLISECONDS = 4000
-"""The time after which the kernel closes a connection whose worker is unreachable or has stopped
-reading.
-"""
 
 _log = log.get("reduction")
 
@@ -63,7 +62,7 @@ class RoundReport:
     round: Round
     start: int
     end: int
-    error: str
+    error: str  # Empty if the round has succeeded, as in a span.
 
 
 class _Client:
@@ -78,18 +77,25 @@ class _Client:
         self._sent_at = time.monotonic()
         self._last_keepalive = Kind.ALIVE
 
-    def send_sum(self, number: int, piece: int, values: Buffer) -> None:
+    def wait_for_data(self, timeout: float) -> bool:
+        """Return whether data can be read within the timeout."""
+        if peer_connection.pending(self.sock):
+            return True
+        return bool(tcp.ready(self.sock, select.POLLIN, timeout))
+
+    def send_sum(self, number: int, chunk: int, values: Buffer) -> None:
         with self._lock:
-            frame_io.send(self.sock, Kind.FINAL, number, piece, values.data)
+            frame_io.send(self.sock, Kind.FINAL, number, chunk, values.data)
             self._sent_at = time.monotonic()
 
     def keep_alive(self, kind: Kind) -> None:
-        """Send a keepalive frame if the connection has been silent, or if the server has started to drain."""
+        """Send a keepalive frame if the connection is idle, or the server has started to drain."""
         is_due = kind is not self._last_keepalive or time.monotonic() - self._sent_at >= KEEPALIVE
         if is_due and self._lock.acquire(blocking=False):  # Otherwise a sum is being sent.
             try:
                 frame_io.send(self.sock, kind)
-                self._sent_at, self._last_keepalive = time.monotonic(), kind
+                self._sent_at = time.monotonic()
+                self._last_keepalive = kind
             finally:
                 self._lock.release()
 
@@ -106,9 +112,11 @@ class ReductionServer:
     """A reduction server without its connection to the broker.
 
     Args:
+        job: The name of the job.
         name: The name by which workers address this server.
         secret: The job's secret, which workers must prove to know.
         host: The address to listen on. The kernel chooses the port.
+        tls: The configuration of mutual TLS, if the job uses it.
         on_round: Called on the thread of each round when that has ended.
     """
 
@@ -149,7 +157,7 @@ class ReductionServer:
     def _arrived(self) -> None:
         self._connections.arrived(self._listener)
 
-    # ------------------------------------------------------------------------------------- The thread of a connection
+    # ------------------------------------------------------------------- The thread of a connection
 
     def _serve(self, sock: socket.socket) -> None:
         if self.draining:
@@ -160,6 +168,7 @@ class ReductionServer:
         client = _Client(sock)
         with self._lock:
             self._clients[client.id] = client
+
         try:
             peer_connection.send(sock, {"connection": client.id})
             while True:
@@ -174,14 +183,14 @@ class ReductionServer:
                 self._abort(active)
 
     def _keep_alive(self, client: _Client) -> None:
-        client.keep_alive(Kind.BYE if self.draining else Kind.ALIVE)
+        kind = Kind.BYE if self.draining else Kind.ALIVE
+        client.keep_alive(kind)
 
     def _next_round(self, client: _Client) -> Round:
         self._keep_alive(client)
-        while not (
-            peer_connection.pending(client.sock) or tcp.ready(client.sock, select.POLLIN, KEEPALIVE)
-        ):
+        while not client.wait_for_data(KEEPALIVE):
             self._keep_alive(client)
+
         header = frame_io.receive_header(client.sock)
         if header.kind is not Kind.ROUND:
             raise WireError(
@@ -191,6 +200,7 @@ class ReductionServer:
             raise WireError(
                 f"the description of a round has {header.length} bytes; the limit is {MAX_ROUND}"
             )
+
         data = memoryview(bytearray(header.length))
         frame_io.receive_payload(client.sock, header, (Kind.ROUND, header.step, 0), data)
         described: Round = msgpack_codec.decode(data, Round)
@@ -216,20 +226,7 @@ class ReductionServer:
 
     def _join(self, client: _Client, described: Round) -> _ActiveRound:
         with self._lock:
-            active = next(
-                (active for active in self._incomplete if client.id in active.clients), None
-            )
-            if active is None:
-                clients = {
-                    key: self._clients[key] for key in described.connections if key in self._clients
-                }
-                # The others close when they send the round.
-                if len(clients) < len(described.connections):
-                    raise WireError(
-                        f"round {described.number} is stale: one of its workers has disconnected"
-                    )
-                active = _ActiveRound(described, clients)
-                self._incomplete.append(active)
+            active = self._find_or_create_round(client, described)
             if active.round != described:
                 raise WireError(
                     f"round {described.number} differs from the round that the other workers have "
@@ -242,6 +239,22 @@ class ReductionServer:
                     target=self._run, args=(active,), name="round", daemon=True
                 ).start()
             return active
+
+    def _find_or_create_round(self, client: _Client, described: Round) -> _ActiveRound:
+        """Return the incomplete round that includes a worker. The caller must hold the lock."""
+        for active in self._incomplete:
+            if client.id in active.clients:
+                return active
+
+        clients = {key: self._clients[key] for key in described.connections if key in self._clients}
+        # The connections of the remaining workers are closed when they send the round.
+        if len(clients) < len(described.connections):
+            raise WireError(
+                f"round {described.number} is stale: one of its workers has disconnected"
+            )
+        active = _ActiveRound(described, clients)
+        self._incomplete.append(active)
+        return active
 
     def _abort(self, active: _ActiveRound) -> None:
         """Close the connections of all workers in a round, so that none of them waits for it."""
@@ -260,7 +273,7 @@ class ReductionServer:
             "rejected a frame and closed its connection", host=client.host, reason=str(error)
         )
 
-    # ------------------------------------------------------------------------------------------ The thread of a round
+    # ------------------------------------------------------------------------ The thread of a round
 
     def _run(self, active: _ActiveRound) -> None:
         start = time.time_ns()
@@ -286,15 +299,18 @@ class ReductionServer:
     def _reduce(self, active: _ActiveRound) -> None:
         described = active.round
         receivers = set(active.round.receivers)
-        for piece, (dtype, size) in enumerate(described.chunks):
+        for chunk, (dtype, size) in enumerate(described.chunks):
             total = described.blocks.sum(
-                self._receive_terms(active, piece, size), _add_in_place(dtype)
+                self._receive_terms(active, chunk, size), _add_in_place(dtype)
             )
             for key, client in active.clients.items():
-                client.send_sum(described.number, piece, total if key in receivers else total[:0])
+                if key in receivers:
+                    client.send_sum(described.number, chunk, total)
+                else:
+                    client.send_sum(described.number, chunk, total[:0])  # Only an acknowledgment.
 
     def _receive_terms(
-        self, active: _ActiveRound, piece: int, size: int
+        self, active: _ActiveRound, chunk: int, size: int
     ) -> Iterator[tuple[range, Buffer]]:
         for term in active.round.terms:
             client = active.clients[term.connection]
@@ -302,7 +318,7 @@ class ReductionServer:
             try:
                 header = frame_io.receive_header(client.sock)
                 frame_io.receive_payload(
-                    client.sock, header, (Kind.REDUCE, active.round.number, piece), values.data
+                    client.sock, header, (Kind.REDUCE, active.round.number, chunk), values.data
                 )
             except WireError as error:
                 self._reject(client, error)

@@ -36,123 +36,128 @@ from reknit.job.sampling.micro_batch_assignment import split
 
 from . import speed
 from .leases import grant_leases
-from .speed import assign_by_speed, describe, expected_seconds, predicted_gain, relative_speeds
 from .state import Key, ShardsState, apply_event, apply_heartbeat, key_of
 
 
 def decide(state: ShardsState, input_: ReducerInput) -> Decision[ShardsState]:
-    """Update a job's work assignment state with one event, heartbeat or timer tick, and return the events to publish.
+    """Apply an event, heartbeat or tick to a job's state, and return the events to publish.
 
     Nothing is published while the event log is being replayed at startup.
     """
     event = input_.event
-    if isinstance(event, WorkerHeartbeat):
-        return Decision(apply_heartbeat(state, event) if input_.live else state)
-    if isinstance(event, NodeHeartbeat | ServerHeartbeat):
+    if isinstance(event, WorkerHeartbeat) and input_.live:
+        return Decision(apply_heartbeat(state, event))
+    if isinstance(event, WorkerHeartbeat | NodeHeartbeat | ServerHeartbeat):
         return Decision(state)
     if isinstance(event, Event):
         state = apply_event(state, event, input_.seq, input_.trace)
-        leases = lease_state.apply_event(state.leases, event)
-        if leases is not state.leases:
-            # A grant always creates a new object.
-            granted = input_.seq if isinstance(event, LeaseGranted) else 0
-            state = dataclasses.replace(
-                state, leases=leases, granted_seq=max(granted, state.granted_seq)
-            )
-    if not input_.live or (state.over and not state.leases.leases):
+        state = _apply_to_leases(state, event, input_.seq)
+
+    is_done = state.over and not state.leases.leases
+    if is_done or not input_.live:
         return Decision(state)
-    plan, state = (
-        (None, state)
-        if state.over
-        else _next_plan(state, input_.now if isinstance(event, Tick) else None)
-    )
-    publications = [_plan_event(state, plan)] if plan else []
+
+    plan, state = _next_plan(state, input_.now, is_tick=isinstance(event, Tick))
+    publications = []
+    if plan is not None:
+        publications.append(_plan_event(state, plan))
     publications += grant_leases(state.leases, state.job, state.granted_seq)
-    new, requested = not_yet_requested(publications, state.requested_at, input_.now)
-    reason = _reason(plan) if plan and any(out.event is plan for out in new) else ""
-    return Decision(dataclasses.replace(state, requested_at=requested), new, reason)
+
+    new, requested_at = not_yet_requested(publications, state.requested_at, input_.now)
+    state = dataclasses.replace(state, requested_at=requested_at)
+    if plan is not None and any(publication.event is plan for publication in new):
+        return Decision(state, new, _describe_plan(plan))
+    return Decision(state, new)
 
 
 def is_quiet(state: ShardsState) -> bool:
-    """Return whether a job has nothing to assign, so that ticks and heartbeats have no effect, as in restart mode."""
+    """Return whether a job has nothing to assign, so that ticks and heartbeats have no effect."""
     return state.world is None and not state.leases.leases
 
 
-def _next_plan(state: ShardsState, tick: float | None) -> tuple[ShardsPlanned | None, ShardsState]:
-    """Return a new assignment of micro-batches to workers, if one is needed, and the service's updated state.
+def _apply_to_leases(state: ShardsState, event: Event, seq: int) -> ShardsState:
+    leases = lease_state.apply_event(state.leases, event)
+    if leases is state.leases:
+        return state
+    if isinstance(event, LeaseGranted):  # A grant always creates a new object.
+        state = dataclasses.replace(state, granted_seq=max(seq, state.granted_seq))
+    return dataclasses.replace(state, leases=leases)
 
-    `tick` is the current time if a timer triggered the call, and ``None`` otherwise.
-    """
-    world = state.world
-    sample_schedule = state.sample_schedule
-    if world is None or world.status != "running" or sample_schedule is None or not world.members:
+
+def _next_plan(
+    state: ShardsState, now: float, *, is_tick: bool
+) -> tuple[ShardsPlanned | None, ShardsState]:
+    """Return a new assignment of micro-batches, if one is needed, and the updated state."""
+    world = state.running_world
+    if world is None or state.sample_schedule is None:
         return None, state
+
+    slots = state.sample_schedule.slots
     chosen = _select_eligible_workers(world, state.current, state.leaving, state.min_nodes)
-    present = (
-        state.plan if state.plan is not None and state.plan.generation == world.generation else None
-    )
-    if present is None:
-        ranges = _split(state, sample_schedule.slots, chosen.workers)
-        return _plan(state, 1, ranges, f"generation {world.generation}", chosen), state
-    planned = tuple(r.worker for r in present.ranges)
+    plan = state.plan
+    if plan is None or plan.generation != world.generation:
+        ranges = _split(state, slots, chosen.workers)
+        return _make_plan(state, 1, ranges, f"generation {world.generation}", chosen), state
+
+    planned = tuple(share.worker for share in plan.ranges)
     if chosen.workers != planned and not chosen.forced:
-        ranges = _split(state, sample_schedule.slots, chosen.workers)
-        return _plan(
-            state, present.version + 1, ranges, _difference(planned, chosen.workers), chosen
-        ), state
-    if tick is None or tick - state.tracker.checked_at < speed.CHECK_SECONDS:
-        return None, state
-    return _rebalance(state, present, chosen, tick)
+        ranges = _split(state, slots, chosen.workers)
+        reason = _describe_difference(planned, chosen.workers)
+        return _make_plan(state, plan.version + 1, ranges, reason, chosen), state
+
+    if is_tick and now - state.tracker.checked_at >= speed.CHECK_SECONDS:
+        return _rebalance(state, plan, chosen, now)
+    return None, state
 
 
 def _rebalance(
-    state: ShardsState, present: ShardsPlanned, chosen: EligibleWorkers, now: float
+    state: ShardsState, plan: ShardsPlanned, chosen: EligibleWorkers, now: float
 ) -> tuple[ShardsPlanned | None, ShardsState]:
-    """Reassign micro-batches according to the measured worker speeds, once several checks in a row predict a gain."""
-    assert state.world is not None
-    if not {r.worker for r in present.ranges if r.end > r.first} <= state.seconds.keys():
+    """Reassign micro-batches by measured speed, once several checks in a row predict a gain."""
+    computing = {share.worker for share in plan.ranges if share.end > share.first}
+    if not computing.issubset(state.seconds):
         return None, dataclasses.replace(state, tracker=state.tracker.check(0.0, now))
-    members = state.world.members
-    expected = expected_seconds(state.speeds, members, state.seconds)
-    seconds = {r.worker: expected[r.worker] for r in present.ranges}
-    better = assign_by_speed(present.slots, seconds)
-    speed = state.tracker.check(predicted_gain(present.ranges, better, seconds), now)
-    if speed.promising < speed.required_checks:
-        return None, dataclasses.replace(state, tracker=speed)
-    reason = describe(present.ranges, better, seconds)
-    speeds = relative_speeds(state.speeds, members, state.seconds)
-    state = dataclasses.replace(state, tracker=speed.changed())
-    return _plan(state, present.version + 1, better, reason, chosen, speeds=speeds), state
+
+    expected = speed.expected_seconds(state.speeds, state.ring, state.seconds)
+    seconds = {share.worker: expected[share.worker] for share in plan.ranges}
+    better = speed.assign_by_speed(plan.slots, seconds)
+    tracker = state.tracker.check(speed.predicted_gain(plan.ranges, better, seconds), now)
+    if tracker.promising < tracker.required_checks:
+        return None, dataclasses.replace(state, tracker=tracker)
+
+    reason = speed.describe(plan.ranges, better, seconds)
+    speeds = speed.relative_speeds(state.speeds, state.ring, state.seconds)
+    state = dataclasses.replace(state, tracker=tracker.changed())
+    return _make_plan(state, plan.version + 1, better, reason, chosen, speeds=speeds), state
 
 
 def _split(state: ShardsState, slots: int, workers: Sequence[str]) -> tuple[Range, ...]:
-    """Divide a step's micro-batches among workers evenly, or by their known speeds if that is much faster."""
+    """Divide a step's micro-batches evenly, or by known speeds if that is much faster."""
     even = split(slots, workers)
-    if not state.speeds or state.world is None:
+    if not state.speeds:
         return even
-    expected = speed.expected_seconds(state.speeds, state.world.members, {})
+
+    expected = speed.expected_seconds(state.speeds, state.ring, {})
     seconds = {worker: expected[worker] for worker in workers}
     better = speed.assign_by_speed(slots, seconds)
-    return better if speed.predicted_gain(even, better, seconds) > speed.MIN_GAIN else even
+    if speed.predicted_gain(even, better, seconds) > speed.MIN_GAIN:
+        return better
+    return even
 
 
-def _plan(
+def _make_plan(
     state: ShardsState,
     version: int,
     ranges: tuple[Range, ...],
-    why: str,
+    cause: str,
     chosen: EligibleWorkers,
     *,
     speeds: Mapping[str, float] | None = None,
 ) -> ShardsPlanned:
     assert state.world is not None
-    idle = sum(r.first == r.end for r in ranges)
     slots = ranges[-1].end
-    notes = [f"{format_count(len(ranges), 'worker')}, {slots} slots"]
-    if idle:
-        none = f"{format_count(idle, 'worker')} {'has' if idle == 1 else 'have'} no slots"
-        notes = [f"{none}: {notes[0]}; {'it is a spare' if idle == 1 else 'they are spares'}"]
-    if not speeds and ranges != split(slots, [r.worker for r in ranges]):
+    notes = [_describe_size(ranges)]
+    if not speeds and ranges != split(slots, [share.worker for share in ranges]):
         notes.append("weighted by known speeds")
     if chosen.forced:
         notes.append("no active worker is eligible")
@@ -161,39 +166,56 @@ def _plan(
         version=version,
         slots=slots,
         ranges=ranges,
-        reason="; ".join([why, *notes, *chosen.notes]),
+        reason="; ".join([cause, *notes, *chosen.notes]),
         speeds=dict(speeds or {}),
     )
 
 
-def _difference(planned: tuple[str, ...], chosen: tuple[str, ...]) -> str:
+def _describe_size(ranges: Sequence[Range]) -> str:
+    size = f"{format_count(len(ranges), 'worker')}, {ranges[-1].end} slots"
+    idle = sum(share.first == share.end for share in ranges)
+    if idle == 0:
+        return size
+    if idle == 1:
+        return f"1 worker has no slots: {size}; it is a spare"
+    return f"{idle} workers have no slots: {size}; they are spares"
+
+
+def _describe_difference(planned: tuple[str, ...], chosen: tuple[str, ...]) -> str:
     before = set(planned)
     after = set(chosen)
-    added = [w for w in chosen if w not in before]
-    gone = [w for w in planned if w not in after]
-    parts = [f"{', '.join(added)} caught up"] * bool(added) + [
-        f"no more slots for {', '.join(gone)}"
-    ] * bool(gone)
-    return "; ".join(parts) or "the ring order changed"
+    if before == after:
+        return "the ring order changed"
+
+    clauses = []
+    if added := [worker for worker in chosen if worker not in before]:
+        clauses.append(f"{', '.join(added)} caught up")
+    if removed := [worker for worker in planned if worker not in after]:
+        clauses.append(f"no more slots for {', '.join(removed)}")
+    return "; ".join(clauses)
 
 
 def _plan_event(state: ShardsState, plan: ShardsPlanned) -> Publication:
     digest = xxhash.xxh3_64_hexdigest(
-        repr([(r.worker, r.first, r.end) for r in plan.ranges]).encode()
+        repr([(share.worker, share.first, share.end) for share in plan.ranges]).encode()
     )
-    id_ = f"plan/{state.job}/{plan.generation}/{plan.version}/{digest}"
+    message_id = f"plan/{state.job}/{plan.generation}/{plan.version}/{digest}"
     # Only the first plan is part of the membership change's trace. A rebalancing may follow hours
     # later.
     trace = state.world_trace if plan.version == 1 else ""
-    return Publication(plan, id_, expect_last=state.plan_seq, trace=trace)
+    return Publication(plan, message_id, expect_last=state.plan_seq, trace=trace)
 
 
-def _reason(plan: ShardsPlanned) -> str:
-    ranges = ", ".join(f"{r.worker} {r.first}..{r.end - 1}" for r in plan.ranges if r.end > r.first)
+def _describe_plan(plan: ShardsPlanned) -> str:
+    ranges = ", ".join(
+        f"{share.worker} {share.first}..{share.end - 1}"
+        for share in plan.ranges
+        if share.end > share.first
+    )
     return f"plan {plan.generation}.{plan.version}: {ranges} ({plan.reason})"
 
 
-# ----------------------------------------------------------------------------------------------------- Eligible workers
+# --------------------------------------------------------------------------------- Eligible workers
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -208,7 +230,7 @@ class EligibleWorkers:
 def _select_eligible_workers(
     world: WorldChanged, current: frozenset[Key], leaving: frozenset[Key], min_nodes: int = 1
 ) -> EligibleWorkers:
-    """Choose the workers that may be assigned micro-batches: active ones that are synced and not leaving.
+    """Choose the workers for micro-batches: active workers that are synced and not leaving.
 
     If too few nodes would remain, leaving workers keep their micro-batches. They must continue
     until a checkpoint is saved, and only workers with micro-batches take part in that decision.
@@ -220,31 +242,40 @@ def _select_eligible_workers(
     def departing(member: Member) -> bool:
         return key_of(member) in leaving or member.worker in world.leaving
 
-    holders = [m for m in world.members if key_of(m) in current]
-    staying = [m for m in holders if not departing(m)]
-    if staying and len({m.node for m in staying}) < min_nodes:
+    holders = [member for member in world.members if key_of(member) in current]
+    staying = [member for member in holders if not departing(member)]
+    if staying and len({member.node for member in staying}) < min_nodes:
         staying = holders
-    active = [m for m in staying if m.role == "active"]
-    choice = next((group for group in (active, staying, holders, list(world.members)) if group), [])
-    workers = tuple(m.worker for m in choice)
+    active = [member for member in staying if member.role == "active"]
+
+    for group in (active, staying, holders, world.members):
+        workers = tuple(member.worker for member in group)
+        if workers:
+            break
+
     chosen = frozenset(workers)
-    excluded = [m for m in world.members if m.worker not in chosen]
-    gone = frozenset(key_of(m) for m in excluded if departing(m))
-    return EligibleWorkers(workers, forced=not active, notes=_notes(excluded, current, gone))
+    excluded = [member for member in world.members if member.worker not in chosen]
+    gone = frozenset(key_of(member) for member in excluded if departing(member))
+    return EligibleWorkers(
+        workers, forced=not active, notes=_describe_excluded(excluded, current, gone)
+    )
 
 
-def _notes(
+def _describe_excluded(
     excluded: Sequence[Member], current: frozenset[Key], departing: frozenset[Key]
 ) -> tuple[str, ...]:
-    reasons = {
-        "syncing": [m.worker for m in excluded if key_of(m) not in current],
-        "leaving": [m.worker for m in excluded if key_of(m) in departing & current],
-        "spare": [
-            m.worker for m in excluded if m.role == "spare" and key_of(m) in current - departing
-        ],
-    }
-    return tuple(
-        f"{', '.join(names)} {'is' if len(names) == 1 else 'are'} {what}"
-        for what, names in reasons.items()
-        if names
-    )
+    by_status: dict[str, list[str]] = {"syncing": [], "leaving": [], "spare": []}
+    for member in excluded:
+        if key_of(member) not in current:
+            by_status["syncing"].append(member.worker)
+        elif key_of(member) in departing:
+            by_status["leaving"].append(member.worker)
+        elif member.role == "spare":
+            by_status["spare"].append(member.worker)
+
+    notes = []
+    for status, names in by_status.items():
+        if names:
+            verb = "is" if len(names) == 1 else "are"
+            notes.append(f"{', '.join(names)} {verb} {status}")
+    return tuple(notes)

@@ -1,15 +1,16 @@
-"""Estimates how fast each worker computes a micro-batch, and decides when to rebalance the micro-batches."""
+"""Estimates how fast each worker computes, and decides when to rebalance the micro-batches."""
 
 from __future__ import annotations
 
 import dataclasses
+import math
 import statistics
 from collections.abc import Mapping, Sequence
 
 from reknit.events import Member, Range, WorkerHeartbeat
 from reknit.job.sampling.micro_batch_assignment import shares, split
 
-# ------------------------------------------------------------------------------------------------------ Prior estimates
+# ---------------------------------------------------------------------------------- Prior estimates
 # Prior estimates balance a job on heterogeneous machines from its first step, and give a
 # replacement worker the right share immediately. They come from node labels and from earlier plans
 # in the event log, and the latest value wins. Speeds are relative: a typical worker has speed 1.
@@ -19,45 +20,56 @@ Speeds = Mapping[tuple[str, ...], float]  # Relative speed by (node,) or (node, 
 
 
 def with_node_label(speeds: Speeds, node: str, speed: float) -> Speeds:
-    """Return the worker speed estimates after applying a node's `speed` label, which overrides earlier estimates."""
-    return {key: known for key, known in speeds.items() if key[0] != node} | {(node,): speed}
+    """Return the speed estimates after a node's `speed` label has replaced those of the node."""
+    of_other_nodes = {key: estimate for key, estimate in speeds.items() if key[0] != node}
+    return of_other_nodes | {(node,): speed}
 
 
 def with_measurements(
-    speeds: Speeds, members: Sequence[Member], found: Mapping[str, float]
+    speeds: Speeds, members: Sequence[Member], measured: Mapping[str, float]
 ) -> Speeds:
     """Return the worker speed estimates updated with measured speeds.
 
     The median speed on each node becomes the estimate for new workers on that node.
     """
-    if not found:  # Most plans contain no measurements.
+    if not measured:  # Most plans contain no measurements.
         return speeds
-    known = dict(speeds)
-    nodes = dict[str, list[float]]()
+
+    updated = dict(speeds)
+    by_node: dict[str, list[float]] = {}
     for member in members:
-        if (speed := found.get(member.worker)) is not None:
-            known[member.node, member.worker] = speed
-            nodes.setdefault(member.node, []).append(speed)
-    return known | {(node,): statistics.median(each) for node, each in nodes.items()}
+        if (speed := measured.get(member.worker)) is not None:
+            updated[member.node, member.worker] = speed
+            by_node.setdefault(member.node, []).append(speed)
+    for node, node_speeds in by_node.items():
+        updated[(node,)] = statistics.median(node_speeds)
+    return updated
 
 
 def _known_speed(speeds: Speeds, member: Member) -> float:
     """Return a worker's estimated speed relative to a typical worker, which has speed 1."""
-    return speeds.get((member.node, member.worker), speeds.get((member.node,), 1.0))
+    node_speed = speeds.get((member.node,), 1.0)
+    return speeds.get((member.node, member.worker), node_speed)
 
 
 def expected_seconds(
     speeds: Speeds, members: Sequence[Member], seconds: Mapping[str, float]
 ) -> dict[str, float]:
-    """Return each worker's seconds per micro-batch: the measured value, or an estimate from its relative speed."""
+    """Return each worker's seconds per micro-batch, as measured or else as estimated."""
     baseline = _baseline_seconds(speeds, members, seconds)
-    return {m.worker: seconds.get(m.worker) or baseline / _known_speed(speeds, m) for m in members}
+    expected = {}
+    for member in members:
+        if member.worker in seconds:
+            expected[member.worker] = seconds[member.worker]
+        else:
+            expected[member.worker] = baseline / _known_speed(speeds, member)
+    return expected
 
 
 def relative_speeds(
     speeds: Speeds, members: Sequence[Member], seconds: Mapping[str, float]
 ) -> dict[str, float]:
-    """Convert each worker's measured seconds per micro-batch to a relative speed, where a typical worker has 1."""
+    """Convert measured seconds per micro-batch to relative speeds with three significant digits."""
     baseline = _baseline_seconds(speeds, members, seconds)
     return {worker: float(f"{baseline / elapsed:.3g}") for worker, elapsed in seconds.items()}
 
@@ -65,12 +77,16 @@ def relative_speeds(
 def _baseline_seconds(
     speeds: Speeds, members: Sequence[Member], seconds: Mapping[str, float]
 ) -> float:
-    """Return the seconds per micro-batch of a worker with relative speed 1, or 1.0 if nothing has been measured."""
-    found = [seconds[m.worker] * _known_speed(speeds, m) for m in members if m.worker in seconds]
-    return statistics.median_low(found) if found else 1.0
+    """Return a typical worker's seconds per micro-batch, or 1.0 if nothing has been measured."""
+    measured = [member for member in members if member.worker in seconds]
+    if not measured:
+        return 1.0
+    return statistics.median_low(
+        seconds[member.worker] * _known_speed(speeds, member) for member in measured
+    )
 
 
-# --------------------------------------------------------------------------------------------------------- Measurements
+# ------------------------------------------------------------------------------------- Measurements
 # The service measures each worker's compute time per slot, because the all-reduce makes all step
 # times equal. A new split must save more than 10% in several consecutive checks. Each change raises
 # the number of required checks, which prevents oscillation when a worker speeds up after getting
@@ -90,20 +106,19 @@ STRAGGLER_FACTOR = 1.5
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class SpeedTracker:
-    """Tracks the measured speed of each worker, and how consistently rebalancing would speed up training.
+    """Tracks each worker's measured speed, and how consistently rebalancing would save time.
 
     The data comes from heartbeats, so it is lost when the service restarts.
     """
 
-    seconds: Mapping[tuple[str, int], float] = dataclasses.field(
-        default_factory=dict
-    )  # Smoothed compute seconds per slot, by worker and incarnation.
+    # Smoothed compute seconds per slot, by worker and incarnation.
+    seconds: Mapping[tuple[str, int], float] = dataclasses.field(default_factory=dict)
     promising: int = 0  # Number of consecutive checks that predicted a sufficient gain.
     required_checks: int = MIN_CHECKS  # Number of such checks that the next rebalancing requires.
     checked_at: float = float("-inf")  # Time of the latest check, in monotonic seconds.
 
     def observe(self, heartbeat: WorkerHeartbeat) -> SpeedTracker:
-        """Update the moving average of a worker's compute time per micro-batch from its heartbeat, if it has one."""
+        """Update the moving average of a worker's compute time per micro-batch."""
         if heartbeat.slots < 1 or heartbeat.compute_seconds <= 0:
             return self
         key = (heartbeat.worker, heartbeat.incarnation)
@@ -112,20 +127,19 @@ class SpeedTracker:
         return dataclasses.replace(self, seconds={**self.seconds, key: mean})
 
     def retain_workers(self, keys: frozenset[tuple[str, int]]) -> SpeedTracker:
-        """Discard the speed measurements of workers that are not in `keys`, and restart the wait before rebalancing."""
+        """Keep only the measurements of these workers, and restart the wait before rebalancing."""
         kept = {key: value for key, value in self.seconds.items() if key in keys}
         return dataclasses.replace(self, seconds=kept, promising=0)
 
     def check(self, gain: float, now: float) -> SpeedTracker:
-        """Record the fraction of the step time that rebalancing the micro-batches is currently predicted to save."""
-        promising = self.promising + 1 if gain > MIN_GAIN else 0
-        decayed = self.required_checks - 1 if promising == 0 else self.required_checks
-        return dataclasses.replace(
-            self, promising=promising, required_checks=max(MIN_CHECKS, decayed), checked_at=now
-        )
+        """Record the fraction of the step time that rebalancing is now predicted to save."""
+        if gain > MIN_GAIN:
+            return dataclasses.replace(self, promising=self.promising + 1, checked_at=now)
+        required = max(MIN_CHECKS, self.required_checks - 1)
+        return dataclasses.replace(self, promising=0, required_checks=required, checked_at=now)
 
     def changed(self) -> SpeedTracker:
-        """Record that micro-batches were rebalanced, and double the wait before the next rebalancing."""
+        """Record a rebalancing, and double the wait before the next one."""
         return dataclasses.replace(
             self, promising=0, required_checks=min(MAX_CHECKS, 2 * self.required_checks)
         )
@@ -140,39 +154,43 @@ def assign_by_speed(slots: int, seconds: Mapping[str, float]) -> tuple[Range, ..
 
 
 def predict_compute_time(ranges: Sequence[Range], seconds: Mapping[str, float]) -> float:
-    """Return the predicted compute time of a step, in seconds, for an assignment of micro-batches to workers."""
-    return max((r.end - r.first) * seconds[r.worker] for r in ranges)
+    """Return the predicted compute seconds of a step for an assignment of micro-batches."""
+    return max((share.end - share.first) * seconds[share.worker] for share in ranges)
 
 
 def predicted_gain(
     current: Sequence[Range], proposed: Sequence[Range], seconds: Mapping[str, float]
 ) -> float:
-    """Return the fraction of a step's compute time that a new micro-batch assignment saves; 0 if it is negligible."""
+    """Return the fraction of the compute time that a new assignment saves; 0 if negligible."""
     before = predict_compute_time(current, seconds)
-    after = predict_compute_time(proposed, seconds)
-    return (before - after) / before if before - after >= MIN_SAVING else 0.0
+    saving = before - predict_compute_time(proposed, seconds)
+    if saving < MIN_SAVING:
+        return 0.0
+    return saving / before
 
 
 def describe(
     current: Sequence[Range], proposed: Sequence[Range], seconds: Mapping[str, float]
 ) -> str:
-    """Explain why micro-batches are reassigned, naming the straggler (if any) and the predicted time saving."""
+    """Explain why micro-batches are reassigned, with any straggler and the predicted saving."""
     before = predict_compute_time(current, seconds)
     after = predict_compute_time(proposed, seconds)
     saving = f"compute time per step drops from {before * 1e3:.0f} to {after * 1e3:.0f} ms"
-    slowest = max(seconds, key=lambda w: (seconds[w], w))
-    others = [s for w, s in seconds.items() if w != slowest]
-    baseline = statistics.median(others) if others else 0.0
-    if not others or seconds[slowest] < STRAGGLER_FACTOR * baseline:
+
+    slowest = max(seconds, key=lambda worker: (seconds[worker], worker))
+    peer_seconds = [elapsed for worker, elapsed in seconds.items() if worker != slowest]
+    baseline = statistics.median(peer_seconds) if peer_seconds else math.inf
+    if seconds[slowest] < STRAGGLER_FACTOR * baseline:
         return f"rebalanced by measured speed: {saving}"
-    had = _count(current, slowest)
-    gets = _count(proposed, slowest)
+
+    old_slots = _count_slots(current, slowest)
+    new_slots = _count_slots(proposed, slowest)
     return (
         f"{slowest} takes {seconds[slowest] * 1e3:.0f} ms per slot and the others "
-        f"{baseline * 1e3:.0f} ms, so it gets {gets} of {proposed[-1].end} slots instead of "
-        f"{had}; {saving}"
+        f"{baseline * 1e3:.0f} ms, so it gets {new_slots} of {proposed[-1].end} slots instead of "
+        f"{old_slots}; {saving}"
     )
 
 
-def _count(ranges: Sequence[Range], worker: str) -> int:
-    return sum(r.end - r.first for r in ranges if r.worker == worker)
+def _count_slots(ranges: Sequence[Range], worker: str) -> int:
+    return sum(share.end - share.first for share in ranges if share.worker == worker)

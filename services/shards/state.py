@@ -1,4 +1,11 @@
-"""The shards service's state for one job, derived from the event log and from heartbeats."""
+"""The shards service's state for one job, derived from the event log and from heartbeats.
+
+Only *current* workers, which have the training state, can compute micro-batches. If no member has
+the state, as in a run's first generation, all members count as current, because they all receive
+the same state before their first step. Any later worker is syncing until it publishes
+`worker.caught_up`. If it syncs before it is admitted, it gets slots from its first step. A
+restarted worker must sync again, so workers are identified by ID and incarnation.
+"""
 
 from __future__ import annotations
 
@@ -28,23 +35,12 @@ from reknit.job.sampling.sample_order import SampleSchedule, known_schedule
 from . import speed
 from .speed import SpeedTracker, with_node_label
 
-# ------------------------------------------------------------------------- Workers that hold the current training state
-# If no member has the state, as in a run's first generation, all members count as current, because
-# they all receive the same state before their first step. Any later worker is syncing until its
-# current incarnation publishes `worker.caught_up`. If it syncs before it is admitted, it gets slots
-# from its first step. A restarted worker must sync again, so workers are identified by ID and
-# incarnation.
-
-
 Key = tuple[str, int]  # Worker ID and incarnation.
 
 
 def key_of(member: Member) -> Key:
     """Return a member's worker ID and incarnation."""
     return member.worker, member.incarnation
-
-
-# --------------------------------------------------------------------------------------------------- The state of a job
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -78,40 +74,45 @@ class ShardsState:
     requested_at: Mapping[str, float] = dataclasses.field(default_factory=dict)
 
     @property
+    def ring(self) -> tuple[Member, ...]:
+        """The members in ring order."""
+        return self.world.members if self.world else ()
+
+    @property
+    def running_world(self) -> WorldChanged | None:
+        """The latest membership, if its workers are training."""
+        if self.over or self.world is None:
+            return None
+        if self.world.status != "running" or not self.world.members:
+            return None
+        return self.world
+
+    @property
     def seconds(self) -> dict[str, float]:
-        """The smoothed compute time per micro-batch, in seconds, of each worker that has been measured."""
-        members = self.world.members if self.world else ()
+        """The smoothed compute seconds per micro-batch of each member that has been measured."""
         return {
-            m.worker: self.tracker.seconds[key_of(m)]
-            for m in members
-            if key_of(m) in self.tracker.seconds
+            member.worker: self.tracker.seconds[key_of(member)]
+            for member in self.ring
+            if key_of(member) in self.tracker.seconds
         }
 
 
 def apply_event(state: ShardsState, event: Event, seq: int, trace: str) -> ShardsState:  # noqa: PLR0911 - one case per event type
     """Return a job's work assignment state after applying one event from the event log."""
     match event:
-        case JobSubmitted():
-            begins = lifecycle.is_run_start(event, state.run, over=state.over)
-            return (
-                dataclasses.replace(_reset_for_new_run(state, event.run), min_nodes=event.min_nodes)
-                if begins
-                else state
-            )
+        case JobSubmitted() if lifecycle.is_run_start(event, state.run, over=state.over):
+            state = _reset_for_new_run(state, event.run)
+            return dataclasses.replace(state, min_nodes=event.min_nodes)
         case JobFinished() if lifecycle.is_run_end(event, state.run, over=state.over):
             return dataclasses.replace(state, over=True)
-        case AgentJoined() if (speed := labels.speed_of(event.labels)) is not None:
-            return dataclasses.replace(
-                state, speeds=with_node_label(state.speeds, event.node, speed)
-            )
+        case AgentJoined():
+            return _apply_speed_label(state, event)
         case WorkerRegistered():
             return _record_registration(state, event)
         case WorldChanged(mode="ring"):
-            return _world(
-                state if event.run == state.run else _reset_for_new_run(state, event.run),
-                event,
-                trace,
-            )
+            if event.run != state.run:
+                state = _reset_for_new_run(state, event.run)
+            return _on_world_changed(state, event, trace)
         case WorkerCaughtUp():
             return _mark_synced(state, event)
         case WorkerLeaving():
@@ -124,7 +125,7 @@ def apply_event(state: ShardsState, event: Event, seq: int, trace: str) -> Shard
                 state, leaving=state.leaving | _drain_targets(state, event.target)
             )
         case ShardsPlanned():
-            return _planned(state, event, seq)
+            return _on_planned(state, event, seq)
         case CheckpointRestored() if event.run == state.run:
             return _mark_restored(state, event)
         case _:
@@ -136,11 +137,18 @@ def apply_heartbeat(state: ShardsState, heartbeat: WorkerHeartbeat) -> ShardsSta
 
     Heartbeats from an outdated membership are ignored.
     """
-    world = state.world
-    key = (heartbeat.worker, heartbeat.incarnation)
-    if world is None or heartbeat.generation != world.generation or key not in state.members:
+    if state.world is None or heartbeat.generation != state.world.generation:
+        return state
+    if (heartbeat.worker, heartbeat.incarnation) not in state.members:
         return state
     return dataclasses.replace(state, tracker=state.tracker.observe(heartbeat))
+
+
+def _apply_speed_label(state: ShardsState, event: AgentJoined) -> ShardsState:
+    label = labels.speed_of(event.labels)
+    if label is None:
+        return state
+    return dataclasses.replace(state, speeds=with_node_label(state.speeds, event.node, label))
 
 
 def _record_registration(state: ShardsState, event: WorkerRegistered) -> ShardsState:
@@ -148,69 +156,66 @@ def _record_registration(state: ShardsState, event: WorkerRegistered) -> ShardsS
 
     A restarted worker counts as unsynced, but one that only reconnected does not.
     """
-    now = (event.worker, event.incarnation)
-    current = frozenset(
-        key for key in state.current if key[0] != event.worker or key == now or key in state.members
-    )
-    state = dataclasses.replace(
-        state, registered={**state.registered, event.worker: event}, current=current
-    )
-    if (
-        state.sample_schedule is None and state.world is not None
-    ):  # After a log loss, the membership precedes the registrations.
-        state = dataclasses.replace(state, sample_schedule=_sample_schedule(state, state.world))
-    return state
+    replaced = {
+        (worker, incarnation)
+        for worker, incarnation in state.current - state.members
+        if worker == event.worker and incarnation != event.incarnation
+    }
+    registered = {**state.registered, event.worker: event}
+    state = dataclasses.replace(state, registered=registered, current=state.current - replaced)
+    # After a log loss, the membership precedes the registrations.
+    return _with_sample_schedule(state)
 
 
 def _mark_synced(state: ShardsState, event: WorkerCaughtUp) -> ShardsState:
-    """Mark a worker as having the training state, if it is a member or has registered in this run."""
+    """Mark a member, or a worker that has registered in this run, as having the training state."""
     key = (event.worker, event.incarnation)
-    registration = state.registered.get(event.worker)
-    outside = (
-        registration is not None
-        and registration.run == state.run
-        and registration.incarnation == event.incarnation
-    )
-    return (
-        dataclasses.replace(state, current=state.current | {key})
-        if outside or key in state.members
-        else state
-    )
+    if key in state.members or _is_registered(state, event.worker, event.incarnation):
+        return dataclasses.replace(state, current=state.current | {key})
+    return state
+
+
+def _is_registered(state: ShardsState, worker: str, incarnation: int) -> bool:
+    registration = state.registered.get(worker)
+    if registration is None:
+        return False
+    return registration.run == state.run and registration.incarnation == incarnation
 
 
 def _mark_restored(state: ShardsState, event: CheckpointRestored) -> ShardsState:
     """Mark the worker that restored a checkpoint as having the training state."""
-    restored = (
-        {key_of(m) for m in state.world.members if m.worker == event.worker}
-        if state.world
-        else set()
-    )
+    restored = {key_of(member) for member in state.ring if member.worker == event.worker}
     return dataclasses.replace(state, current=state.current | restored)
 
 
 def _reset_for_new_run(state: ShardsState, run: str) -> ShardsState:
-    """Reset the shards service's state for a new run, keeping the speed estimates, leases and log positions."""
-    kept = {w: r for w, r in state.registered.items() if r.run == run}
-    fresh = ShardsState(
-        state.job, run=run, registered=kept, plan_seq=state.plan_seq, speeds=state.speeds
+    """Reset the state for a new run, keeping the speed estimates, leases and log positions."""
+    registered = {worker: event for worker, event in state.registered.items() if event.run == run}
+    return ShardsState(
+        state.job,
+        run=run,
+        registered=registered,
+        plan_seq=state.plan_seq,
+        speeds=state.speeds,
+        leases=state.leases,
+        granted_seq=state.granted_seq,
     )
-    return dataclasses.replace(fresh, leases=state.leases, granted_seq=state.granted_seq)
 
 
-def _world(state: ShardsState, world: WorldChanged, trace: str) -> ShardsState:
+def _on_world_changed(state: ShardsState, world: WorldChanged, trace: str) -> ShardsState:
     if state.world is not None and world.generation <= state.world.generation:
         return state
     keys = frozenset(map(key_of, world.members))
-    return dataclasses.replace(
+    state = dataclasses.replace(
         state,
         world=world,
         world_trace=trace,
         members=keys,
-        sample_schedule=state.sample_schedule or _sample_schedule(state, world),
         current=_synced_workers(state, world, keys),
         leaving=state.leaving & keys,
         tracker=state.tracker.retain_workers(keys),
     )
+    return _with_sample_schedule(state)
 
 
 def _synced_workers(
@@ -223,39 +228,39 @@ def _synced_workers(
     return inside | (state.current - state.members)
 
 
-def _sample_schedule(state: ShardsState, world: WorldChanged) -> SampleSchedule | None:
-    registration = next(
-        (state.registered[m.worker] for m in world.members if m.worker in state.registered), None
-    )
-    return known_schedule(registration.terms) if registration else None
+def _with_sample_schedule(state: ShardsState) -> ShardsState:
+    """Adopt the sample schedule of the first registered member, unless the run has a schedule."""
+    if state.sample_schedule is not None:
+        return state
+    for member in state.ring:
+        if registration := state.registered.get(member.worker):
+            return dataclasses.replace(state, sample_schedule=known_schedule(registration.terms))
+    return state
 
 
 def _drain_targets(state: ShardsState, target: str) -> frozenset[Key]:
     """Return the worker processes that must leave when a worker or node is drained.
 
-    Later ones are not affected.
+    Processes that start later are not affected.
     """
-    members = state.world.members if state.world else ()
-    inside = {key_of(m) for m in members if target in (m.worker, m.node)}
-    waiting = {
-        (r.worker, r.incarnation) for r in state.registered.values() if target in (r.worker, r.node)
-    }
-    return frozenset(inside | waiting)
+    processes: list[Member | WorkerRegistered] = [*state.ring, *state.registered.values()]
+    return frozenset(
+        (process.worker, process.incarnation)
+        for process in processes
+        if target in (process.worker, process.node)
+    )
 
 
-def _planned(state: ShardsState, plan: ShardsPlanned, seq: int) -> ShardsState:
+def _on_planned(state: ShardsState, plan: ShardsPlanned, seq: int) -> ShardsState:
     state = dataclasses.replace(state, plan_seq=max(seq, state.plan_seq))
-    is_latest = state.plan is None or (plan.generation, plan.version) > (
-        state.plan.generation,
-        state.plan.version,
-    )
-    if not is_latest:
+    if state.plan is not None and _recency(plan) <= _recency(state.plan):
         return state
-    members = (
-        state.world.members
-        if state.world is not None and state.world.generation == plan.generation
-        else ()
-    )
-    return dataclasses.replace(
-        state, plan=plan, speeds=speed.with_measurements(state.speeds, members, plan.speeds)
-    )
+
+    speeds = state.speeds
+    if state.world is not None and state.world.generation == plan.generation:
+        speeds = speed.with_measurements(speeds, state.ring, plan.speeds)
+    return dataclasses.replace(state, plan=plan, speeds=speeds)
+
+
+def _recency(plan: ShardsPlanned) -> tuple[int, int]:
+    return plan.generation, plan.version

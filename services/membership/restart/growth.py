@@ -22,8 +22,9 @@ from reknit.events import (
     TargetsSet,
     WorldChanged,
 )
+from reknit.services.membership.attempts import Arrivals, Attempt, Growth
 from reknit.services.membership.quarantine import SLACK
-from reknit.services.membership.state import Attempt, Growth, LogState
+from reknit.services.membership.state import LogState
 
 # The highest cost in seconds that counts. It exceeds the default timeouts of torch's collectives.
 MAX_COST = 3600.0
@@ -33,29 +34,37 @@ ARRIVAL_WINDOWS = 3  # A series of arrivals postpones growth for at most this ma
 _MAX_DOUBLINGS = 12  # Even a cost of one second then exceeds `MAX_COST`.
 
 
-# ----------------------------------------------------------------------------------------------------- the event log
+# ------------------------------------------------------------------------------------ The event log
 
 
 def apply(before: LogState, after: LogState, event: Event, at: float) -> LogState:
-    """Update ``after.growth`` with an event, given the states before and after the other handlers have applied it."""
+    """Update ``after.growth`` with an event that the other handlers have applied to ``before``."""
     attempt = after.attempts.latest
     previous = before.attempts.latest
     if attempt is None or not after.open:
         return after
+
     if previous is None:
         growth = Growth()
     elif previous.generation != attempt.generation:
         growth = _restarted(before, previous, attempt)
     else:
         growth = _with_event(after, attempt, event, at)
-        if attempt is not previous and previous.is_running and not attempt.is_running:
-            idle_seconds = min(
-                (e.idle_seconds for e in attempt.exits.values() if e.idle_seconds), default=0.0
-            )
-            growth = replace(growth, stopped_at=at - idle_seconds)
+        if attempt is not previous and _has_just_ended(previous, attempt):
+            idle_times = [
+                exit_.idle_seconds for exit_ in attempt.exits.values() if exit_.idle_seconds
+            ]
+            growth = replace(growth, stopped_at=at - min(idle_times, default=0.0))
         if after.attempts.dead_agents != before.attempts.dead_agents:
             growth = _without(growth, attempt, after.attempts.dead_agents)
-    return after if growth is after.growth else replace(after, growth=growth)
+
+    if growth is after.growth:
+        return after
+    return replace(after, growth=growth)
+
+
+def _has_just_ended(previous: Attempt, attempt: Attempt) -> bool:
+    return previous.is_running and not attempt.is_running
 
 
 def _with_event(log_state: LogState, attempt: Attempt, event: Event, at: float) -> Growth:
@@ -66,10 +75,8 @@ def _with_event(log_state: LogState, attempt: Attempt, event: Event, at: float) 
         ):
             growth = replace(growth, has_stepped=True, setup_seconds=at - attempt.started_at)
         case AgentJoined(run=log_state.run, again=False):
-            first = at
-            if growth.arrivals is not None and at - growth.arrivals[1] < _arrival_window(log_state):
-                first = growth.arrivals[0]
-            growth = replace(_without(growth, attempt, {event.node}), arrivals=(first, at))
+            growth = _without(growth, attempt, {event.node})
+            growth = replace(growth, arrivals=_with_arrival(log_state, at))
         case AgentLeft() if log_state.has_left(event.node):
             growth = _without(growth, attempt, {event.node})
         case WorldChanged(run=log_state.run):
@@ -93,10 +100,15 @@ def _with_event(log_state: LogState, attempt: Attempt, event: Event, at: float) 
     return growth
 
 
+def _with_arrival(log_state: LogState, at: float) -> Arrivals:
+    arrivals = log_state.growth.arrivals
+    if arrivals is not None and at - arrivals.latest < _arrival_window(log_state):
+        return Arrivals(first=arrivals.first, latest=at)
+    return Arrivals(first=at, latest=at)
+
+
 def _spares(log_state: LogState, attempt: Attempt) -> frozenset[str]:
-    return (
-        frozenset(name for name, node in log_state.nodes.items() if not node.left) - attempt.nodes
-    )
+    return frozenset(log_state.present_nodes) - attempt.nodes
 
 
 def _without(growth: Growth, attempt: Attempt, nodes: Collection[str]) -> Growth:
@@ -115,32 +127,46 @@ def _restarted(log_state: LogState, previous: Attempt, attempt: Attempt) -> Grow
     settled = _settle(log_state, previous)
     survivors = _survivors(log_state, previous)
     admitted = attempt.nodes - survivors
+    has_changed_nodes = bool(admitted) or survivors != previous.nodes
     downtime = None
-    if admitted or survivors != previous.nodes or previous.rejection is not None:
-        # The time for which a job cannot run at all, for example in a scheduler's queue, is not the
-        # cost of a resize.
-        downtime = 0.0
-        if survivors and not settled.has_waited and settled.stopped_at is not None:
-            downtime = max(0.0, attempt.started_at - settled.stopped_at)
+    if has_changed_nodes or previous.rejection is not None:
+        downtime = _downtime(settled, attempt, survivors)
+
+    backoff = max(0.0, settled.backoff) if admitted else settled.backoff
+    stable_spares = settled.stable_spares if settled.backoff > 0 else _spares(log_state, attempt)
+    # Some restrictions expire with the next step, so the ranks may reject the same growth
+    # repeatedly.
+    cost_factor = 1 if previous.rejection is None else 2**settled.rejections
     return Growth(
         setup_seconds=settled.setup_seconds,
-        backoff=max(0.0, settled.backoff) if admitted else settled.backoff,
+        backoff=backoff,
         rejections=_count_rejections(log_state.growth, previous),
         new_nodes=(settled.new_nodes & attempt.nodes) | admitted,
-        stable_spares=settled.stable_spares if settled.backoff > 0 else _spares(log_state, attempt),
+        stable_spares=stable_spares,
         is_flapping=settled.is_flapping,
         requested=settled.requested - attempt.nodes,
         downtime=downtime,
-        # Some restrictions expire with the next step, so the ranks may reject the same growth
-        # repeatedly.
-        cost_factor=1 if previous.rejection is None else 2**settled.rejections,
+        cost_factor=cost_factor,
     )
+
+
+def _downtime(growth: Growth, attempt: Attempt, survivors: Collection[str]) -> float:
+    """Return the seconds without training that a resize has cost before a new attempt."""
+    if growth.stopped_at is None:
+        return 0.0
+    # The time for which a job cannot run at all, for example in a scheduler's queue, is not the
+    # cost of a resize.
+    if growth.has_waited or not survivors:
+        return 0.0
+    return max(0.0, attempt.started_at - growth.stopped_at)
 
 
 def _count_rejections(growth: Growth, previous: Attempt) -> int:
     if previous.rejection is not None:
         return min(growth.rejections + 1, _MAX_DOUBLINGS)
-    return 0 if growth.new_nodes and growth.has_stepped else growth.rejections
+    if growth.new_nodes and growth.has_stepped:
+        return 0
+    return growth.rejections
 
 
 def _survivors(log_state: LogState, attempt: Attempt) -> set[str]:
@@ -152,28 +178,31 @@ def _settle(log_state: LogState, attempt: Attempt) -> Growth:
     """Subtract the training time of an attempt that has ended from the backoff."""
     growth = log_state.growth
     is_flapping = growth.is_flapping or not growth.new_nodes <= _survivors(log_state, attempt)
-    duration = (
-        0.0 if growth.stopped_at is None else max(0.0, growth.stopped_at - attempt.started_at)
-    )
-    if not growth.has_stepped and attempt.worked_seconds:
-        growth = replace(growth, setup_seconds=max(0.0, duration - attempt.worked_seconds))
-    elif not growth.has_stepped and is_flapping and attempt.exits:
-        # Without this lower bound, a flapping node could interrupt every attempt before its setup
-        # has been measured.
-        growth = replace(growth, setup_seconds=max(growth.setup_seconds, duration))
-    remaining = _total_backoff(log_state, growth) - max(0.0, duration - growth.setup_seconds)
+    duration = 0.0
+    if growth.stopped_at is not None:
+        duration = max(0.0, growth.stopped_at - attempt.started_at)
+
+    if not growth.has_stepped:
+        if attempt.worked_seconds:
+            growth = replace(growth, setup_seconds=max(0.0, duration - attempt.worked_seconds))
+        elif is_flapping and attempt.exits:
+            # Without this lower bound, a flapping node could interrupt every attempt before its
+            # setup has been measured.
+            growth = replace(growth, setup_seconds=max(growth.setup_seconds, duration))
+
+    training_seconds = max(0.0, duration - growth.setup_seconds)
+    remaining = _total_backoff(log_state, growth) - training_seconds
     if remaining <= 0:
         return replace(growth, backoff=remaining, new_nodes=frozenset(), is_flapping=False)
     return replace(growth, backoff=remaining, is_flapping=is_flapping)
 
 
 def _total_backoff(log_state: LogState, growth: Growth) -> float:
-    """Return the seconds for which the latest attempt must train before the job grows, which may be negative."""
-    assert log_state.spec is not None
+    """Return the seconds that the latest attempt must train before growth; possibly negative."""
     cost = 0.0 if growth.downtime is None else growth.downtime + growth.setup_seconds
     return min(
-        growth.backoff + log_state.spec.grow_after * cost * growth.cost_factor,
-        log_state.spec.grow_after * MAX_COST,
+        growth.backoff + log_state.settings.grow_after * cost * growth.cost_factor,
+        log_state.settings.grow_after * MAX_COST,
     )
 
 
@@ -182,12 +211,11 @@ def _arrival_window(log_state: LogState) -> float:
 
     A wait that is shorter than a restart can save that restart.
     """
-    assert log_state.spec is not None
-    restart_seconds = log_state.growth.setup_seconds if log_state.spec.grow_after else 0.0
-    return max(log_state.spec.last_call, min(restart_seconds, MAX_ARRIVAL_WINDOW))
+    restart_seconds = log_state.growth.setup_seconds if log_state.settings.grow_after else 0.0
+    return max(log_state.settings.last_call, min(restart_seconds, MAX_ARRIVAL_WINDOW))
 
 
-# --------------------------------------------------------------------------------------------------------- decisions
+# ---------------------------------------------------------------------------------------- Decisions
 
 
 def _awaits_first_step(log_state: LogState) -> bool:
@@ -207,43 +235,62 @@ def backoff_end(log_state: LogState, attempt: Attempt) -> float:
 def deferral(
     log_state: LogState, attempt: Attempt, waiting: Collection[str], now: float
 ) -> GrowthDeferred | None:
-    """Return why a running attempt does not restart for the waiting nodes yet, or ``None`` if it may."""
-    growth = log_state.growth
-    is_resizing = bool(attempt.plan.layout or attempt.plan.requests)
-    is_clock_set_back = now < attempt.started_at - SLACK
-    if not waiting or is_resizing or is_clock_set_back or not growth.requested.isdisjoint(waiting):
+    """Return why a running attempt does not restart for the waiting nodes yet, or ``None``."""
+    if not waiting or attempt.plan.is_active:
         return None
-    backoff = _total_backoff(log_state, growth)
-    until = backoff_end(log_state, attempt)
-    if backoff > 0 and now < until:
-        duration = f"{backoff:.0f} s"
-        if _awaits_first_step(log_state):
-            duration = f"about {duration} after its next step"
-        reason = (
-            f"the job must train for {duration} to make up for its recent resizes (--grow-after)"
-        )
-        known_end = None if _awaits_first_step(log_state) else until
-        return GrowthDeferred(
-            log_state.run, attempt.generation, tuple(sorted(waiting)), reason, known_end
-        )
+    if now < attempt.started_at - SLACK:
+        return None  # The broker's clock was set back.
+    if log_state.growth.requested.intersection(waiting):
+        return None
+
+    nodes = tuple(sorted(waiting))
+    if deferred := _deferral_for_backoff(log_state, attempt, nodes, now):
+        return deferred
+    return _deferral_for_arrivals(log_state, attempt, nodes, now)
+
+
+def _deferral_for_backoff(
+    log_state: LogState, attempt: Attempt, waiting: tuple[str, ...], now: float
+) -> GrowthDeferred | None:
+    backoff = _total_backoff(log_state, log_state.growth)
+    end = backoff_end(log_state, attempt)
+    if backoff <= 0 or now >= end:
+        return None
+
+    duration = f"{backoff:.0f} s"
+    until: float | None = end
+    if _awaits_first_step(log_state):
+        duration = f"about {duration} after its next step"
+        until = None
+    reason = f"the job must train for {duration} to make up for its recent resizes (--grow-after)"
+    return GrowthDeferred(log_state.run, attempt.generation, waiting, reason, until)
+
+
+def _deferral_for_arrivals(
+    log_state: LogState, attempt: Attempt, waiting: tuple[str, ...], now: float
+) -> GrowthDeferred | None:
+    growth = log_state.growth
     if growth.arrivals is None or _is_full(log_state, len(attempt.nodes) + len(waiting)):
         return None
+
     first, latest = growth.arrivals
     window = _arrival_window(log_state)
     until = min(latest + window, first + ARRIVAL_WINDOWS * window)
     if not latest - SLACK <= now < until:
         return None
     reason = "more nodes may arrive, and one restart admits them all"
-    return GrowthDeferred(log_state.run, attempt.generation, tuple(sorted(waiting)), reason, until)
+    return GrowthDeferred(log_state.run, attempt.generation, waiting, reason, until)
 
 
 def deferral_of_targets(
     log_state: LogState, proposed: TargetsSet, now: float
 ) -> GrowthDeferred | None:
-    """Return why the ranks of an earlier ``reknit scale`` are not moved to new nodes yet, or ``None`` if they may."""
+    """Return why the ranks of an earlier ``reknit scale`` do not move to new nodes yet, if so."""
     attempt = log_state.attempts.latest
+    if attempt is None or not attempt.is_running:
+        return None
     is_scaled_by_user = log_state.scaled is not None and not log_state.scaled_for
-    if attempt is None or not attempt.is_running or not is_scaled_by_user:
+    if not is_scaled_by_user:
         return None
     if not log_state.targets or not log_state.targets.keys() <= proposed.targets.keys():
         return None
@@ -251,18 +298,19 @@ def deferral_of_targets(
 
 
 def _is_full(log_state: LogState, nodes: int) -> bool:
-    assert log_state.spec is not None
-    return nodes * log_state.spec.nproc_per_node >= log_state.max_active
+    return nodes * log_state.settings.nproc_per_node >= log_state.max_active
 
 
 def withheld_nodes(log_state: LogState) -> set[str]:
-    """Return the nodes that the next attempt should not use, because a new node has left during the backoff.
+    """Return the nodes to omit from the next attempt, because a new node left during the backoff.
 
     A restart normally admits all waiting nodes. A flapping node would then return in each restart
     that it has caused.
     """
     attempt = log_state.attempts.latest
-    if attempt is None or attempt.is_running or not _settle(log_state, attempt).is_flapping:
+    if attempt is None or attempt.is_running:
+        return set()
+    if not _settle(log_state, attempt).is_flapping:
         return set()
     trusted = (
         _survivors(log_state, attempt) | log_state.growth.stable_spares | log_state.growth.requested

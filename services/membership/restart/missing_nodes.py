@@ -1,8 +1,6 @@
 """Decides how long a job in restart mode waits for nodes that are unresponsive or absent.
 
-All functions are pure.
-
-See docs/design/disturbances.md.
+All functions are pure. See docs/design/disturbances.md.
 """
 
 from __future__ import annotations
@@ -13,24 +11,20 @@ from reknit._utils.formatting import format_count, format_names
 from reknit.events import Evidence
 from reknit.events.job import JOIN_TIMEOUT
 from reknit.job.run import sizes
-from reknit.services.membership.failure_detector import make_evidence
-from reknit.services.membership.observations import is_cut_off, node_is_gone
-from reknit.services.membership.state import Attempt, LocalObservations, LogState, node_key
+from reknit.services.membership.attempts import Attempt
+from reknit.services.membership.evidence import make_evidence
+from reknit.services.membership.observations import has_elapsed, is_cut_off, node_is_gone
+from reknit.services.membership.state import LocalObservations, LogState, node_key
 from reknit.services.membership.topology import natural_sort_key
 
 from . import node_selection
 
+# Seconds without heartbeats after which a node is lost if that cannot cause an additional restart.
 SUSPECT_AFTER = 2.0
-"""Seconds without heartbeats after which a node is lost if that cannot cause an additional
-restart.
-"""
+# Seconds for which a restart waits for a healthy node that ran ranks before to prepare its new
+# processes. This exceeds the time for which an agent waits for the killed children of its ranks to
+# release their devices.
 RETURN_TIMEOUT = 150.0
-"""Seconds for which a restart waits for a healthy node that ran ranks before to prepare its new
-processes.
-
-This exceeds the time for which an agent waits for the killed children of its ranks to release their
-devices.
-"""
 # The time that a node has to reconnect after all heartbeats were interrupted.
 _RECONNECT_SECONDS = 10.0
 _MAX_NAMES = 8
@@ -38,25 +32,18 @@ _MAX_NAMES = 8
 
 def live_nodes(log_state: LogState, local: LocalObservations, now: float) -> set[str]:
     """Return the nodes that respond and may run ranks."""
-    staying = {
-        name for name, node in log_state.nodes.items() if not node.left and not node.draining
-    }
-    wanted = {
-        name for name in staying - log_state.attempts.unhealthy if log_state.targets.get(name, 1)
-    }
+    healthy = log_state.staying_nodes.keys() - log_state.attempts.unhealthy
+    wanted = {name for name in healthy if log_state.targets.get(name) != 0}
     return {name for name in wanted if not node_is_gone(local, name, now)}
 
 
 def unresponsive_nodes(log_state: LogState, local: LocalObservations, now: float) -> set[str]:
-    """Return the nodes that have stopped sending heartbeats, but whose agents are not known to have exited."""
-    unresponsive = set()
-    for name, node in log_state.nodes.items():
-        has_exited = (node.left and not node.lost) or name in log_state.attempts.dead_agents
-        if has_exited:
-            continue
-        if node.lost or node_is_gone(local, name, now) or _lags_behind(local, name):
+    """Return the nodes that send no heartbeats, but whose agents are not known to have exited."""
+    unresponsive = {name for name, node in log_state.nodes.items() if node.lost}
+    for name in log_state.present_nodes:
+        if node_is_gone(local, name, now) or _lags_behind(local, name):
             unresponsive.add(name)
-    return unresponsive
+    return unresponsive - log_state.attempts.dead_agents
 
 
 def _lags_behind(local: LocalObservations, node: str) -> bool:
@@ -64,10 +51,15 @@ def _lags_behind(local: LocalObservations, node: str) -> bool:
 
     Unlike a timeout, this survives a pause of the service.
     """
+    received_at = _last_heartbeat_at(local, node)
+    return received_at is not None and local.last_heartbeat - received_at > SUSPECT_AFTER
+
+
+def _last_heartbeat_at(local: LocalObservations, node: str) -> float | None:
     window = local.streams.get(node_key(node))
     if window is None or not window.intervals:
-        return False
-    return local.last_heartbeat - window.last_received > SUSPECT_AFTER
+        return None
+    return window.last_received
 
 
 def usable_nodes(log_state: LogState, local: LocalObservations, now: float) -> set[str]:
@@ -84,24 +76,19 @@ def _unresponsive_holders(log_state: LogState, local: LocalObservations, now: fl
     unresponsive = unresponsive_nodes(log_state, local, now)
     if not unresponsive:
         return set()
-    return (
-        snapshot_holders(log_state, local, _joined_nodes(log_state) - unresponsive) & unresponsive
-    )
+    responsive = _joined_nodes(log_state) - unresponsive
+    return snapshot_holders(log_state, local, responsive) & unresponsive
 
 
 def _joined_nodes(log_state: LogState) -> set[str]:
-    return {
-        name for name, node in log_state.nodes.items() if not node.left
-    } - log_state.attempts.dead_agents
+    return log_state.present_nodes.keys() - log_state.attempts.dead_agents
 
 
 def delays_final_save(log_state: LogState, local: LocalObservations, now: float) -> bool:
-    """Return whether a failing run waits for unresponsive nodes, because it cannot save its snapshot without them."""
-    assert log_state.spec is not None
-    if (
-        local.missing_since is None
-        or now - local.missing_since >= log_state.spec.unresponsive_timeout
-    ):
+    """Return whether a failing run waits for unresponsive nodes that hold part of its snapshot."""
+    if local.missing_since is None:
+        return False
+    if now - local.missing_since >= log_state.settings.unresponsive_timeout:
         return False
     return bool(_unresponsive_holders(log_state, local, now))
 
@@ -109,11 +96,12 @@ def delays_final_save(log_state: LogState, local: LocalObservations, now: float)
 def snapshot_holders(
     log_state: LogState, local: LocalObservations, present: Collection[str]
 ) -> set[str]:
-    """Return the nodes of the latest attempt that hold a part of the latest snapshot which the present nodes lack."""
+    """Return the latest attempt's nodes that hold a snapshot part which the present nodes lack."""
     attempt = log_state.attempts.latest
     known_parts = {part for parts in local.snapshot_parts.values() for part in parts}
     if attempt is None or not known_parts:
         return set()
+
     latest_generation = max(generation for generation, _ in known_parts)
     needed = {
         (generation, rank) for generation, rank in known_parts if generation == latest_generation
@@ -122,6 +110,7 @@ def snapshot_holders(
         needed = {(latest_generation, rank) for rank in range(len(attempt.members))}
     for node in present:
         needed.difference_update(local.snapshot_parts.get(node, ()))
+
     # A service that has restarted during the outage does not know what the absent nodes hold.
     return {
         node
@@ -133,13 +122,14 @@ def snapshot_holders(
 def snapshot_spares(
     log_state: LogState, local: LocalObservations, selected: Collection[str], now: float
 ) -> tuple[tuple[str, str], ...]:
-    """Return the name and the address of each node that is not selected, but may hold parts of a snapshot."""
+    """Return the name and address of each unselected node that may hold parts of a snapshot."""
     attempt = log_state.attempts.latest
     if attempt is None:
         return ()
+
     # The latest heartbeat of a node that has just run ranks may precede their first snapshot.
     holders = attempt.nodes | {node for node, parts in local.snapshot_parts.items() if parts}
-    staying = {node for node in _joined_nodes(log_state) if not log_state.nodes[node].draining}
+    staying = log_state.staying_nodes.keys() - log_state.attempts.dead_agents
     spares = (holders & staying).difference(selected, unresponsive_nodes(log_state, local, now))
     return tuple(
         (node, address)
@@ -149,7 +139,7 @@ def snapshot_spares(
 
 
 def awaits_heartbeats(log_state: LogState, local: LocalObservations, now: float) -> bool:
-    """Return whether a restart would leave out a node, although the snapshots of the other nodes are not known yet."""
+    """Return whether a node was lost, and the survivors have not reported their snapshots yet."""
     attempt = log_state.attempts.latest
     if attempt is None or not attempt.lost:
         return False
@@ -158,14 +148,14 @@ def awaits_heartbeats(log_state: LogState, local: LocalObservations, now: float)
 
 
 def awaited_nodes(log_state: LogState, local: LocalObservations, now: float) -> str | None:
-    """Describe the nodes without which the ranks cannot restart from the latest state, or return ``None``."""
-    assert log_state.spec is not None
+    """Describe the nodes that a restart from the latest state lacks, or return ``None``."""
     joined = _joined_nodes(log_state)
     if all(log_state.nodes[name].draining for name in joined):
         return None  # The run is interrupted, and occupies no node.
+
     live = usable_nodes(log_state, local, now)
     unhealthy = log_state.attempts.unhealthy & joined
-    needed = log_state.spec.min_nodes
+    needed = log_state.settings.min_nodes
     if len(live) < needed:
         details = f"{len(live)} of {needed} present"
         if live:
@@ -173,40 +163,42 @@ def awaited_nodes(log_state: LogState, local: LocalObservations, now: float) -> 
         if unhealthy:
             details += f"; failed the health check: {_names(unhealthy)}"
         return f"{format_count(needed - len(live), 'more node')} ({details})"
+
     if not node_selection.can_run(log_state, live, now + local.ahead):
         counts = node_selection.rank_counts(log_state, sorted(live))
         limits = log_state.attempts.size_limits
         # The error at a smaller size matters more than the reason for which some nodes would be
         # spares.
         largest = node_selection.select(log_state, counts, sizes.without_failures(limits))
-        cause = node_selection.reason_against(log_state, largest or counts, limits)
+        if largest:
+            counts = largest
+        cause = node_selection.reason_against(log_state, counts, limits)
         return f"a usable number of nodes ({len(live)} present: {_names(live)}; {cause})"
+
     if holders := _unresponsive_holders(log_state, local, now):
         return f"the unresponsive nodes that hold the latest snapshot ({_names(holders)})"
     return None
 
 
 def has_too_few_nodes(log_state: LogState, local: LocalObservations, now: float) -> bool:
-    """Return whether the nodes that could run ranks give no size that is both permitted and usable."""
-    return not node_selection.can_run(
-        log_state, usable_nodes(log_state, local, now), now + local.ahead
-    )
+    """Return whether the nodes that could run ranks give no permitted and usable size."""
+    usable = usable_nodes(log_state, local, now)
+    return not node_selection.can_run(log_state, usable, now + local.ahead)
 
 
 def is_waiting(log_state: LogState, local: LocalObservations, now: float) -> bool:
     """Return whether the run lacks nodes, and its time to wait for them has not expired."""
-    assert log_state.spec is not None
     if local.missing_since is None:
         return False
     waited = now - local.missing_since
-    if log_state.spec.join_timeout:
-        return waited < log_state.spec.join_timeout
+    if log_state.settings.join_timeout:
+        return waited < log_state.settings.join_timeout
     # Any new node ends the wait for enough nodes, but those that hold a snapshot may never return.
     return has_too_few_nodes(log_state, local, now) or waited < JOIN_TIMEOUT
 
 
 def has_timed_out(log_state: LogState, local: LocalObservations, now: float) -> bool:
-    """Return whether the run must end, because it has had too few nodes for ``join_timeout`` seconds."""
+    """Return whether the run has had too few nodes for ``join_timeout`` seconds, and must end."""
     if local.missing_since is None or is_waiting(log_state, local, now):
         return False
     return has_too_few_nodes(log_state, local, now)
@@ -215,16 +207,17 @@ def has_timed_out(log_state: LogState, local: LocalObservations, now: float) -> 
 def lost_nodes(
     log_state: LogState, local: LocalObservations, attempt: Attempt, now: float
 ) -> list[Evidence]:
-    """Return the evidence against each node that has running ranks, and for which the job no longer waits."""
-    assert log_state.spec is not None
+    """Return the evidence against each node with running ranks that the job no longer awaits."""
     if is_cut_off(local, now):
         return []
     if not attempt.stopping and is_waiting(log_state, local, now):
         return []
+
     running = attempt.running_nodes
-    timeout = log_state.spec.unresponsive_timeout
+    timeout = log_state.settings.unresponsive_timeout
     # In a planned stop, the ranks may still be saving, and the loss of a node would interrupt them.
-    may_be_saving = attempt.planned and any(not node_is_gone(local, node, now) for node in running)
+    has_responsive_node = any(not node_is_gone(local, node, now) for node in running)
+    may_be_saving = bool(attempt.planned) and has_responsive_node
     if attempt.stopping and not may_be_saving:
         timeout = min(timeout, SUSPECT_AFTER)
     return [
@@ -235,21 +228,13 @@ def lost_nodes(
 
 
 def _has_missed_timeout(local: LocalObservations, node: str, now: float, timeout: float) -> bool:
-    window = local.streams.get(node_key(node))
+    received_at = _last_heartbeat_at(local, node)
     # An interruption of all heartbeats restarts the timeouts. That must not postpone a long one
     # again and again.
-    if window is not None and window.intervals and now - window.last_received >= timeout:
+    if has_elapsed(received_at, timeout, now):
         timeout = min(timeout, _RECONNECT_SECONDS)
     return node_is_gone(local, node, now, at_least=timeout)
 
 
 def _names(nodes: Collection[str]) -> str:
     return format_names(sorted(nodes, key=natural_sort_key), _MAX_NAMES)
-
-
-def describe_timeout(seconds: float, awaited: str | None) -> str:
-    """Return why a run ends after its wait for nodes has timed out."""
-    return (
-        f"timed out after {seconds:g} s waiting for {awaited}; requeue the job, or raise "
-        "--rdzv-conf join_timeout"
-    )

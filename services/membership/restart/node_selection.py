@@ -6,6 +6,7 @@ See docs/design/resizing.md.
 from __future__ import annotations
 
 import functools
+import itertools
 import operator
 from collections.abc import Iterable, Mapping, Sequence
 
@@ -23,8 +24,7 @@ def permitted_node_counts(log_state: LogState) -> Sequence[int]:
 
     ``reknit scale`` may exceed a range.
     """
-    spec = log_state.spec
-    assert spec is not None
+    spec = log_state.settings
     if log_state.scaled is None or spec.node_counts:
         return spec.permitted_node_counts
     with_ranks = sum(count > 0 for count in log_state.targets.values())
@@ -34,18 +34,16 @@ def permitted_node_counts(log_state: LogState) -> Sequence[int]:
 def rank_counts(log_state: LogState, nodes: Iterable[str]) -> dict[str, int]:
     """Return the number of ranks that each of some nodes is expected to run in the next attempt."""
     attempts = log_state.attempts
-    latest = (
-        {node: len(workers) for node, workers in attempts.latest.index.workers.items()}
-        if attempts.latest
-        else {}
-    )
-    ready = {node: len(report.members) for node, report in attempts.ready.items()}
-    known = {**latest, **log_state.targets, **ready}
-    return {node: known.get(node, log_state.nodes[node].nproc) for node in nodes}
+    counts = {}
+    if attempts.latest is not None:
+        counts = {node: len(workers) for node, workers in attempts.latest.index.workers.items()}
+    counts.update(log_state.targets)
+    counts.update({node: len(report.members) for node, report in attempts.ready.items()})
+    return {node: counts.get(node, log_state.nodes[node].nproc) for node in nodes}
 
 
 def select(log_state: LogState, counts: Mapping[str, int], limits: SizeLimits) -> dict[str, int]:
-    """Return the nodes that give the largest usable size with their numbers of ranks, or nothing if there is none.
+    """Return the nodes of the largest usable size with their rank counts; empty if there is none.
 
     A size that has failed only on a new node remains usable without that node, because the node may
     be faulty.
@@ -55,12 +53,15 @@ def select(log_state: LogState, counts: Mapping[str, int], limits: SizeLimits) -
     suspects.difference_update(log_state.attempts.fallback_nodes)
     if not suspects:
         return selected
+
     trusted = {node: count for node, count in counts.items() if node not in suspects}
     unexplained = tuple(failed for failed in limits.failed if failed.node not in suspects)
     without_suspects = _select_largest(
         log_state, trusted, msgspec.structs.replace(limits, failed=unexplained)
     )
-    return max(without_suspects, selected, key=lambda nodes: sum(nodes.values()))
+    if sum(selected.values()) > sum(without_suspects.values()):
+        return selected
+    return without_suspects
 
 
 def _select_largest(
@@ -80,58 +81,92 @@ def _select_largest(
 def select_size(
     log_state: LogState, counts: Mapping[str, int], candidates: Iterable[int]
 ) -> dict[str, int]:
-    """Return the nodes that give the first possible one of some world sizes, or nothing if none is possible."""
+    """Return the nodes that give the first possible candidate size; empty if none is possible."""
     nodes = _by_preference(log_state, counts)
     permitted = [number for number in permitted_node_counts(log_state) if number <= len(nodes)]
+    ordered = {node: counts[node] for node in nodes}
     # Equal nodes need no table, whose size is cubic in the number of nodes.
     if len(set(counts.values())) == 1:
-        numbers = {number * counts[nodes[0]]: number for number in permitted}
-        needed = next((numbers[size] for size in candidates if size in numbers), 0)
-        return {node: counts[node] for node in nodes[:needed]}
-    sums = _subset_sums(tuple(counts[node] for node in nodes))
-    all_sums = functools.reduce(operator.or_, (sums[0][number] for number in permitted), 0)
-    reachable = (size for size in candidates if _has_bit(all_sums, size))
-    possible = (
-        (size, number)
-        for size in reachable
-        for number in permitted
-        if _has_bit(sums[0][number], size)
-    )
-    missing_ranks, missing_nodes = next(possible, (0, 0))
-    selected = {}
-    for index, node in enumerate(nodes):
-        if missing_nodes and _has_bit(
-            sums[index + 1][missing_nodes - 1], missing_ranks - counts[node]
-        ):
-            selected[node] = counts[node]
-            missing_ranks -= counts[node]
-            missing_nodes -= 1
+        return _select_equal_nodes(ordered, permitted, candidates)
+    return _select_unequal_nodes(ordered, permitted, candidates)
+
+
+def _select_equal_nodes(
+    counts: Mapping[str, int], permitted: Sequence[int], candidates: Iterable[int]
+) -> dict[str, int]:
+    ranks_per_node = max(counts.values())
+    node_count_by_size = {number * ranks_per_node: number for number in permitted}
+    for size in candidates:
+        if size in node_count_by_size:
+            return dict(itertools.islice(counts.items(), node_count_by_size[size]))
+    return {}
+
+
+def _select_unequal_nodes(
+    counts: Mapping[str, int], permitted: Sequence[int], candidates: Iterable[int]
+) -> dict[str, int]:
+    sizes_by_node_count = _subset_sums(tuple(counts.values()))[0]
+    possible_sizes = 0
+    for number in permitted:
+        possible_sizes |= sizes_by_node_count[number]
+
+    for size in candidates:
+        if _has_bit(possible_sizes, size):
+            fewest = min(
+                number for number in permitted if _has_bit(sizes_by_node_count[number], size)
+            )
+            return _find_subset(counts, node_count=fewest, size=size)
+    return {}
+
+
+def _find_subset(counts: Mapping[str, int], *, node_count: int, size: int) -> dict[str, int]:
+    """Return the earliest ``node_count`` nodes that have exactly ``size`` ranks together."""
+    sums = _subset_sums(tuple(counts.values()))
+    selected: dict[str, int] = {}
+    missing_ranks = size
+    for index, (node, count) in enumerate(counts.items()):
+        missing_nodes = node_count - len(selected)
+        if missing_nodes == 0:
+            break
+        # Take this node if later nodes can supply the remaining ranks.
+        if _has_bit(sums[index + 1][missing_nodes - 1], missing_ranks - count):
+            selected[node] = count
+            missing_ranks -= count
     return selected
 
 
 def _by_preference(log_state: LogState, nodes: Iterable[str]) -> list[str]:
-    """Sort nodes so that those of the latest attempt come first, because they hold its snapshots and standbys."""
+    """Sort the nodes of the latest attempt first, because they hold its snapshots and standbys."""
     attempt = log_state.attempts.latest
     if attempt is None:
         return list(nodes)
-    # The nodes that were added for a failed size may be faulty, and do not hold the snapshot.
-    known = [*log_state.attempts.fallback_nodes] if attempt.has_failed_size else []
-    known += attempt.index.workers
-    known += [node for node, _ in attempt.plan.layout]
-    positions = {node: position for position, node in enumerate(dict.fromkeys(known))}
+
+    preferred: list[str] = []
+    if attempt.has_failed_size:
+        # The nodes that were added for a failed size may be faulty, and do not hold the snapshot.
+        preferred += log_state.attempts.fallback_nodes
+    preferred += attempt.index.workers
+    preferred += [node for node, _ in attempt.plan.layout]
+
+    positions = {node: position for position, node in enumerate(dict.fromkeys(preferred))}
     suspects = {failed.node for failed in log_state.attempts.size_limits.failed}
     return sorted(nodes, key=lambda node: (positions.get(node, len(positions)), node in suspects))
 
 
 @functools.lru_cache(maxsize=8)
 def _subset_sums(counts: tuple[int, ...]) -> list[list[int]]:
-    """Return a table in which bit ``s`` of ``table[i][n]`` is set if ``n`` of ``counts[i:]`` have the sum ``s``."""
+    """Return a table of the sums of all subsets.
+
+    Bit ``s`` of ``table[i][n]`` is set if ``n`` elements of ``counts[i:]`` have the sum ``s``.
+    """
     rows = [[1] + [0] * len(counts)]
     for count in reversed(counts):
         rest = rows[-1]
-        rows.append(
-            [1] + [rest[number] | rest[number - 1] << count for number in range(1, len(rest))]
-        )
+        row = [1]  # The empty subset has the sum 0.
+        for number in range(1, len(rest)):
+            with_this_count = rest[number - 1] << count
+            row.append(rest[number] | with_this_count)
+        rows.append(row)
     return rows[::-1]
 
 
@@ -140,10 +175,9 @@ def _has_bit(bits: int, position: int) -> bool:
 
 
 def last_resort(limits: SizeLimits) -> SizeLimits:
-    """Return the limits of a job that would otherwise wait, and therefore retries failures that may be transient."""
-    return msgspec.structs.replace(
-        limits, failed=tuple(failed for failed in limits.failed if failed.is_persistent)
-    )
+    """Return the limits without transient failures, for a job that would otherwise wait."""
+    persistent = tuple(failed for failed in limits.failed if failed.is_persistent)
+    return msgspec.structs.replace(limits, failed=persistent)
 
 
 def can_run(log_state: LogState, nodes: Iterable[str], broker_time: float) -> bool:
@@ -153,9 +187,11 @@ def can_run(log_state: LogState, nodes: Iterable[str], broker_time: float) -> bo
 
 
 def could_ever_run(log_state: LogState) -> bool:
-    """Return whether any permitted number of nodes like the known ones has a size that the ranks accept."""
-    assert log_state.spec is not None
-    per_node = {log_state.spec.nproc_per_node, *rank_counts(log_state, log_state.nodes).values()}
+    """Return whether any permitted number of nodes like the known nodes has a usable size."""
+    per_node = {
+        log_state.settings.nproc_per_node,
+        *rank_counts(log_state, log_state.nodes).values(),
+    }
     permitted = permitted_node_counts(log_state)
     sums = 1  # Bit `s` is set if the current number of nodes can have `s` ranks.
     possible = 0
@@ -163,6 +199,7 @@ def could_ever_run(log_state: LogState) -> bool:
         sums = functools.reduce(operator.or_, (sums << count for count in per_node))
         if number in permitted:
             possible |= sums
+
     limits = sizes.without_failures(log_state.attempts.size_limits)
     return any(
         _has_bit(possible, size) and sizes.is_usable(limits, size)
@@ -173,12 +210,12 @@ def could_ever_run(log_state: LogState) -> bool:
 def reason_against(
     log_state: LogState, counts: Mapping[str, int], limits: SizeLimits
 ) -> str | None:
-    """Return why the job cannot use all of some nodes, apart from those beyond its maximum, or None if it can."""
-    assert log_state.spec is not None
+    """Return why the job cannot use all these nodes up to its maximum, or ``None`` if it can."""
     permitted = permitted_node_counts(log_state)
     nodes = _by_preference(log_state, counts)[: permitted[-1]]
     if len(nodes) not in permitted:
-        return f"--nnodes {log_state.spec.nnodes} does not allow {format_count(len(nodes), 'node')}"
+        count = format_count(len(nodes), "node")
+        return f"--nnodes {log_state.settings.nnodes} does not allow {count}"
     return sizes.reason_against(limits, sum(counts[node] for node in nodes))
 
 
@@ -192,6 +229,13 @@ def in_rank_order(selected: Sequence[NodeReady], previous: Sequence[Member]) -> 
     by_name = {report.node: report for report in selected}
     before = list(dict.fromkeys(member.node for member in previous))
     new = sorted(by_name.keys() - before, key=natural_sort_key)
-    order = [node if node in by_name else new.pop(0) for node in before if node in by_name or new]
+
+    order = []
+    for node in before:
+        if node in by_name:
+            order.append(node)
+        elif new:
+            order.append(new.pop(0))
     nodes = [by_name[node] for node in [*order, *new]]
+    # Nodes without `--node-rank` have a negative value, and are sorted last.
     return sorted(nodes, key=lambda report: (report.node_rank < 0, report.node_rank))

@@ -1,22 +1,19 @@
-"""Decides whether an attempt in restart mode made progress, so that earlier failures no longer count against the job.
+"""Decides whether an attempt made progress, so that earlier failures no longer count.
 
 See docs/design/restart-mode.md.
 """
 
 from __future__ import annotations
 
-from reknit.services.membership.state import Attempt, StepRange
+from reknit.services.membership.attempts import Attempt, StepRange
 
+# Seconds after which an attempt has made progress if its steps cannot tell. A deadlock lasts until
+# a collective times out, so this must exceed torch's default timeouts (at most 30 minutes).
 PROGRESS_SECONDS = 3600.0
-"""Seconds after which an attempt has made progress if its steps cannot tell.
-
-A deadlock lasts until a collective times out, so this must exceed torch's default timeouts (at most
-30 minutes).
-"""
 
 
 def steps_reached(attempt: Attempt) -> StepRange | None:
-    """Return the steps that the ranks had reached when they exited, or ``None`` if no rank reported a step."""
+    """Return the steps at which the ranks exited, or ``None`` if no rank reported a step."""
     exits = [exit_ for exit_ in attempt.exits.values() if exit_.last_step >= 0]
     if not exits:
         return None

@@ -1,4 +1,4 @@
-"""Lets the nodes of a job in restart mode prepare their standbys for a planned resize, while the ranks still train.
+"""Lets nodes prepare their standbys for a planned resize while the ranks still train.
 
 1. A node joins, or an agent publishes ``node.resizing`` instead of stopping its ranks for a drain
    or a new target.
@@ -15,11 +15,12 @@ packages again.
 from __future__ import annotations
 
 import collections
-import dataclasses
 from collections.abc import Collection, Sequence
+from dataclasses import replace
 
 from reknit.events import Layout, NodePrepared, NodeReady, NodeResizing, ResizePlanned
-from reknit.services.membership.state import Attempt, ResizePlan, put
+from reknit.services.membership.attempts import Attempt, ResizePlan
+from reknit.services.membership.state import put
 
 
 def apply(attempt: Attempt, event: ResizePlanned | NodePrepared | NodeResizing) -> Attempt:
@@ -27,16 +28,21 @@ def apply(attempt: Attempt, event: ResizePlanned | NodePrepared | NodeResizing) 
     plan = attempt.plan
     if event.generation != attempt.generation:
         return attempt
+
     if isinstance(event, NodeResizing):
-        plan = dataclasses.replace(plan, requests=put(plan.requests, event.node, event.ranks))
+        plan = replace(plan, requests=put(plan.requests, event.node, event.ranks))
     elif isinstance(event, ResizePlanned):
         prepared = plan.prepared if event.layout == plan.layout else frozenset()
         plan = ResizePlan(
-            plan.requests, event.layout, prepared, event.ready, plan.announcements + 1
+            requests=plan.requests,
+            layout=event.layout,
+            prepared=prepared,
+            ready=event.ready,
+            announcements=plan.announcements + 1,
         )
     elif event.layout == plan.layout:
-        plan = dataclasses.replace(plan, prepared=plan.prepared | {event.node})
-    return dataclasses.replace(attempt, plan=plan)
+        plan = replace(plan, prepared=plan.prepared | {event.node})
+    return replace(attempt, plan=plan)
 
 
 def candidates(
@@ -46,17 +52,13 @@ def candidates(
     # A node of the plan is briefly not ready while it replaces its idle processes with standbys.
     planned = {node: ranks for node, ranks in attempt.plan.layout if node in live}
     running = collections.Counter(member.node for member in attempt.members)
-    counts = {
-        **planned,
-        **{report.node: len(report.members) for report in waiting},
-        **running,
-        **attempt.plan.requests,
-    }
+    joining = {report.node: len(report.members) for report in waiting}
+    counts = {**planned, **joining, **running, **attempt.plan.requests}
     return {node: ranks for node, ranks in counts.items() if ranks}
 
 
 def propose(attempt: Attempt, layout: Layout, run: str) -> ResizePlanned | None:
-    """Return the event that announces ``layout`` or that its nodes are prepared, unless it has been published."""
+    """Return the event that announces ``layout`` or its readiness, unless it was published."""
     plan = attempt.plan
     is_prepared = layout == plan.layout and plan.prepared >= {node for node, _ in layout}
     ready = is_prepared if layout else bool(plan.requests)

@@ -1,12 +1,12 @@
-"""Learns at which world sizes a job in restart mode can run, from its ranks' reports and from their failures.
+"""Determines the world sizes at which a job can run, from its ranks' reports and failures.
 
 All functions are pure. See docs/design/resizing.md.
 """
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 
 import msgspec
 
@@ -26,16 +26,15 @@ from reknit.events import (
 )
 from reknit.job.run import sizes
 from reknit.job.run.retries import MIN_WORK, retry_pause, retry_period
-from reknit.services.membership.admission import target_worker_counts
-from reknit.services.membership.state import Attempt, Attempts, LogState
+from reknit.services.membership.attempts import Attempt, Attempts
+from reknit.services.membership.state import LogState
+from reknit.services.membership.targets import target_worker_counts
 
 from . import node_selection
 
+# Seconds for which the job avoids a failed size. This exceeds the default ``join_timeout``, so that
+# a wait can end.
 MIN_BACKOFF = 900.0
-"""Seconds for which the job avoids a failed size.
-
-This exceeds the default ``join_timeout``, so that a wait can end.
-"""
 _MAX_BACKOFF = 86_400.0
 _BACKOFF_FACTOR = 3.0  # The backoff is this multiple of the time since the first failure.
 # A script without `State` that has run collectives for longer is assumed to have trained.
@@ -49,6 +48,7 @@ def apply(attempts: Attempts, event: Event, run: str) -> Attempts:
     attempt = attempts.latest
     if attempt is None:
         return attempts
+
     limits = sizes.limits_after(attempts.size_limits, event, run)
     match event:
         case UsableSizesReported(generation=attempt.generation) if event.run == run:
@@ -56,10 +56,10 @@ def apply(attempts: Attempts, event: Event, run: str) -> Attempts:
         case MilestoneReached(generation=attempt.generation, milestone="restore") if (
             event.run == run
         ):
-            attempt = dataclasses.replace(attempt, restored_step=event.step)
-            attempts = dataclasses.replace(attempts, uses_state=True)
+            attempt = replace(attempt, restored_step=event.step)
+            attempts = replace(attempts, uses_state=True)
         case SizeLimited(generation=attempt.generation) if event.run == run:
-            attempt = dataclasses.replace(
+            attempt = replace(
                 attempt, limited=event, limit_announcements=attempt.limit_announcements + 1
             )
         case JobScaled(alert=""):
@@ -69,33 +69,30 @@ def apply(attempts: Attempts, event: Event, run: str) -> Attempts:
             # Only an attempt can show whether the operator has removed the restriction.
             if attempts.awaiting:
                 limits = msgspec.structs.replace(limits, reports=())
+
     if attempt is attempts.latest and limits is attempts.size_limits:
         return attempts
-    return dataclasses.replace(attempts, latest=attempt, size_limits=limits)
+    return replace(attempts, latest=attempt, size_limits=limits)
 
 
 def _after_report(attempt: Attempt, report: UsableSizesReported) -> Attempt:
     if report.usable is None or not report.excludes(len(attempt.members)):
         return attempt
     reason = sizes.describe_unusable(report.usable, len(attempt.members))
-    attempt = dataclasses.replace(attempt, rejection=reason)
-    # The report does not explain the loss of a node.
-    return (
-        attempt
-        if attempt.failure is not None or attempt.lost
-        else dataclasses.replace(attempt, planned=reason)
-    )
+    return replace(attempt.explained_by(reason), rejection=reason)
 
 
 def _has_script_failed(attempt: Attempt) -> bool:
-    return attempt.has_failed and not attempt.lost and not attempt.planned
+    if attempt.lost or attempt.planned:
+        return False
+    return attempt.has_failed
 
 
 def _has_trained(attempts: Attempts, attempt: Attempt) -> bool:
     if not attempts.uses_state:
-        return attempt.worked_seconds >= (
-            _SETUP_SECONDS if _has_script_failed(attempt) else MIN_WORK
-        )
+        min_seconds = _SETUP_SECONDS if _has_script_failed(attempt) else MIN_WORK
+        return attempt.worked_seconds >= min_seconds
+
     restored = attempt.restored_step
     if restored is None:
         return False
@@ -105,79 +102,75 @@ def _has_trained(attempts: Attempts, attempt: Attempt) -> bool:
     )
 
 
-def _present_nodes(log_state: LogState) -> list[str]:
-    staying = {
-        name for name, node in log_state.nodes.items() if not node.left and not node.draining
-    }
-    return sorted(staying - log_state.attempts.dead_agents - log_state.attempts.unhealthy)
-
-
 def _with_saved_size(log_state: LogState) -> Attempts:
     """Make the size of the resumed checkpoint the first fallback, if the nodes allow it.
 
     The job never waits for that size, because a broken script would then time out and be requeued
     without an end.
     """
-    assert log_state.spec is not None
     attempts = log_state.attempts
-    size = log_state.spec.resume_size
+    size = log_state.settings.resume_size
     if size is None or attempts.size_limits.fallback is not None:
         return attempts
-    counts = node_selection.rank_counts(log_state, _present_nodes(log_state))
+
+    counts = node_selection.rank_counts(log_state, sorted(log_state.healthy_nodes))
     nodes = node_selection.select_size(log_state, counts, [size])
     if not nodes:
         return attempts
     limits = msgspec.structs.replace(attempts.size_limits, fallback=size)
     # Only `State` writes checkpoints, so the duration of a long setup must not count as training.
-    return dataclasses.replace(
-        attempts, size_limits=limits, fallback_nodes=tuple(nodes), uses_state=True
-    )
+    return replace(attempts, size_limits=limits, fallback_nodes=tuple(nodes), uses_state=True)
 
 
 def record_end(log_state: LogState, attempt: Attempt) -> Attempts:
-    """Make the size of an attempt that has ended the fallback if it has trained, or is the first that did not fail."""
+    """Make an ended attempt's size the fallback if it trained, or was the first not to fail."""
     attempts = _with_saved_size(log_state)
+    if attempt.rejection is not None:
+        return attempts
     is_first = attempts.size_limits.fallback is None and not _has_script_failed(attempt)
-    if attempt.rejection is None and (is_first or _has_trained(attempts, attempt)):
+    if is_first or _has_trained(attempts, attempt):
         return _with_fallback(attempts, attempt)
     return attempts
 
 
 def inherit(attempts: Attempts, attempt: Attempt, world: WorldChanged) -> Attempts:
-    """Adopt the limits of an attempt from an earlier event log, and assume that it has trained unless they deny it."""
+    """Adopt the limits of an attempt from an earlier event log.
+
+    The attempt is assumed to have trained, unless the limits exclude its size.
+    """
     limits = sizes.limits_after(attempts.size_limits, world, world.run)
-    attempts = dataclasses.replace(attempts, size_limits=limits)
-    return (
-        _with_fallback(attempts, attempt)
-        if sizes.is_usable(limits, len(attempt.members))
-        else attempts
-    )
+    attempts = replace(attempts, size_limits=limits)
+    if sizes.is_usable(limits, len(attempt.members)):
+        return _with_fallback(attempts, attempt)
+    return attempts
 
 
 def _with_fallback(attempts: Attempts, attempt: Attempt) -> Attempts:
     """Make the size of an attempt the one to which the job returns."""
     size = len(attempt.members)
-    failed = tuple(one for one in attempts.size_limits.failed if one.size != size)
+    failed = tuple(entry for entry in attempts.size_limits.failed if entry.size != size)
     limits = msgspec.structs.replace(attempts.size_limits, fallback=size, failed=failed)
     nodes = tuple(dict.fromkeys(member.node for member in attempt.members))
-    return dataclasses.replace(attempts, size_limits=limits, fallback_nodes=nodes)
+    return replace(attempts, size_limits=limits, fallback_nodes=nodes)
 
 
 def blame_size(
     log_state: LogState, attempt: Attempt, failure: WorkerFailed, *, would_end_run: bool
 ) -> LogState | None:
-    """Count a failure against the attempt's world size, or return None if it counts against the script or a node."""
+    """Count a failure against the attempt's size, or return ``None`` if it has another cause."""
     attempts = log_state.attempts
     if not _may_have_caused(attempts, attempt, failure, would_end_run=would_end_run):
         return None
-    blamed = dataclasses.replace(
+    blamed = replace(
         log_state, attempts=_record_failure(attempts, attempt, failure, log_state.clock)
     )
+    if not _may_have_trained(attempts, attempt):
+        return blamed
+
     # Uncertain evidence justifies an attempt at another size, but not a wait for nodes.
-    can_resize = log_state.scaled is not None or has_alternative(
-        blamed, _present_nodes(blamed), blamed.clock
-    )
-    return blamed if can_resize or not _may_have_trained(attempts, attempt) else None
+    if log_state.scaled is not None or has_alternative(blamed, blamed.healthy_nodes, blamed.clock):
+        return blamed
+    return None
 
 
 def _may_have_trained(attempts: Attempts, attempt: Attempt) -> bool:
@@ -189,13 +182,9 @@ def _may_have_caused(
 ) -> bool:
     limits = sizes.without_temporary(attempts.size_limits)
     size = len(attempt.members)
-    if (
-        limits.fallback is None
-        or limits.fallback == size
-        or not sizes.is_usable(limits, limits.fallback)
-    ):
+    if limits.fallback is None or limits.fallback == size:
         return False
-    if attempt.lost:
+    if attempt.lost or not sizes.is_usable(limits, limits.fallback):
         return False
     if would_end_run or not sizes.is_usable(limits, size):
         return True
@@ -210,26 +199,30 @@ def _record_failure(
 ) -> Attempts:
     """Make the job avoid the size of a failed attempt. ``now`` is on the broker's clock."""
     size = len(attempt.members)
-    failed = {one.size: one for one in attempts.size_limits.failed}
-    earlier = failed.get(size)
-    count = 1 if earlier is None else earlier.count + 1
-    first_at = now if earlier is None else earlier.first_at
-    outlasts_outage = count > 1 and now - first_at >= retry_period(attempts.worked_seconds)
+    failed = {entry.size: entry for entry in attempts.size_limits.failed}
     node = None if failure.unattributed else attempt.members[failure.rank].node
-    if earlier is not None and earlier.node != node:
-        node = None
-    failed[size] = FailedSize(
-        size, failure.error, node, count, first_at, failure.fatal or outlasts_outage
-    )
+    count = 1
+    first_at = now
+    is_persistent = failure.fatal
+    if earlier := failed.get(size):
+        count += earlier.count
+        first_at = earlier.first_at
+        if earlier.node != node:
+            node = None
+        if now - first_at >= retry_period(attempts.worked_seconds):
+            is_persistent = True  # The failure has lasted longer than an outage would.
+    failed[size] = FailedSize(size, failure.error, node, count, first_at, is_persistent)
+
     backoff = min(max(_BACKOFF_FACTOR * (now - first_at), MIN_BACKOFF), _MAX_BACKOFF)
     # The attempt has not trained, so the position of a stream does not tie the job to this size.
     limits = sizes.without_temporary(attempts.size_limits)
     # All sizes share the backoff. Otherwise, the first could expire before the last has failed,
     # without an end.
     limits = msgspec.structs.replace(limits, failed=tuple(failed.values()), retry_at=now + backoff)
+
     pause = retry_pause(count, attempts.worked_seconds)
-    attempt = dataclasses.replace(attempt, has_failed_size=True, retry_pause=pause)
-    return dataclasses.replace(attempts, latest=attempt, size_limits=limits)
+    attempt = replace(attempt, has_failed_size=True, retry_pause=pause)
+    return replace(attempts, latest=attempt, size_limits=limits)
 
 
 def select_next(
@@ -243,40 +236,43 @@ def select_next(
     counts = node_selection.rank_counts(log_state, ready)
     if not has_alternative(log_state, live, broker_time):
         return node_selection.select(log_state, counts, node_selection.last_resort(limits))
+    if selected := _select_fallback(log_state, counts, limits):
+        return selected
+    return node_selection.select(log_state, counts, limits)
+
+
+def _select_fallback(
+    log_state: LogState, counts: Mapping[str, int], limits: SizeLimits
+) -> dict[str, int]:
+    """Return the nodes for the fallback size, if the latest attempt has failed for its size."""
     previous = log_state.attempts.latest
-    selected: dict[str, int] = {}
-    if (
-        previous is not None
-        and previous.has_failed_size
-        and limits.failed
-        and limits.fallback is not None
-    ):
-        selected = node_selection.select_size(log_state, counts, [limits.fallback])
-    return selected or node_selection.select(log_state, counts, limits)
+    if previous is None or not previous.has_failed_size:
+        return {}
+    if limits.fallback is None or not limits.failed:
+        return {}
+    return node_selection.select_size(log_state, counts, [limits.fallback])
 
 
 def has_alternative(log_state: LogState, nodes: Iterable[str], broker_time: float) -> bool:
     """Return whether some of these nodes give a usable size at which the ranks have not failed."""
     limits = sizes.in_effect(log_state.attempts.size_limits, broker_time)
-    return bool(
-        node_selection.select(
-            log_state, node_selection.rank_counts(log_state, sorted(nodes)), limits
-        )
-    )
+    counts = node_selection.rank_counts(log_state, sorted(nodes))
+    return bool(node_selection.select(log_state, counts, limits))
 
 
 def failed_end(log_state: LogState) -> JobFinished | None:
     """Return the event that ends a run whose ranks reject every size that ``--nnodes`` permits."""
-    assert log_state.spec is not None
     attempt = log_state.attempts.latest
-    if attempt is None or attempt.rejection is None or node_selection.could_ever_run(log_state):
+    if attempt is None or attempt.rejection is None:
         return None
-    if log_state.targets and sizes.is_usable(
-        log_state.attempts.size_limits, sum(log_state.targets.values())
-    ):
+    if node_selection.could_ever_run(log_state):
+        return None
+    target_size = sum(log_state.targets.values())
+    if log_state.targets and sizes.is_usable(log_state.attempts.size_limits, target_size):
         return None  # The agents are changing their numbers of ranks.
+
     advice = (
-        f"--nnodes {log_state.spec.nnodes} allows no usable size, so change --nnodes or "
+        f"--nnodes {log_state.settings.nnodes} allows no usable size, so change --nnodes or "
         "--nproc-per-node"
     )
     return JobFinished(run=log_state.run, outcome="failed", reason=f"{attempt.rejection}; {advice}")
@@ -290,7 +286,7 @@ def announce_limit(
     *,
     may_grow: bool,
 ) -> SizeLimited | None:
-    """Return the event that explains why a running job keeps its size, unless it has been published.
+    """Return the event that explains why a running job keeps its size, unless it was published.
 
     Args:
         log_state: The state of the job.
@@ -300,21 +296,42 @@ def announce_limit(
         may_grow: Whether a restart for further nodes would pay now.
     """
     size = len(attempt.members)
-    lasting = sizes.without_temporary(limits)
-    reason = None
-    is_deferred = False
     if log_state.scaled is not None:
-        is_rounded = size != log_state.scaled and size == sum(log_state.targets.values())
-        if is_rounded and (cause := sizes.reason_against(limits, log_state.scaled)):
-            reason = f"running {format_count(size, 'rank')} instead of {log_state.scaled}: {cause}"
+        reason = _describe_rounding(log_state, size, log_state.scaled, limits)
         is_deferred = target_worker_counts(log_state, lift_temporary=True) != log_state.targets
-    elif spares := counts.keys() - attempt.nodes:
-        is_largest = sum(node_selection.select(log_state, counts, limits).values()) <= size
-        if is_largest and (cause := node_selection.reason_against(log_state, counts, limits)):
-            reason = f"keeping {format_count(len(spares), 'spare node')}: {cause}"
-            is_deferred = (
-                may_grow and sum(node_selection.select(log_state, counts, lasting).values()) > size
-            )
-    announced = attempt.limited or SizeLimited(log_state.run, attempt.generation, None)
+    else:
+        reason = _describe_spares(log_state, attempt, counts, limits)
+        is_deferred = False
+        if reason is not None and may_grow:
+            is_deferred = _largest_size(log_state, counts, sizes.without_temporary(limits)) > size
+
+    announced = attempt.limited
+    if announced is None:
+        announced = SizeLimited(log_state.run, attempt.generation, reason=None)
     limited = SizeLimited(log_state.run, attempt.generation, reason, is_deferred)
     return None if limited == announced else limited
+
+
+def _describe_rounding(
+    log_state: LogState, size: int, requested: int, limits: SizeLimits
+) -> str | None:
+    if size == requested or size != sum(log_state.targets.values()):
+        return None
+    if cause := sizes.reason_against(limits, requested):
+        return f"running {format_count(size, 'rank')} instead of {requested}: {cause}"
+    return None
+
+
+def _describe_spares(
+    log_state: LogState, attempt: Attempt, counts: Mapping[str, int], limits: SizeLimits
+) -> str | None:
+    spares = counts.keys() - attempt.nodes
+    if not spares or _largest_size(log_state, counts, limits) > len(attempt.members):
+        return None
+    if cause := node_selection.reason_against(log_state, counts, limits):
+        return f"keeping {format_count(len(spares), 'spare node')}: {cause}"
+    return None
+
+
+def _largest_size(log_state: LogState, counts: Mapping[str, int], limits: SizeLimits) -> int:
+    return sum(node_selection.select(log_state, counts, limits).values())

@@ -1,46 +1,53 @@
-"""Checks that a worker has the same run configuration, numerics, dataset and script as the rest of the job."""
+"""Checks that a worker has the job's run configuration, numerics, dataset and script.
+
+Each check returns a description of the first difference, or ``None`` if there is none.
+"""
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Collection, Sequence
 from itertools import zip_longest
 
 from reknit.events import Content, Terms, WorkerRegistered
 from reknit.job.sampling.dataset_content import find_differences
-from reknit.services.membership.admission import may_start
-from reknit.services.membership.state import LocalObservations, LogState, Worker, WorkerIncarnation
+from reknit.services.membership.participants import Worker, WorkerIncarnation
+from reknit.services.membership.state import LocalObservations, LogState
 
-# ---------------------------------------------------------------------------------------------------- Run configuration
+from .admission import may_start, nodes_of
+
+# -------------------------------------------------------------------------------- Run configuration
 
 
-_PLAIN = (
-    *(
-        "slots",
-        "micro_batch",
-        "samples",
-        "epochs",
-        "seed",
-        "transport",
-        "order",
-        "left_out",
-        "batches",
-        "most",
-    ),
-    *("accumulate", "block_size", "gradient_dtype"),
+# The fields of `Terms` whose values are shown if they differ.
+_PLAIN_FIELDS = (
+    "slots",
+    "micro_batch",
+    "samples",
+    "epochs",
+    "seed",
+    "transport",
+    "order",
+    "left_out",
+    "batches",
+    "most",
+    "accumulate",
+    "block_size",
+    "gradient_dtype",
 )
+# The numerics that follow from a worker's accelerator model and from the instruction set of its
+# host CPU.
 _HARDWARE = ("device_model", "machine", "cpu_capability", "nnpack")
-"""The numerics that follow from a worker's accelerator model and from the instruction set of its
-host CPU.
-"""
 
 
-def configuration_difference(job: Terms, worker: Terms) -> str:
-    """Describe the first configuration difference that prevents a worker from joining; empty if there is none."""
-    for name in _PLAIN:
+def configuration_difference(job: Terms, worker: Terms) -> str | None:
+    """Describe the first configuration difference that prevents a worker from joining."""
+    for name in _PLAIN_FIELDS:
         ours = getattr(job, name)
         theirs = getattr(worker, name)
         if ours != theirs:
             return f"{name} differs: the job has {ours}, this worker has {theirs}"
+
     if job.drawn != worker.drawn and job.order == "stream":
         return (
             "the stream starts with different samples on this worker. Check for different files, "
@@ -56,13 +63,13 @@ def configuration_difference(job: Terms, worker: Terms) -> str:
     return _verification_difference(job, worker)
 
 
-def _verification_difference(job: Terms, worker: Terms) -> str:
-    """Describe why a worker's weights cannot be compared with those of the job; empty if nothing prevents it."""
+def _verification_difference(job: Terms, worker: Terms) -> str | None:
+    """Describe why a worker's weights cannot be compared with those of the job."""
     if job.verify != worker.verify:
-        job_mode, worker_mode = ("on" if terms.verify else "off" for terms in (job, worker))
-        return (
-            f"verify_weights differs: the job has it {job_mode}, this worker has it {worker_mode}"
-        )
+        if job.verify:
+            return "verify_weights differs: the job has it on, this worker has it off"
+        return "verify_weights differs: the job has it off, this worker has it on"
+
     ours = job.numerics.get("device")
     theirs = worker.numerics.get("device")
     # The digest of the weights is computed differently on an accelerator.
@@ -71,33 +78,31 @@ def _verification_difference(job: Terms, worker: Terms) -> str:
             f"the device type differs: the job has {ours}, this worker has {theirs}. Weights on "
             "different device types cannot be compared."
         )
-    return ""
+    return None
 
 
-def forbidden_numerics_difference(job: Terms, worker: Terms) -> str:
-    """Describe a difference in numerics for which `--numerics strict` rejects a worker; empty if there is none.
+def forbidden_numerics_difference(job: Terms, worker: Terms) -> str | None:
+    """Describe a difference in numerics for which `--numerics strict` rejects a worker.
 
     A run with nondeterministic kernels is not bitwise reproducible on any hardware, so its hardware
     may differ.
     """
-    deterministic = job.deterministic_kernels or worker.deterministic_kernels
-    return numerics_difference(job, worker, ignored=() if deterministic else _HARDWARE)
+    if job.deterministic_kernels or worker.deterministic_kernels:
+        return numerics_difference(job, worker)
+    return numerics_difference(job, worker, ignored=_HARDWARE)
 
 
-def numerics_difference(job: Terms, worker: Terms, *, ignored: Collection[str] = ()) -> str:
-    """Describe a difference between a worker's numerical settings and the job's, or return an empty string.
-
-    Such a difference could prevent bitwise identical results.
-    """
+def numerics_difference(job: Terms, worker: Terms, *, ignored: Collection[str] = ()) -> str | None:
+    """Describe a difference in numerical settings that could prevent bitwise identical results."""
     for name in sorted(job.numerics.keys() | worker.numerics.keys()):
         ours = job.numerics.get(name, "nothing")
         theirs = worker.numerics.get(name, "nothing")
         if ours != theirs and name not in ignored:
             return f"numerics.{name} differs: the job has {ours}, this worker has {theirs}"
-    return ""
+    return None
 
 
-def _describe_tensor_difference(ours: tuple[str, ...], theirs: tuple[str, ...]) -> str:
+def _describe_tensor_difference(ours: tuple[str, ...], theirs: tuple[str, ...]) -> str | None:
     """Describe the first difference between the job's list of model tensors and a worker's list.
 
     The order of the tensors matters, because it defines the layout of the all-reduce.
@@ -118,10 +123,10 @@ def _describe_tensor_difference(ours: tuple[str, ...], theirs: tuple[str, ...]) 
         return (
             f"tensor {index} differs: the job has '{job_tensor}', this worker has '{other_tensor}'"
         )
-    return ""
+    return None
 
 
-# --------------------------------------------------------------------------------------------------- Dataset and script
+# ------------------------------------------------------------------------------- Dataset and script
 # Before a ring starts, the majority of workers defines the run's dataset; a tie goes to the
 # earliest worker. A worker that joins later is compared with a current member.
 #
@@ -130,113 +135,123 @@ def _describe_tensor_difference(ours: tuple[str, ...], theirs: tuple[str, ...]) 
 # with the version that the same node ran before, or with a version on which several nodes agree.
 
 
-_LISTED = 4
+_MAX_SAMPLES = 4  # The maximum number of samples that a message lists.
 
 
 def mismatched_workers(
     log_state: LogState, local: LocalObservations, now: float
 ) -> dict[WorkerIncarnation, str]:
-    """Return the workers to reject at the start of training because their dataset differs, each with the reason."""
+    """Return the workers to reject for their dataset before training, each with the reason."""
     if log_state.has_ring or log_state.has_committed:
         return {}
-    present = sorted(
-        (w for w in log_state.workers.values() if w.key not in log_state.endings),
-        key=lambda w: w.seq,
-    )
-    return minority_datasets(present) if may_start(log_state, local, present, now) else {}
+    present = sorted(log_state.live_workers, key=lambda worker: worker.seq)
+    if not may_start(log_state, local, present, now):
+        return {}
+    return minority_datasets(present)
 
 
 def minority_datasets(workers: Sequence[Worker]) -> dict[WorkerIncarnation, str]:
     """Return the workers whose dataset differs from the majority's, each with the reason."""
     groups: list[list[Worker]] = []
     for worker in workers:
-        alike = next(
-            (g for g in groups if find_differences(g[0].content, worker.content) is None), None
-        )
-        if alike is None:
-            groups.append([worker])
+        for group in groups:
+            if find_differences(group[0].content, worker.content) is None:
+                group.append(worker)
+                break
         else:
-            alike.append(worker)
+            groups.append([worker])
     if len(groups) < 2:
         return {}
+
     majority = max(groups, key=len)
+    groups.remove(majority)
     return {
-        w.key: _describe_dataset_difference(majority[0], w)
-        for group in groups
-        if group is not majority
-        for w in group
+        worker.key: _describe_dataset_difference(majority[0], worker.content)
+        for worker in itertools.chain.from_iterable(groups)
     }
 
 
-def dataset_difference(log_state: LogState, event: WorkerRegistered) -> str:
-    """Describe how a joining worker's dataset differs from that of a started run; empty if it matches."""
+def dataset_difference(log_state: LogState, event: WorkerRegistered) -> str | None:
+    """Describe how a joining worker's dataset differs from that of a run that has started."""
     if not log_state.has_committed and not log_state.has_ring:
-        return ""
-    present = sorted(
-        (w for w in log_state.workers.values() if w.key in log_state.member_keys),
-        key=lambda w: w.seq,
-    )
-    known = next((w for w in present if w.content.samples and w.worker != event.worker), None)
-    if known is None or find_differences(known.content, event.terms.content) is None:
-        return ""
-    return _describe_dataset_difference(
-        known, Worker(event.worker, 0, "", 0, "", content=event.terms.content)
-    )
+        return None
+    members = [
+        worker for worker in log_state.workers.values() if worker.key in log_state.member_keys
+    ]
+    peers = [
+        worker for worker in members if worker.content.samples and worker.worker != event.worker
+    ]
+    if not peers:
+        return None
+
+    reference = min(peers, key=lambda worker: worker.seq)
+    if find_differences(reference.content, event.terms.content) is None:
+        return None
+    return _describe_dataset_difference(reference, event.terms.content)
 
 
 def dataset_fingerprint(log_state: LogState) -> Content:
-    """Return the fingerprint of the job's dataset, which is used to detect changed data when the run is resumed."""
-    present = (
-        w
-        for w in log_state.workers.values()
-        if w.key not in log_state.refusals and w.content.samples
-    )
-    return (
-        next(present, Worker("", 0, "", 0, "")).content
-        if log_state.has_committed
-        else log_state.content
-    )
+    """Return the fingerprint of the job's dataset, with which a resumed run detects changes."""
+    if not log_state.has_committed:
+        return log_state.content
+    for worker in log_state.workers.values():
+        if worker.key not in log_state.refusals and worker.content.samples:
+            return worker.content
+    return Content()
 
 
-def dataset_change(log_state: LogState, event: WorkerRegistered) -> str:
-    """Describe how the first worker's dataset differs from that of the resumed run; empty if it matches."""
-    which = find_differences(log_state.content, event.terms.content)
-    if which is None:
-        return ""
+def dataset_change(log_state: LogState, event: WorkerRegistered) -> str | None:
+    """Describe how the first worker's dataset differs from that of the resumed run."""
+    indices = find_differences(log_state.content, event.terms.content)
+    if indices is None:
+        return None
     return (
         "the dataset has changed since the run was interrupted (different content in "
-        f"{_samples(which)})"
+        f"{_format_samples(indices)})"
     )
 
 
-def script_difference(log_state: LogState, event: WorkerRegistered) -> str:
-    """Describe the first source file in which a joining worker differs from the others; empty if there is none."""
-    for place, (name, digest) in enumerate(event.terms.code.items()):
-        known = [(w.node, w.code[name]) for w in log_state.workers.values() if name in w.code]
-        on_node = {text for node, text in known if node == event.node}
-        agreed = (
-            {text for _, text in known}
-            if place == 0 or len({node for node, _ in known}) > 1
-            else set()
-        )
-        reference = on_node or (agreed if len(agreed) == 1 else set())
-        if reference and digest not in reference:
+def script_difference(log_state: LogState, event: WorkerRegistered) -> str | None:
+    """Describe the first source file in which a joining worker differs from its peers."""
+    for position, (name, digest) in enumerate(event.terms.code.items()):
+        expected = _expected_digests(log_state, event.node, name, is_script=position == 0)
+        if expected and digest not in expected:
             return (
                 f"{name} differs from the other workers' copy: it was edited during the run or "
                 "not copied to this node"
             )
-    return ""
+    return None
 
 
-def _describe_dataset_difference(reference: Worker, other: Worker) -> str:
-    what = _samples(find_differences(reference.content, other.content) or ())
+def _expected_digests(log_state: LogState, node: str, name: str, *, is_script: bool) -> set[str]:
+    """Return the versions of a source file that a node may run; empty if any is acceptable."""
+    workers = [worker for worker in log_state.workers.values() if name in worker.code]
+    on_node = {worker.code[name] for worker in workers if worker.node == node}
+    if on_node:
+        return on_node
+
+    digests = {worker.code[name] for worker in workers}
+    is_shared = is_script or len(nodes_of(workers)) > 1
+    if is_shared and len(digests) == 1:
+        return digests
+    return set()
+
+
+def _describe_dataset_difference(reference: Worker, content: Content) -> str:
+    samples = _format_samples(find_differences(reference.content, content))
     return (
-        f"its data or labels differ from those of {reference.worker} in {what} of the dataset. "
+        f"its data or labels differ from those of {reference.worker} in {samples} of the dataset. "
         "Check for different files or file order, an unseeded split (see --seed), and values "
         "from hash() or a set."
     )
 
 
-def _samples(which: Sequence[int]) -> str:
-    named = ", ".join(map(str, which[:_LISTED])) + (", …" if len(which) > _LISTED else "")
-    return f"sample{'s' if len(which) > 1 else ''} {named}" if which else "some samples"
+def _format_samples(indices: Sequence[int] | None) -> str:
+    if not indices:
+        return "some samples"
+    if len(indices) == 1:
+        return f"sample {indices[0]}"
+    listed = ", ".join(map(str, indices[:_MAX_SAMPLES]))
+    if len(indices) > _MAX_SAMPLES:
+        listed += ", …"
+    return f"samples {listed}"

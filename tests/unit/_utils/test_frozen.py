@@ -8,7 +8,8 @@ import pytest
 
 from reknit._utils import frozen
 from reknit.events import Member, WorldChanged
-from reknit.services.membership.state import Attempt, LogState
+from reknit.services.membership.attempts import Attempt
+from reknit.services.membership.state import LogState
 
 MEMBERS = (Member("a-0", 1, "a", 2, "h:1"),)
 

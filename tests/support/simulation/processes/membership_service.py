@@ -20,7 +20,8 @@ from reknit.bus.service_runner.reducer_types import (
     Tick,
 )
 from reknit.events import NodeHeartbeat, WorkerHeartbeat, kind_of
-from reknit.services.membership.decide import PROBE_DELAYS, PROBE_TIMEOUT, TcpProbe, decide
+from reknit.services.membership.decide import decide
+from reknit.services.membership.probes import PROBE_DELAYS, PROBE_TIMEOUT, TcpProbe
 from reknit.services.membership.state import MembershipState
 
 from .broker import Broker

@@ -7,7 +7,7 @@ from __future__ import annotations
 import pytest
 
 from reknit.events import WorkerDying, WorkerExited
-from reknit.services.membership.failure_detector import BURST, BURST_EACH, MAX_BURST
+from reknit.services.membership.ring.failure_batching import BURST, BURST_EACH, MAX_BURST
 from support.membership.fake_cluster import FakeCluster
 
 SOON = 0.06

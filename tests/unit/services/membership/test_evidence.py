@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from reknit.events import Evidence
-from reknit.services.membership.failure_detector import KINDS, is_conclusive, make_evidence
+from reknit.services.membership.evidence import KINDS, is_conclusive, make_evidence
 
 INCONCLUSIVE = [s for s, k in KINDS.items() if not k.certain]
 CERTAIN = [s for s, k in KINDS.items() if k.certain]

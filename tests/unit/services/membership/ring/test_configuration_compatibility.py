@@ -28,7 +28,7 @@ JOB = Terms(
 )
 
 ROWS: list[tuple[dict[str, Any], str]] = [
-    ({}, ""),
+    ({}, None),
     ({"slots": 4}, "slots differs: the job has 8, this worker has 4"),
     ({"micro_batch": 5}, "micro_batch differs: the job has 4, this worker has 5"),
     ({"samples": 99}, "samples differs: the job has 100, this worker has 99"),
@@ -119,8 +119,8 @@ def test_hardware_may_differ_only_when_kernels_are_nondeterministic(
     worker = msgspec.structs.replace(
         JOB, numerics=ON_GPU | changes, deterministic_kernels=deterministic[1]
     )
-    assert configuration_difference(job, worker) == ""
-    assert forbidden_numerics_difference(job, worker).partition(" ")[0] == forbidden
+    assert configuration_difference(job, worker) is None
+    assert (forbidden_numerics_difference(job, worker) or "").partition(" ")[0] == forbidden
     assert numerics_difference(job, worker), "the run must be marked as not bitwise reproducible"
 
 

@@ -241,7 +241,7 @@ def test_lease_worker_failures_end_run_only_at_restart_limit() -> None:
         cluster.run(1.0)
     assert cluster.end is not None
     assert "restart limit exceeded" in cluster.end.reason
-    assert not cluster.services[0].view.log_state.dampers
+    assert not cluster.services[0].view.log_state.node_histories
 
 
 def test_script_failure_after_lease_fails_run_immediately() -> None:

@@ -12,13 +12,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from reknit.events import Member, NodeQuarantined
-from reknit.services.membership.ring.ring_order import (
-    MAX_TRIES,
-    TRIES,
-    order_without,
-    surviving_partition,
-)
-from reknit.services.membership.state import Link, LinkHistory, Worker, ring_links
+from reknit.services.membership.link_history import Link, LinkHistory, ring_links
+from reknit.services.membership.participants import Worker
+from reknit.services.membership.ring.order import order_without
+from reknit.services.membership.ring.partitions import MAX_TRIES, TRIES, surviving_partition
 from support.membership.fake_cluster import FakeCluster
 
 

@@ -42,68 +42,70 @@ def test_quarantine_doubles_up_to_limit(number: int, seconds: float) -> None:
 
 
 def test_fourth_rejoin_triggers_backoff() -> None:
-    damper = NodeFailureHistory()
+    history = NodeFailureHistory()
     for at in (10.0, 20.0, 30.0):
-        damper = rejoined(damper, at)
-        assert active_quarantine(damper, at) is None
-    damper = rejoined(damper, 40.0)
-    found = active_quarantine(damper, 40.0)
+        history = rejoined(history, at)
+        assert active_quarantine(history, at) is None
+    history = rejoined(history, 40.0)
+    found = active_quarantine(history, 40.0)
     assert found is not None
     assert (found.kind, found.until, found.seconds, found.count) == ("flapping", 45.0, 5.0, 4)
     assert found.reason == "rejoined 4 times; backing off for 5 s"
-    assert active_quarantine(damper, 44.999) is not None
-    assert active_quarantine(damper, 45.0) is None
+    assert active_quarantine(history, 44.999) is not None
+    assert active_quarantine(history, 45.0) is None
 
 
 def test_flap_count_decays_over_time() -> None:
-    damper = NodeFailureHistory()
+    history = NodeFailureHistory()
     for at in range(6):
-        damper = rejoined(damper, float(at))
-    assert damper.flaps == 6
-    assert rejoined(damper, 5.0 + 59.0).flaps == 7
-    assert rejoined(damper, 5.0 + 61.0).flaps == 6
-    assert rejoined(damper, 5.0 + 3 * 60.0).flaps == 4
-    assert rejoined(damper, 5.0 + 3600.0).flaps == 1, "the flap count must decay completely"
-    assert rejoined(damper, 5.0 + 3600.0).rejoins == 7, "the total number of rejoins must not decay"
+        history = rejoined(history, float(at))
+    assert history.flaps == 6
+    assert rejoined(history, 5.0 + 59.0).flaps == 7
+    assert rejoined(history, 5.0 + 61.0).flaps == 6
+    assert rejoined(history, 5.0 + 3 * 60.0).flaps == 4
+    assert rejoined(history, 5.0 + 3600.0).flaps == 1, "the flap count must decay completely"
+    assert rejoined(history, 5.0 + 3600.0).rejoins == 7, (
+        "the total number of rejoins must not decay"
+    )
 
 
 def test_workers_rejoining_together_count_as_one_flap() -> None:
-    damper = record_worker_rejoin(
+    history = record_worker_rejoin(
         record_worker_rejoin(record_worker_rejoin(NodeFailureHistory(), 10.0), 10.1), 11.9
     )
-    assert damper.rejoins == 1
-    assert record_worker_rejoin(damper, 13.0).rejoins == 2
+    assert history.rejoins == 1
+    assert record_worker_rejoin(history, 13.0).rejoins == 2
 
 
 def test_flapping_during_backoff_never_shortens_it() -> None:
-    damper = NodeFailureHistory()
+    history = NodeFailureHistory()
     ends = []
     for i in range(12):
-        damper = rejoined(damper, i * 0.5)
-        ends.append(damper.backoff_until)
+        history = rejoined(history, i * 0.5)
+        ends.append(history.backoff_until)
     assert ends == sorted(ends)
-    assert damper.backoff_until == 11 * 0.5 + 60.0
+    assert history.backoff_until == 11 * 0.5 + 60.0
 
 
 def test_three_failures_quarantine_node_temporarily() -> None:
-    dampers = failed(failed({}, "bad", 10.0, BAD), "bad", 100.0, BAD)
-    assert active_quarantines(dampers, 100.0) == {}
-    dampers = failed(dampers, "bad", 200.0, BAD)
-    found = active_quarantines(dampers, 200.0)["bad"]
+    histories = failed(failed({}, "bad", 10.0, BAD), "bad", 100.0, BAD)
+    assert active_quarantines(histories, 100.0) == {}
+    histories = failed(histories, "bad", 200.0, BAD)
+    found = active_quarantines(histories, 200.0)["bad"]
     assert (found.kind, found.until, found.count) == ("failing", 260.0, 3)
     assert (
         found.reason == f"quarantined for 60 s: 3 workers failed within 3 min (last error: {BAD})"
     )
-    assert active_quarantines(dampers, 260.0) == {}
+    assert active_quarantines(histories, 260.0) == {}
 
 
 def test_quarantine_grows_until_node_has_been_stable() -> None:
     def fail_three_times(
-        dampers: quarantine.Mapping[str, NodeFailureHistory], at: float
+        histories: quarantine.Mapping[str, NodeFailureHistory], at: float
     ) -> dict[str, NodeFailureHistory]:
         for i in range(3):
-            dampers = failed(dampers, "bad", at + i, BAD)
-        return dict(dampers)
+            histories = failed(histories, "bad", at + i, BAD)
+        return dict(histories)
 
     once = fail_three_times({}, 0.0)
     assert once["bad"].quarantined_until == 2.0 + 60.0
@@ -137,32 +139,32 @@ def test_only_exits_that_are_not_external_count_against_the_node(
     ):
         log_state = apply_event(log_state, event, seq=1)
     assert len(log_state.failures) == 1
-    assert log_state.dampers.get("a", NodeFailureHistory()).failed == counts
+    assert log_state.node_histories.get("a", NodeFailureHistory()).failed == counts
 
 
 def test_failures_on_all_nodes_quarantine_no_node() -> None:
-    dampers: quarantine.Mapping[str, NodeFailureHistory] = {}
+    histories: quarantine.Mapping[str, NodeFailureHistory] = {}
     for i in range(20):
-        dampers = failed(dampers, ("a", "b")[i % 2], float(i), BAD)
-    assert active_quarantines(dampers, 20.0) == {}
+        histories = failed(histories, ("a", "b")[i % 2], float(i), BAD)
+    assert active_quarantines(histories, 20.0) == {}
 
 
 def test_only_node_is_not_quarantined_until_another_joins() -> None:
-    dampers: quarantine.Mapping[str, NodeFailureHistory] = {}
+    histories: quarantine.Mapping[str, NodeFailureHistory] = {}
     for i in range(5):
-        dampers = failed(dampers, "a", float(i), BAD, alone=True)
-    assert active_quarantines(dampers, 5.0) == {}
-    assert dampers["a"].failed == 5
-    dampers = failed(dampers, "a", 6.0, BAD)
-    assert set(active_quarantines(dampers, 6.0)) == {"a"}
+        histories = failed(histories, "a", float(i), BAD, alone=True)
+    assert active_quarantines(histories, 5.0) == {}
+    assert histories["a"].failed == 5
+    histories = failed(histories, "a", 6.0, BAD)
+    assert set(active_quarantines(histories, 6.0)) == {"a"}
 
 
 def test_old_failures_expire() -> None:
-    dampers: quarantine.Mapping[str, NodeFailureHistory] = {}
+    histories: quarantine.Mapping[str, NodeFailureHistory] = {}
     for i in range(10):
-        dampers = failed(dampers, "a", i * 301.0, BAD)
-    assert active_quarantines(dampers, 10 * 301.0) == {}
-    assert dampers["a"].failed == 10
+        histories = failed(histories, "a", i * 301.0, BAD)
+    assert active_quarantines(histories, 10 * 301.0) == {}
+    assert histories["a"].failed == 10
 
 
 # Quarantine in a cluster
@@ -360,7 +362,7 @@ def test_each_rejoin_after_eviction_counts_as_flap(newer: int) -> None:
         proc.sends_heartbeats, proc.probe_result = True, "open"
         cluster.run(0.3)
         cluster.reregister("b-0", incarnation=proc.incarnation + newer)
-        assert cluster.services[0].view.log_state.dampers["b"].flaps == count
+        assert cluster.services[0].view.log_state.node_histories["b"].flaps == count
         cluster.caught_up("b-0")
         took = cluster.until(lambda: "b-0" in cluster.members)
         assert (took > 4.0) == (count > 3)
@@ -371,7 +373,7 @@ def test_process_start_does_not_count_as_flap() -> None:
     cluster = two_node_cluster()
     for i in range(20):
         cluster.publish(WorkerStarted(worker="b-1", incarnation=i + 1, node="b", pid=i + 1))
-    assert cluster.services[0].view.log_state.dampers == {}
+    assert cluster.services[0].view.log_state.node_histories == {}
 
 
 def test_broker_clock_jump_does_not_extend_backoff_beyond_limit() -> None:

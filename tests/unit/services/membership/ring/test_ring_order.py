@@ -9,13 +9,8 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from reknit.events import Member
-from reknit.services.membership.ring.ring_order import (
-    first_order,
-    neighbors,
-    next_order,
-    route_around,
-)
-from reknit.services.membership.state import Node, Worker
+from reknit.services.membership.participants import Node, Worker
+from reknit.services.membership.ring.order import first_order, neighbors, next_order, route_around
 from reknit.services.membership.topology import LEVELS, Topology, natural_sort_key, round_latency
 
 

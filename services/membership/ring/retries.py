@@ -10,8 +10,9 @@ from __future__ import annotations
 import dataclasses
 
 from reknit.services.membership.failure_series import FailureSeries
+from reknit.services.membership.participants import Failure, key_of
 from reknit.services.membership.quarantine import SLACK
-from reknit.services.membership.state import Failure, LogState, RingAttempt, put
+from reknit.services.membership.state import LogState, RingAttempt, put
 
 
 def with_failure(log_state: LogState, failure: Failure) -> RingAttempt:
@@ -22,9 +23,9 @@ def with_failure(log_state: LogState, failure: Failure) -> RingAttempt:
         # loop.
         reached = max(failure.step + 1, failure.committed)
         return _failed_attempt(log_state, failure, FailureSeries(failure.at), reached)
-    has_failed_before = (
-        attempt.workers.get(failure.worker, failure.incarnation) != failure.incarnation
-    )
+
+    failed_incarnation = attempt.workers.get(failure.worker)
+    has_failed_before = failed_incarnation not in (None, failure.incarnation)
     if has_failed_before and next_attempt_at(log_state, failure.at) is None:
         return _failed_attempt(log_state, failure, attempt.series, attempt.step)
     return dataclasses.replace(
@@ -36,29 +37,36 @@ def _failed_attempt(
     log_state: LogState, failure: Failure, series: FailureSeries, step: int
 ) -> RingAttempt:
     series = series.with_failure(frozenset())
-    is_last_restart = (
-        log_state.spec is not None and log_state.restarts + 1 == log_state.spec.max_restarts
-    )
+    is_last_restart = log_state.restarts + 1 == log_state.settings.max_restarts
     pause = series.next_pause(failure.at, log_state.worked_seconds, is_last_restart=is_last_restart)
-    first = (failure.worker, failure.incarnation)
     return RingAttempt(
-        series, step, failure.at, pause, first, {failure.worker: failure.incarnation}
+        series=series,
+        step=step,
+        failed_at=failure.at,
+        pause=pause,
+        first=key_of(failure),
+        workers={failure.worker: failure.incarnation},
     )
 
 
 def next_attempt_at(log_state: LogState, broker_time: float) -> float | None:
-    """Return the time on the broker's clock before which no new ring starts, or None if one may start now."""
+    """Return the broker time before which no new ring starts, or ``None`` if it may start now."""
     attempt = log_state.ring_attempt
-    if attempt is None or not attempt.pause or log_state.committed > attempt.step:
+    if attempt is None or not attempt.pause:
         return None
+    if log_state.committed > attempt.step:
+        return None
+
     end = attempt.failed_at + attempt.pause
     # An earlier time means that the broker's clock was set back.
-    return end if attempt.failed_at - SLACK <= broker_time < end else None
+    if attempt.failed_at - SLACK <= broker_time < end:
+        return end
+    return None
 
 
 def is_exhausted(log_state: LogState) -> bool:
-    """Return whether a job without ``--max-restarts`` has retried a repeated failure for long enough."""
+    """Return whether a job without ``--max-restarts`` has retried a failure for long enough."""
     attempt = log_state.ring_attempt
-    if attempt is None or log_state.spec is None or not log_state.spec.stop_on_repeat:
+    if attempt is None or not log_state.settings.stop_on_repeat:
         return False
     return attempt.series.is_exhausted(attempt.failed_at, log_state.worked_seconds, repeated=True)

@@ -1,0 +1,150 @@
+"""The records that `LogState` keeps of nodes, of worker processes and of their failures."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping
+from typing import Literal
+
+from reknit.events import Content, Evidence, ListedHost, Member
+
+WorkerIncarnation = tuple[str, int]  # The ID of a worker, and its incarnation number.
+TerminationKind = Literal["died", "finished", "left", "evicted"]
+
+
+def key_of(process: Member | Worker | Failure) -> WorkerIncarnation:
+    """Return the worker ID and incarnation number that identify a process."""
+    return process.worker, process.incarnation
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Worker:
+    """A worker process that has registered with the membership service and was accepted."""
+
+    worker: str
+    incarnation: int
+    node: str
+    pid: int
+    address: str
+    client_id: int = 0  # See `WorkerRegistered` for this field and the next.
+    has_state_of: int = -1
+    seq: int = 0  # Stream sequence of the registration, which defines the arrival order.
+    # Whether this incarnation has the training state, because it has synced or was a member from
+    # the start.
+    current: bool = False
+    leaving: bool = False
+    unsaved: bool = False  # Whether the worker is leaving with steps that no checkpoint contains.
+    frozen: str | None = None  # The kernel's state of the process, if it is frozen.
+    unreachable: str | None = None  # The error of the latest TCP probe that timed out.
+    # Fingerprint of the worker's dataset.
+    content: Content = dataclasses.field(default_factory=Content)
+    # Digest of each source file, starting with the script itself.
+    code: Mapping[str, str] = dataclasses.field(default_factory=dict)
+
+    @property
+    def key(self) -> WorkerIncarnation:
+        """The worker's ID and incarnation number."""
+        return self.worker, self.incarnation
+
+    def is_process(self, node: str, pid: int) -> bool:
+        """Return whether this worker runs in the given operating system process."""
+        return self.node == node and self.pid == pid
+
+    def member(self, role: Literal["active", "spare"]) -> Member:
+        """Return the worker's entry for the member list of a `WorldChanged` event."""
+        return Member(
+            worker=self.worker,
+            incarnation=self.incarnation,
+            node=self.node,
+            pid=self.pid,
+            address=self.address,
+            role=role,
+        )
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class StartedProcess:
+    """A worker process that an agent has forked, but that may not have registered yet."""
+
+    worker: str
+    incarnation: int
+    node: str
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Node:
+    """A node whose agent has joined the run."""
+
+    node: str
+    nproc: int
+    client_id: int = 0
+    seq: int = 0
+    host: str = ""  # Address of the node's agent.
+    labels: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    gossip: str = ""  # The agent's gossip address; empty if gossip is disabled.
+    host_entry: ListedHost | None = None  # The node's entry in the latest host list.
+    listed_as: str | None = None  # The name under which the node last appeared in a host list.
+    left: bool = False
+    # Number of workers that the node's CPUs or accelerators support; 0 if unknown.
+    capacity: int = 0
+    lost: bool = False  # Whether the node was declared lost, as opposed to leaving by itself.
+    # Whether the node left because its agent no longer restarts the failed workers.
+    gave_up: bool = False
+    draining: bool = False
+    # Restart mode: the address that refuses connections once the agent has died.
+    liveness: str = ""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Termination:
+    """Describes how and why a worker process stopped taking part in a job."""
+
+    # The worker died unexpectedly, finished its loop, left on request, or was evicted and may still
+    # be running.
+    how: TerminationKind
+    evidence: Evidence
+    node: str = ""
+    code: int | None = None  # Exit status, once the process has been reaped.
+    # Whether the process exited on request, possibly before the end of its script.
+    asked_to_leave: bool = False
+    complete: bool = False  # Whether the worker finished after applying the run's last step.
+    # The remaining fields are copied from `WorkerFinished`.
+    step: int = 0
+    state_hash: str | None = None
+    nan_parameter: str | None = None  # A trained parameter that contained NaN.
+    # Why the worker could not confirm that the final checkpoint is durable.
+    save_error: str | None = None
+    generation: int = 0  # Generation in which the worker finished; 0 if it did not finish.
+
+    @property
+    def is_graceful(self) -> bool:
+        """Whether the worker finished its loop or left on request."""
+        return self.how in ("finished", "left")
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Failure:
+    """An unexpected worker failure. The root cause of a failed run is chosen from these."""
+
+    worker: str
+    incarnation: int
+    text: str  # Last line of the traceback, or a description of the exit.
+    step: int  # The step in progress, or the number of committed steps if that is unknown.
+    # The script raised, exited with an error code, crashed or ran out of memory, or had an external
+    # failure.
+    cause: Literal["exception", "exit", "crash", "external"]
+    error_type: str | None = None  # The name of the exception's class.
+    usage_error: bool = False  # reknit rejected the script.
+    registered: bool = False
+    log: str | None = None  # The path of the worker's log.
+    committed: int = 0  # Number of committed steps at the time of the failure.
+    at: float = 0.0  # Time of the failure, on the broker's clock.
+    # Whether the worker was processing a leased shard. The shards service handles such failures.
+    leased: bool = False
+    # False if another worker's failure in the same attempt already counts as the restart.
+    counts: bool = True
+
+    @property
+    def is_script_error(self) -> bool:
+        """Whether the script raised an exception or exited with an error code."""
+        return self.cause in ("exception", "exit")

@@ -1,0 +1,132 @@
+"""Decides on each tick what to publish and which agents to probe for a job in restart mode."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from reknit.bus.service_runner.reducer_types import Decision, Disconnected, Publication
+from reknit.events import (
+    GrowthDeferred,
+    JobFinished,
+    ResizePlanned,
+    SizeLimited,
+    WorkerFailed,
+    WorldChanged,
+)
+from reknit.services.membership.observations import is_local_outage, update_timer
+from reknit.services.membership.probes import probe_agents
+from reknit.services.membership.publications import (
+    finished_event,
+    node_events,
+    publish,
+    remediation_event,
+    targets_event,
+    world_event,
+)
+from reknit.services.membership.state import (
+    LocalObservations,
+    LogState,
+    MembershipState,
+    node_key,
+    put,
+    update_local,
+)
+from reknit.services.membership.targets import propose_targets
+
+from . import growth, missing_nodes, node_selection, reconfiguration, remediation
+from .reconfiguration import available_nodes
+
+
+def on_tick(state: MembershipState, now: float) -> Decision[MembershipState]:
+    """Return the next decision for an open run."""
+    unresponsive = missing_nodes.unresponsive_nodes(state.log_state, state.local, now)
+    state, probes = probe_agents(state, unresponsive, now)
+    state = _update_timers(state, unresponsive, now)
+    return replace(_decide(state, now), do=probes)
+
+
+def on_disconnect(
+    state: MembershipState, client: Disconnected, now: float
+) -> Decision[MembershipState]:
+    """Probe an agent that has lost its broker connection. Only a refusal stops the ranks early."""
+    role, _, node = client.name.partition("/")
+    if role != "agent" or node not in state.log_state.present_nodes:
+        return Decision(state)
+
+    state = update_local(state, disconnected=put(state.local.disconnected, node_key(node), now))
+    state, probes = probe_agents(state, {node}, now)
+    return Decision(state, do=probes)
+
+
+def _update_timers(state: MembershipState, unresponsive: set[str], now: float) -> MembershipState:
+    """Start or reset the timers. Each condition depends on the timers that precede it."""
+    log_state = state.log_state
+    running = log_state.attempts.running_nodes
+    idle_since = update_timer(state.local.idle_since, now, is_active=not running)
+    state = update_local(state, idle_since=idle_since)
+    if is_local_outage(state.local, now) or unresponsive.intersection(running):
+        state = update_local(state, outage_at=now)
+
+    lacks_nodes = missing_nodes.awaited_nodes(log_state, state.local, now) is not None
+    missing_since = update_timer(state.local.missing_since, now, is_active=lacks_nodes)
+    state = update_local(state, missing_since=missing_since)
+
+    # The wait for further nodes starts after the previous attempt, however long a spare has been
+    # ready.
+    could_start = not running and _has_enough_ready_nodes(log_state, state.local, now)
+    ready_since = update_timer(state.local.ready_since, now, is_active=could_start)
+    return update_local(state, ready_since=ready_since)
+
+
+def _has_enough_ready_nodes(log_state: LogState, local: LocalObservations, now: float) -> bool:
+    if missing_nodes.is_waiting(log_state, local, now):
+        return False
+    available = available_nodes(log_state, local, now)
+    return node_selection.can_run(log_state, available, now + local.ahead)
+
+
+def _decide(state: MembershipState, now: float) -> Decision[MembershipState]:
+    log_state = state.log_state
+    publications = node_events(state, now)
+
+    targets = propose_targets(state)
+    if targets is not None:
+        deferred = growth.deferral_of_targets(log_state, targets, now + state.local.ahead)
+        if deferred is None:
+            # The agents must know their new sizes before ranks are assigned.
+            publications.append(targets_event(state, targets))
+            return publish(state, publications, now, targets.reason)
+        if deferred != log_state.growth.announced:
+            publications.append(_deferral_event(state, deferred))
+
+    attempt = log_state.attempts.latest
+    reason = ""
+    match proposal := reconfiguration.propose(state, now):
+        case JobFinished():
+            publications.append(finished_event(state, proposal))
+            reason = proposal.reason
+        case ResizePlanned() if attempt is not None:
+            message_id = f"planned/{state.job}/{attempt.generation}/{attempt.plan.announcements}"
+            publications.append(Publication(proposal, id=message_id))
+            reason = "a resize is planned"
+        case GrowthDeferred() if targets is None:
+            publications.append(_deferral_event(state, proposal))
+        case SizeLimited() if attempt is not None:
+            message_id = f"limited/{state.job}/{attempt.generation}/{attempt.limit_announcements}"
+            publications.append(Publication(proposal, id=message_id))
+        case WorkerFailed():
+            message_id = f"failed/{state.job}/{proposal.worker}/{proposal.incarnation}"
+            publications.append(Publication(proposal, id=message_id))
+            reason = proposal.error
+        case WorldChanged():
+            publications.append(world_event(state, proposal))
+            reason = proposal.reason
+        case None:
+            if request := remediation.propose(log_state, state.local, now):
+                publications.append(remediation_event(state, request))
+    return publish(state, publications, now, reason)
+
+
+def _deferral_event(state: MembershipState, deferred: GrowthDeferred) -> Publication:
+    number = state.log_state.growth.announcements
+    return Publication(deferred, id=f"deferred/{state.job}/{deferred.generation}/{number}")

@@ -1,0 +1,257 @@
+"""Applies the events of a job's log to its attempts. See `reconfiguration` for their steps."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from reknit.events import (
+    AgentJoined,
+    AgentLeft,
+    Event,
+    HistoryChanged,
+    NodePrepared,
+    NodeReady,
+    NodeResizing,
+    NumericalFaultReported,
+    ResizePlanned,
+    WorkerExited,
+    WorkerFailed,
+    WorkerLeaving,
+    WorkerUnreachable,
+    WorldChanged,
+)
+from reknit.services.membership.attempts import Attempt, Attempts, Rollbacks
+from reknit.services.membership.participants import key_of
+from reknit.services.membership.state import LogState, put, without
+
+from . import health, requested_restarts, resize_plan, rollbacks, world_sizes
+from .progress import made_progress
+from .retries import handle_failure
+
+
+def apply(log_state: LogState, event: Event, seq: int) -> LogState:
+    """Update the restart-mode state of a job with one event.
+
+    Return the same object if the event has no effect.
+    """
+    if not log_state.open or log_state.mode == "ring":
+        return log_state
+
+    before = log_state.attempts.latest
+    match event:
+        case WorldChanged(run=log_state.run) if before is None:
+            log_state = _with_omitted_attempts(log_state, event)
+
+    if isinstance(event, WorkerFailed) and event.rank >= 0:
+        attempts = _record_failure(log_state.attempts, event)
+    else:
+        attempts = _apply_to_attempts(log_state, event, seq)
+    if isinstance(event, HistoryChanged) and event.run == log_state.run:
+        attempts = rollbacks.cancel_replay(attempts)
+    attempts = health.apply(attempts, event, log_state.run)
+    attempts = requested_restarts.apply(attempts, event, log_state.run)
+    attempts = world_sizes.apply(attempts, event, log_state.run)
+    if attempts is log_state.attempts:
+        return log_state
+
+    log_state = replace(log_state, attempts=attempts)
+    attempt = attempts.latest
+    if before is None or attempt is None:
+        return log_state
+    return _evaluate_if_ended(log_state, before, attempt)
+
+
+def _evaluate_if_ended(log_state: LogState, before: Attempt, attempt: Attempt) -> LogState:
+    """Record the progress and the failure of an attempt, once each, after its ranks have exited."""
+    if attempt.is_running:
+        return log_state
+    if before.is_running:
+        log_state = _record_progress(log_state, attempt)
+
+    # A hang is reported before the ranks exit, and any other failure afterwards. The decision needs
+    # their last steps.
+    was_handled = before.failure is not None and not before.is_running
+    if attempt.failure is not None and not was_handled:
+        log_state = handle_failure(log_state, attempt, attempt.failure)
+    return log_state
+
+
+def _with_omitted_attempts(log_state: LogState, world: WorldChanged) -> LogState:
+    """Adopt the totals of the earlier attempts that an abridged or new event log omits."""
+    attempts = replace(
+        log_state.attempts,
+        worked_seconds=world.worked_seconds,
+        restarts_without_progress=world.restarts_without_progress,
+        rollbacks=Rollbacks(world.numerical_checks),
+    )
+    return replace(log_state, attempts=attempts, restarts=max(log_state.restarts, world.restarts))
+
+
+def _apply_to_attempts(log_state: LogState, event: Event, seq: int) -> Attempts:
+    attempts = log_state.attempts
+    match event:
+        case NodeReady(run=log_state.run):
+            attempts = _record_node_exit(attempts, event.node, "its agent restarted the ranks")
+            return replace(
+                attempts,
+                dead_agents=attempts.dead_agents - {event.node},
+                ready_seqs=put(attempts.ready_seqs, event.node, seq),
+                ready=put(attempts.ready, event.node, event),
+            )
+        case AgentJoined(run=log_state.run, again=False):
+            attempts = replace(attempts, dead_agents=attempts.dead_agents - {event.node})
+            return _record_node_exit(attempts, event.node, "its agent was restarted")
+        case AgentLeft() if log_state.has_left(event.node):
+            return _record_node_exit(attempts, event.node, event.reason or "its agent exited")
+        case WorldChanged(run=log_state.run, mode="restart", generation=log_state.generation):
+            attempts = replace(attempts, awaiting=event.awaiting)
+            if event.status == "running":
+                return _record_start(log_state, attempts, event)
+            attempts = _record_stop(attempts, event)
+        case ResizePlanned() | NodePrepared() | NodeResizing() if attempts.latest is not None:
+            attempts = replace(attempts, latest=resize_plan.apply(attempts.latest, event))
+        case WorkerLeaving() | WorkerExited():
+            return _on_worker_event(attempts, event)
+        case NumericalFaultReported(run=log_state.run):
+            attempts = rollbacks.apply(attempts, event)
+        case WorkerUnreachable(refused=True):
+            attempts = _record_dead_agent(log_state, event.address)
+    return attempts
+
+
+def _record_dead_agent(log_state: LogState, address: str) -> Attempts:
+    """Record that an agent's port has refused a connection.
+
+    The kernel kills the ranks of an agent that has died.
+    """
+    attempts = log_state.attempts
+    for name, node in log_state.nodes.items():
+        if node.liveness == address:
+            attempts = _record_node_exit(attempts, name, "its agent has died")
+            attempts = replace(attempts, dead_agents=attempts.dead_agents | {name})
+    return attempts
+
+
+def _record_node_exit(attempts: Attempts, node: str, reason: str) -> Attempts:
+    """Record that all processes of a node have terminated, for example with its agent."""
+    attempt = attempts.latest
+    if attempt is not None and attempt.is_running_on(node):
+        attempt = replace(attempt, lost=put(attempt.lost, node, reason))
+    return replace(attempts, latest=attempt, ready=without(attempts.ready, node))
+
+
+def _record_start(log_state: LogState, attempts: Attempts, world: WorldChanged) -> Attempts:
+    if log_state.is_inherited(world):
+        attempts = _inherited_attempt(attempts, world, log_state.clock)
+    else:
+        attempts = _new_attempt(attempts, world, log_state.clock)
+    unused = tuple(attempts.ready_seqs[node] for node in attempts.ready)
+    return replace(attempts, spare_announcements=unused)
+
+
+def _new_attempt(attempts: Attempts, world: WorldChanged, at: float) -> Attempts:
+    members = set(world.members)
+    used = {node for node, report in attempts.ready.items() if members.issuperset(report.members)}
+    # If a node's processes changed while this event was being published, its agent does not start
+    # them.
+    outdated = {
+        member.node: f"the processes on {member.node} have changed"
+        for member in members
+        if member.node not in used
+    }
+    planned = next(iter(outdated.values()), None)
+    attempt = Attempt(
+        world.generation,
+        world.members,
+        lost=outdated,
+        planned=planned,
+        started_at=at,
+    )
+    ready = {node: report for node, report in attempts.ready.items() if node not in used}
+    return replace(attempts, latest=attempt, ready=ready)
+
+
+def _inherited_attempt(attempts: Attempts, world: WorldChanged, at: float) -> Attempts:
+    """Record an attempt from an earlier event log.
+
+    It must restart, because the exits of its ranks may be lost.
+    """
+    reason = "the event log was lost"
+    lost = {member.node: reason for member in world.members}
+    attempt = Attempt(world.generation, world.members, lost=lost, planned=reason, started_at=at)
+    # An agent that has missed the start of this attempt starts it now.
+    ready = {
+        node: report
+        for node, report in attempts.ready.items()
+        if set(report.members).isdisjoint(world.members)
+    }
+    attempts = world_sizes.inherit(attempts, attempt, world)
+    return replace(
+        attempts, latest=attempt, ready=ready, rollbacks=Rollbacks(world.numerical_checks)
+    )
+
+
+def _record_stop(attempts: Attempts, world: WorldChanged) -> Attempts:
+    if world.missing_nodes:
+        attempts = replace(attempts, timed_out=world.reason)
+    attempt = attempts.latest
+    if attempt is None:
+        return attempts
+    if world.retry_at is not None:
+        attempt = replace(attempt, retry_at=world.retry_at)
+    if world.planned and not attempt.planned:
+        attempt = replace(attempt, planned=world.reason)
+
+    newly_lost = {evidence.about: evidence.detail for evidence in world.evidence}
+    attempt = replace(attempt, stopping=True, lost={**attempt.lost, **newly_lost})
+    return replace(attempts, latest=attempt)
+
+
+def _on_worker_event(attempts: Attempts, event: WorkerLeaving | WorkerExited) -> Attempts:
+    process = event.worker, event.incarnation
+    ready = attempts.ready
+    # Only running ranks announce that they leave, so only an exit can affect the idle processes of
+    # a node.
+    if isinstance(event, WorkerExited) and event.node in ready:
+        idle_processes = {key_of(member) for member in ready[event.node].members}
+        if process in idle_processes:
+            ready = without(ready, event.node)
+
+    attempt = attempts.latest
+    if attempt is not None and attempt.rank_of(*process) is not None:
+        if isinstance(event, WorkerExited):
+            attempt = replace(attempt, exits=put(attempt.exits, event.worker, event))
+        if not attempt.has_reason_to_stop:
+            attempt = replace(attempt, planned=_reason_to_stop(event))
+    return replace(attempts, latest=attempt, ready=ready)
+
+
+def _reason_to_stop(event: WorkerLeaving | WorkerExited) -> str | None:
+    """Return why an event stops an attempt in which nothing has failed, or ``None``."""
+    if isinstance(event, WorkerLeaving):
+        return event.reason
+    # An agent that has not yet received the ranks' assignment stops its idle processes without
+    # `worker.leaving`.
+    if event.expected and event.code != 0:
+        return f"node {event.node} stopped its processes during the start"
+    return None
+
+
+def _record_failure(attempts: Attempts, failure: WorkerFailed) -> Attempts:
+    attempt = attempts.latest
+    if attempt is None or attempt.failure is not None:
+        return attempts
+    if attempt.rank_of(failure.worker, failure.incarnation) is None:
+        return attempts
+    return replace(attempts, latest=replace(attempt, failure=failure))
+
+
+def _record_progress(log_state: LogState, attempt: Attempt) -> LogState:
+    """Forget earlier failures if an attempt that has just ended made progress."""
+    # The time for which the ranks may have hung is not progress.
+    seconds = log_state.clock - attempt.started_at - log_state.settings.stuck_after
+    attempts = world_sizes.record_end(log_state, attempt)
+    attempts = replace(attempts, worked_seconds=attempts.worked_seconds + attempt.worked_seconds)
+    if made_progress(attempt, attempts.last_steps, seconds):
+        attempts = attempts.without_failures()
+    return replace(log_state, attempts=attempts)

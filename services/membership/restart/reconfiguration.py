@@ -1,0 +1,427 @@
+"""Membership decisions for restart mode, as pure functions of the event log and of heartbeats.
+
+A run in restart mode is a sequence of attempts. Each attempt passes through these steps:
+
+1. Agents publish ``node.ready`` when they have an idle process for each of their ranks.
+2. When enough nodes are ready, a running ``world.changed`` assigns the ranks, and the agents start
+   them.
+3. When a rank fails, a node is lost or the size must change, a paused ``world.changed`` stops all
+   ranks.
+4. When all ranks have exited, ``worker.failed`` names the root cause. Waiting for all exits means
+   that the order in which a failure and its consequences were reported does not matter.
+5. The run finishes, or continues at step 1. The agents save the latest snapshot of ``reknit.State``
+   before they exit.
+
+See docs/design/restart-mode.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Literal
+
+import msgspec
+
+from reknit._utils.formatting import format_count, format_names
+from reknit.events import (
+    Evidence,
+    GrowthDeferred,
+    JobFinished,
+    Layout,
+    Member,
+    NodeReady,
+    ResizePlanned,
+    SizeLimited,
+    WorkerFailed,
+    WorldChanged,
+)
+from reknit.job.run import sizes
+from reknit.job.run.hangs import find_hang
+from reknit.services.membership import quarantine
+from reknit.services.membership.attempts import Attempt
+from reknit.services.membership.observations import node_is_gone, quarantined_nodes
+from reknit.services.membership.participants import key_of
+from reknit.services.membership.runs import describe_join_timeout
+from reknit.services.membership.state import LocalObservations, LogState, MembershipState
+
+from . import growth, health, missing_nodes, node_selection, resize_plan, rollbacks, world_sizes
+from .missing_nodes import RETURN_TIMEOUT, live_nodes
+from .root_cause import hang_failure, root_cause
+
+# Seconds without enough ready nodes before the service publishes what it is waiting for.
+_ANNOUNCE_AFTER = 1.0
+_MAX_NAMES = 8
+
+Proposal = WorldChanged | WorkerFailed | JobFinished | SizeLimited | ResizePlanned | GrowthDeferred
+
+
+def available_nodes(
+    log_state: LogState, local: LocalObservations, now: float
+) -> dict[str, NodeReady]:
+    """Return the nodes that are ready to start ranks, in order of arrival."""
+    excluded = health.being_checked(log_state.attempts) | _avoided_nodes(log_state, local, now)
+    available = {}
+    for name, report in log_state.attempts.ready.items():
+        node = log_state.nodes.get(name)
+        if node is None or node.draining:
+            continue
+        if name not in excluded and not node_is_gone(local, name, now):
+            available[name] = report
+    return available
+
+
+def _avoided_nodes(log_state: LogState, local: LocalObservations, now: float) -> set[str]:
+    """Return the quarantined and flapping nodes, as far as the job can run without them."""
+    broker_time = now + local.ahead
+    quarantined = set(quarantined_nodes(log_state, local, now))
+    healthy = live_nodes(log_state, local, now) - quarantined
+    if not world_sizes.has_alternative(log_state, healthy, broker_time):
+        return set()
+
+    if withheld := growth.withheld_nodes(log_state):
+        established = healthy - withheld
+        holders = missing_nodes.snapshot_holders(log_state, local, established)
+        has_snapshot = withheld.isdisjoint(holders)
+        if has_snapshot and world_sizes.has_alternative(log_state, established, broker_time):
+            return quarantined | withheld
+    return quarantined
+
+
+def propose(state: MembershipState, now: float) -> Proposal | None:
+    """Return the next event to publish, such as a restart of all ranks, or ``None``."""
+    log_state = state.log_state
+    attempt = log_state.attempts.latest
+    if attempt is not None and attempt.is_running:
+        return _supervise(state, attempt, now)
+    if end := _failed_end(log_state, state.local, now):
+        return None if _must_delay_end(state, end, now) else end
+    if log_state.stop is not None:
+        reason = log_state.stop.reason or "a stop was requested"
+        return JobFinished(run=log_state.run, outcome="stopped", reason=reason)
+
+    if attempt is not None:
+        if attempt.failure is None and not attempt.planned:
+            return _result_of(log_state, attempt)
+        if stop := _stop_unsupervised_ranks(state, attempt, now):
+            return stop
+    return _wait_or_start(state, now)
+
+
+def _result_of(log_state: LogState, attempt: Attempt) -> WorkerFailed | JobFinished:
+    if failure := root_cause(attempt):
+        return failure
+    return JobFinished(
+        run=log_state.run, outcome="completed", reason="all ranks exited with code 0"
+    )
+
+
+def _must_delay_end(state: MembershipState, end: JobFinished, now: float) -> bool:
+    is_numerical = end.numerical_fault is not None
+    if is_numerical and rollbacks.awaits_health_checks(state.log_state, state.local, now):
+        return True
+    return missing_nodes.delays_final_save(state.log_state, state.local, now)
+
+
+def _failed_end(log_state: LogState, local: LocalObservations, now: float) -> JobFinished | None:
+    """Return the event that ends a failed run, or ``None`` if the run may continue."""
+    attempts = log_state.attempts
+    if attempts.timed_out is not None:
+        return JobFinished(
+            run=log_state.run, outcome="failed", reason=attempts.timed_out, missing_nodes=True
+        )
+    if (failure := attempts.fatal_failure) is not None:
+        reason = f"{failure.error}; {attempts.fatal}"
+        if failure.unattributed:
+            return JobFinished(
+                run=log_state.run, outcome="failed", reason=reason, unattributed=True
+            )
+        return JobFinished(
+            run=log_state.run, outcome="failed", reason=reason, root_worker=failure.worker
+        )
+    if end := rollbacks.failed_end(log_state, local, now):
+        return end
+    return world_sizes.failed_end(log_state)
+
+
+def _stop_unsupervised_ranks(
+    state: MembershipState, attempt: Attempt, now: float
+) -> WorldChanged | None:
+    """Return an event that stops ranks which count as lost, but may still run on a live node.
+
+    An attempt that began in an earlier event log has such ranks. If one of them is blocked in a
+    collective, its node would never become ready again.
+    """
+    if attempt.stopping or not attempt.planned:
+        return None
+    busy = {member.node for member in attempt.members if member.worker not in attempt.exits}
+    busy.difference_update(state.log_state.attempts.ready)
+    if busy.isdisjoint(live_nodes(state.log_state, state.local, now)):
+        return None
+    return _world(state, "paused", attempt.planned, planned=True)
+
+
+def _supervise(state: MembershipState, attempt: Attempt, now: float) -> Proposal | None:
+    """Return the next event for running ranks after a failure, a hang or a change of nodes."""
+    if lost := missing_nodes.lost_nodes(state.log_state, state.local, attempt, now):
+        if missing_nodes.has_timed_out(state.log_state, state.local, now):
+            return _time_out(state, now, lost)
+        return _world(
+            state, "paused", f"node {lost[0].about} was lost: {lost[0].detail}", evidence=lost
+        )
+    if attempt.stopping:
+        return None
+    if attempt.planned:
+        return _world(state, "paused", attempt.planned, planned=True)
+    if attempt.has_failed:
+        return _world(state, "paused", "a rank failed, so all ranks are being stopped")
+    return _hang_or_growth(state, attempt, now)
+
+
+def _hang_or_growth(state: MembershipState, attempt: Attempt, now: float) -> Proposal | None:
+    if state.log_state.stop is not None:
+        return None
+    if state.local.outage_at == now:
+        return None  # The ranks of an unresponsive node could not save for a resize.
+    if failure := _detect_hang(state, attempt, now):
+        return failure
+    if attempt.exits:
+        return None  # Once a rank has finished, a restart would repeat the end of the script.
+    return _resize(state, attempt, now)
+
+
+def _detect_hang(state: MembershipState, attempt: Attempt, now: float) -> WorkerFailed | None:
+    timeout = state.log_state.settings.stuck_after
+    # An outage explains a hang, so only the time after it counts.
+    if not timeout or now - state.local.outage_at < timeout:
+        return None
+
+    stalls = [
+        state.local.stalls.get(member.node, {}).get(key_of(member)) for member in attempt.members
+    ]
+    # A node that has not preloaded the script's imports starts much later than its peers. That is
+    # not a hang.
+    if any(stall is not None and stall.initializing for stall in stalls):
+        return None
+    hang = find_hang(stalls, [member.node for member in attempt.members], timeout)
+    if hang is None:
+        return None
+    return hang_failure(attempt, hang)
+
+
+def _resize(state: MembershipState, attempt: Attempt, now: float) -> Proposal | None:
+    """Return the next event of a planned resize, or an event that explains why there is none."""
+    log_state = state.log_state
+    broker_time = now + state.local.ahead
+    running = attempt.nodes
+    available = available_nodes(log_state, state.local, now)
+    waiting = [report for node, report in available.items() if node not in running]
+    counts = resize_plan.candidates(attempt, waiting, live_nodes(log_state, state.local, now))
+    limits = sizes.in_effect(log_state.attempts.size_limits, broker_time)
+
+    deferred = growth.deferral(log_state, attempt, [report.node for report in waiting], broker_time)
+    may_grow = deferred is None
+    if limited := world_sizes.announce_limit(log_state, attempt, counts, limits, may_grow=may_grow):
+        return limited
+
+    selected = node_selection.select(log_state, counts, limits)
+    if sum(selected.values()) <= len(attempt.members):
+        layout = _layout_of(log_state, attempt, selected) if attempt.plan.requests else ()
+        return _advance_resize(state, attempt, layout, joining=())
+    if deferred is not None:
+        return None if deferred == log_state.growth.announced else deferred
+    joining = [report for report in waiting if report.node in selected]
+    return _advance_resize(state, attempt, _layout_of(log_state, attempt, selected), joining)
+
+
+def _layout_of(log_state: LogState, attempt: Attempt, selected: Mapping[str, int]) -> Layout:
+    reports = [NodeReady(node=node, run=log_state.run, members=()) for node in selected]
+    ordered = node_selection.in_rank_order(reports, attempt.members)
+    return tuple((report.node, selected[report.node]) for report in ordered)
+
+
+def _advance_resize(
+    state: MembershipState, attempt: Attempt, layout: Layout, joining: Sequence[NodeReady]
+) -> Proposal | None:
+    """Announce the next layout, and stop the ranks for joining nodes once it is prepared."""
+    plan = attempt.plan
+    if plan.is_active or any(report.depends_on_rank for report in joining):
+        if announcement := resize_plan.propose(attempt, layout, state.log_state.run):
+            return announcement
+        if not plan.ready:
+            return None
+
+    # The nodes that have requested the resize stop the ranks themselves.
+    if plan.requests or not joining:
+        return None
+    noun = "node" if len(joining) == 1 else "nodes"
+    names = format_names(sorted(report.node for report in joining), _MAX_NAMES)
+    return _world(state, "paused", f"{noun} {names} joined", planned=True)
+
+
+def _time_out(state: MembershipState, now: float, lost: Sequence[Evidence] = ()) -> WorldChanged:
+    """Return the event with which the run stops waiting for nodes."""
+    awaited = missing_nodes.awaited_nodes(state.log_state, state.local, now)
+    reason = describe_join_timeout(state.log_state.settings.join_timeout, awaited)
+    return msgspec.structs.replace(
+        _world(state, "paused", reason, evidence=lost), missing_nodes=True
+    )
+
+
+def _wait_or_start(state: MembershipState, now: float) -> WorldChanged | None:
+    """Return the next event between two attempts, after any wait for nodes or for a retry."""
+    log_state = state.log_state
+    local = state.local
+    if missing_nodes.awaits_heartbeats(log_state, local, now):
+        return None
+    if missing_nodes.has_timed_out(log_state, local, now):
+        return _time_out(state, now)
+    if missing_nodes.is_waiting(log_state, local, now):
+        return _announce_waiting(state, now)
+
+    previous = log_state.attempts.latest
+    if previous is None or not previous.retry_pause:
+        return _start(state, now)
+    if previous.has_failed_size:
+        usable = missing_nodes.usable_nodes(log_state, local, now)
+        if world_sizes.has_alternative(log_state, usable, now + local.ahead):
+            return _start(state, now)
+    return _start_after_pause(state, previous, now)
+
+
+def _start_after_pause(
+    state: MembershipState, previous: Attempt, now: float
+) -> WorldChanged | None:
+    broker_time = now + state.local.ahead
+    if previous.retry_at is None:
+        reason = (
+            "the script failed again without progress, so the ranks restart in "
+            f"{previous.retry_pause:.0f} s"
+        )
+        return msgspec.structs.replace(
+            _world(state, "paused", reason), retry_at=broker_time + previous.retry_pause
+        )
+    # A longer remainder means that the broker's clock was set back.
+    if 0 < previous.retry_at - broker_time <= previous.retry_pause + quarantine.SLACK:
+        return None
+    return _start(state, now)
+
+
+def _start(state: MembershipState, now: float) -> WorldChanged | None:
+    """Return the event that starts all ranks, or ``None`` if the start must wait for nodes."""
+    log_state = state.log_state
+    local = state.local
+    previous = log_state.attempts.latest
+    ready = available_nodes(log_state, local, now)
+    responsive = missing_nodes.usable_nodes(log_state, local, now)
+    selected = world_sizes.select_next(log_state, ready, responsive, now + local.ahead)
+    if not selected or _awaits_more_nodes(state, set(ready), set(selected), now):
+        return None
+
+    previous_members = () if previous is None else previous.members
+    nodes = node_selection.in_rank_order([ready[node] for node in selected], previous_members)
+    members = tuple(member for report in nodes for member in report.members)
+    size = f"{format_count(len(members), 'rank')} on {format_count(len(nodes), 'node')}"
+    if previous is None:
+        return _world(state, "running", f"started {size}", members)
+
+    cause = previous.failure.error if previous.failure is not None else previous.planned
+    world = _world(
+        state,
+        "running",
+        f"restarted {size}, because {cause}",
+        members,
+        planned=previous.failure is None,
+    )
+    spares = missing_nodes.snapshot_spares(log_state, local, selected, now)
+    return msgspec.structs.replace(world, snapshot_spares=spares)
+
+
+def _awaits_more_nodes(
+    state: MembershipState, ready: set[str], selected: set[str], now: float
+) -> bool:
+    """Return whether an attempt that could start should wait for further nodes.
+
+    The first attempt waits for any node that may still join, and later attempts only for known
+    nodes. The waits for health checks need no timeout here, because the agents enforce it.
+    """
+    log_state = state.log_state
+    local = state.local
+    live = live_nodes(log_state, local, now)
+    unchecked = health.being_checked(log_state.attempts) & live
+    expected = node_selection.permitted_node_counts(log_state)[-1]
+    waited = 0.0 if local.ready_since is None else now - local.ready_since
+    is_last_call = waited < log_state.settings.last_call
+
+    previous = log_state.attempts.latest
+    if previous is None:
+        may_wait = is_last_call or bool(unchecked)
+        return may_wait and len(ready) < expected
+
+    # A waiting node is ready before the nodes that have just stopped their ranks. If the attempt
+    # started without them, they would cause another restart as soon as they are ready, and the two
+    # groups would alternate forever.
+    usable = live - quarantined_nodes(log_state, local, now).keys()
+    survivors = previous.nodes - previous.lost.keys() - growth.withheld_nodes(log_state)
+    returning = usable & (survivors | missing_nodes.snapshot_holders(log_state, local, selected))
+    if returning & unchecked:
+        return True
+
+    # The ranks can read from a node that becomes a spare only after its heartbeat has supplied its
+    # address.
+    prepared = ready & selected.union(local.snapshot_addresses)
+    if not returning.issubset(prepared) and waited < RETURN_TIMEOUT:
+        return True
+
+    # Nodes of the previous attempt may not have found a new event log yet.
+    unregistered = previous.nodes - log_state.nodes.keys()
+    return is_last_call and len(ready) < min(expected, len(usable | unregistered))
+
+
+def _announce_waiting(state: MembershipState, now: float) -> WorldChanged | None:
+    awaiting = missing_nodes.awaited_nodes(state.log_state, state.local, now)
+    if awaiting is None or awaiting == state.log_state.attempts.awaiting:
+        return None
+    if now - state.local.world_at < _ANNOUNCE_AFTER:
+        return None
+    return _world(state, "paused", "nodes are missing", awaiting=awaiting)
+
+
+def _world(
+    state: MembershipState,
+    status: Literal["running", "paused"],
+    reason: str,
+    members: tuple[Member, ...] = (),
+    *,
+    planned: bool = False,
+    evidence: Sequence[Evidence] = (),
+    awaiting: str = "",
+) -> WorldChanged:
+    log_state = state.log_state
+    previous = log_state.attempts.latest
+    before: set[str] = set()
+    suspects: tuple[Member, ...] = ()
+    if previous is not None and members:
+        before = {member.worker for member in previous.members}
+        suspects = previous.suspects
+    spare_announcements = log_state.attempts.spare_announcements if members else ()
+
+    return WorldChanged(
+        generation=log_state.next_generation,
+        run=log_state.run,
+        mode="restart",
+        status=status,
+        members=members,
+        reason=reason,
+        evidence=tuple(evidence),
+        decided_by=state.proposer,
+        added=tuple(member.worker for member in members if member.worker not in before),
+        removed=tuple(member.worker for member in suspects),
+        awaiting=awaiting,
+        restarts=log_state.restarts,
+        spare_announcements=spare_announcements,
+        worked_seconds=log_state.attempts.worked_seconds,
+        restarts_without_progress=log_state.attempts.restarts_without_progress,
+        numerical_checks=log_state.attempts.rollbacks.checks,
+        size_limits=log_state.attempts.size_limits,
+        planned=planned,
+    )

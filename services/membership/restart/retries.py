@@ -1,0 +1,146 @@
+"""Decides whether a failed attempt is retried, quarantines a node, or ends the run."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from reknit._utils.formatting import format_count
+from reknit.events import WorkerFailed
+from reknit.services.membership import quarantine
+from reknit.services.membership.attempts import Attempt, Attempts
+from reknit.services.membership.failure_series import FailureSeries
+from reknit.services.membership.state import LogState
+
+from . import node_selection, world_sizes
+from .progress import steps_reached
+
+
+def handle_failure(log_state: LogState, attempt: Attempt, failure: WorkerFailed) -> LogState:
+    """Count an ended attempt's failure against its new world size, or else against the job."""
+    counted = _count_failure(log_state, attempt, failure)
+    would_end_run = counted.attempts.fatal_failure is not None
+    if blamed := world_sizes.blame_size(log_state, attempt, failure, would_end_run=would_end_run):
+        return blamed
+    return counted
+
+
+def _count_failure(log_state: LogState, attempt: Attempt, failure: WorkerFailed) -> LogState:
+    log_state = _extend_series(log_state, attempt, failure)
+    node = attempt.members[failure.rank].node
+    is_repeated = _is_repeated(log_state, failure)
+    blames_script = is_repeated and not _may_be_faulty(log_state, node, failure)
+    fatal = _reason_to_give_up(log_state, failure, repeated=blames_script)
+
+    attempts = log_state.attempts
+    if fatal is None:
+        if failure.signature:
+            attempts = _schedule_retry(log_state, attempt)
+            log_state = _count_against_node(log_state, node, failure)
+        log_state = replace(log_state, restarts=log_state.restarts + 1)
+
+    if steps := steps_reached(attempt):
+        attempts = replace(attempts, last_steps=steps)
+    fatal_failure = None if fatal is None else failure
+    attempts = replace(
+        attempts,
+        last_signature=failure.signature,
+        restarts_without_progress=attempts.restarts_without_progress + 1,
+        fatal=fatal,
+        fatal_failure=fatal_failure,
+    )
+    return replace(log_state, attempts=attempts)
+
+
+def _is_repeated(log_state: LogState, failure: WorkerFailed) -> bool:
+    return bool(failure.signature) and failure.signature == log_state.attempts.last_signature
+
+
+def _may_be_faulty(log_state: LogState, node: str, failure: WorkerFailed) -> bool:
+    """Return whether the script has failed only on this node, and can be retried without it.
+
+    If the script is at fault, the failure repeats elsewhere and ends the run.
+    """
+    series = log_state.attempts.series
+    if series is None or failure.unattributed:
+        return False
+    return series.nodes == {node} and _can_run_without(log_state, node)
+
+
+def _can_run_without(log_state: LogState, node: str) -> bool:
+    other_nodes = log_state.present_nodes.keys() - {node}
+    return node_selection.can_run(log_state, other_nodes, log_state.clock)
+
+
+def _count_against_node(log_state: LogState, node: str, failure: WorkerFailed) -> LogState:
+    if failure.unattributed:
+        return log_state
+
+    histories = log_state.node_histories
+    if not _is_repeated(log_state, failure):
+        alone = not _can_run_without(log_state, node)
+        histories = quarantine.failed(histories, node, log_state.clock, failure.error, alone=alone)
+    elif _may_be_faulty(log_state, node, failure):
+        reason = f"the same failure occurred twice: {failure.error}"
+        histories = quarantine.quarantine(histories, node, log_state.clock, reason)
+    return replace(log_state, node_histories=histories)
+
+
+def _extend_series(log_state: LogState, attempt: Attempt, failure: WorkerFailed) -> LogState:
+    if not failure.signature:  # The cause is outside the script.
+        return log_state
+
+    nodes = set()
+    if not failure.unattributed:
+        nodes.add(attempt.members[failure.rank].node)
+    for exit_ in attempt.exits.values():
+        if exit_.error is not None and exit_.error.origin == failure.signature:
+            nodes.add(exit_.node)
+
+    series = log_state.attempts.series
+    if series is None:
+        series = FailureSeries(started_at=log_state.clock)
+    attempts = replace(log_state.attempts, series=series.with_failure(nodes))
+    return replace(log_state, attempts=attempts)
+
+
+def _reason_to_give_up(log_state: LogState, failure: WorkerFailed, *, repeated: bool) -> str | None:
+    """Return why a failure ends the run, or ``None`` if the ranks restart."""
+    if failure.fatal:
+        return "a restart would not help"
+    spec = log_state.settings
+    if spec.stop_on_repeat:
+        if reason := _describe_lack_of_progress(log_state, failure, repeated=repeated):
+            return f"{reason} (set --max-restarts to keep restarting)"
+    elif log_state.restarts >= spec.max_restarts:
+        limit = format_count(spec.max_restarts, "restart")
+        return f"the limit of {limit} was reached (--max-restarts)"
+    return None
+
+
+def _describe_lack_of_progress(
+    log_state: LogState, failure: WorkerFailed, *, repeated: bool
+) -> str | None:
+    attempts = log_state.attempts
+    limit = log_state.settings.max_restarts
+    if attempts.restarts_without_progress >= limit:
+        return f"the job made no progress in {format_count(limit, 'restart')}"
+
+    series = attempts.series
+    if series is None or not failure.signature:
+        return None
+    if not series.is_exhausted(log_state.clock, attempts.worked_seconds, repeated=repeated):
+        return None
+    seconds = log_state.clock - series.started_at
+    return f"the script failed {series.count} times in {seconds:.0f} s without progress"
+
+
+def _schedule_retry(log_state: LogState, attempt: Attempt) -> Attempts:
+    attempts = log_state.attempts
+    spec = log_state.settings
+    assert attempts.series is not None
+    is_last_restart = not spec.stop_on_repeat and log_state.restarts + 1 == spec.max_restarts
+    pause = attempts.series.next_pause(
+        log_state.clock, attempts.worked_seconds, is_last_restart=is_last_restart
+    )
+    series = replace(attempts.series, total_pause=attempts.series.total_pause + pause)
+    return replace(attempts, series=series, latest=replace(attempt, retry_pause=pause))

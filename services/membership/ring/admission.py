@@ -1,0 +1,194 @@
+"""Decides when workers may join a ring, and whether a ring has the quorum to start or to run."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+from reknit._utils.formatting import format_count
+from reknit.events import Member
+from reknit.services.membership.observations import (
+    has_elapsed,
+    has_open_report,
+    is_unresponsive,
+    quarantined_nodes,
+)
+from reknit.services.membership.participants import Worker
+from reknit.services.membership.quarantine import Quarantine
+from reknit.services.membership.state import LocalObservations, LogState
+from reknit.services.membership.topology import build_topology, natural_sort_key
+
+from .order import first_order, next_order
+
+# ---------------------------------------------------------------------------------- Joining workers
+# While a ring is running and a member has the training state, a joining worker syncs outside the
+# ring. The worker is admitted only after it has published `worker.caught_up`, so the ring never
+# waits for it. Without such a ring (at the start, while paused, or after all state was lost), all
+# registered workers are admitted and sync inside the ring.
+#
+# Workers of a quarantined node wait, unless the run cannot continue without them.
+
+
+# Seconds to wait for more joining workers, so that one membership change admits them all.
+JOIN_WINDOW = 0.1
+JOIN_SYNC_WINDOW = 1.0  # Replaces `JOIN_WINDOW` while other joining workers are still syncing.
+QUIET_AFTER_WORLD = 0.3  # Minimum seconds between a membership change and the next admission.
+
+
+def waiting_workers(log_state: LogState) -> tuple[Worker, ...]:
+    """Return the workers that are waiting to join the job, in arrival order.
+
+    Empty if the run is ending.
+    """
+    if log_state.is_ending:
+        return ()
+    return tuple(
+        worker for worker in log_state.waiting if not log_state.is_leaving(worker.member("active"))
+    )
+
+
+def workers_to_admit(
+    log_state: LogState, local: LocalObservations, gone: Collection[str], now: float
+) -> tuple[Worker, ...]:
+    """Return the workers that the next membership change admits, in arrival order.
+
+    While a ring is running, a worker must have caught up, and must be neither quarantined nor
+    suspect. An unresponsive worker would stall the ring as soon as it was admitted.
+    """
+    workers = waiting_workers(log_state)
+    if not log_state.has_state_source(gone):
+        return workers
+    quarantined = quarantined_nodes(log_state, local, now)
+    candidates = [worker for worker in workers if worker.current and worker.node not in quarantined]
+    return tuple(worker for worker in candidates if not is_suspect(log_state, local, worker, now))
+
+
+def quarantined_with_waiting_workers(
+    log_state: LogState, local: LocalObservations, now: float
+) -> dict[str, Quarantine]:
+    """Return the quarantined nodes that have workers waiting for admission."""
+    waiting = {worker.node for worker in waiting_workers(log_state)}
+    quarantined = quarantined_nodes(log_state, local, now)
+    return {node: quarantine for node, quarantine in quarantined.items() if node in waiting}
+
+
+def admissible_workers(
+    log_state: LogState, local: LocalObservations, now: float
+) -> tuple[Worker, ...]:
+    """Return the waiting workers whose nodes are not quarantined, in arrival order."""
+    quarantined = quarantined_nodes(log_state, local, now)
+    return tuple(worker for worker in waiting_workers(log_state) if worker.node not in quarantined)
+
+
+def syncing_joiners(log_state: LogState, gone: Collection[str]) -> tuple[Worker, ...]:
+    """Return the joining workers that have not caught up yet, in arrival order."""
+    if not log_state.has_state_source(gone):
+        return ()
+    return tuple(worker for worker in waiting_workers(log_state) if not worker.current)
+
+
+def is_admission_due(local: LocalObservations, now: float, *, has_syncing_workers: bool) -> bool:
+    """Return whether the delay that batches joining workers has expired."""
+    if local.joins_since is None:
+        return False
+    window = JOIN_SYNC_WINDOW if has_syncing_workers else JOIN_WINDOW
+    return now >= max(local.joins_since + window, local.world_at + QUIET_AFTER_WORLD)
+
+
+def is_suspect(log_state: LogState, local: LocalObservations, worker: Worker, now: float) -> bool:
+    """Return whether a joining worker shows any sign of failure, such as missed heartbeats."""
+    name = worker.worker
+    if name in local.disconnected or is_unresponsive(local, name, now):
+        return True
+    if worker.frozen and has_open_report(log_state, local, "frozen", name):
+        return True
+    return bool(worker.unreachable) and has_open_report(log_state, local, "unreachable", name)
+
+
+# ---------------------------------------------------------------------------------- Quorum and size
+# A ring starts when all expected workers have registered, or when the minimum number of nodes is
+# present and `last_call` has expired. This applies at the start of a run, and again after all
+# members were lost.
+
+
+def nodes_of(members: Collection[Member] | Collection[Worker]) -> frozenset[str]:
+    """Return the distinct nodes of the given members or workers."""
+    return frozenset(member.node for member in members)
+
+
+def has_quorum(log_state: LogState, members: Collection[Member] | Collection[Worker]) -> bool:
+    """Return whether the workers span at least the job's minimum number of nodes."""
+    return bool(members) and len(nodes_of(members)) >= log_state.settings.min_nodes
+
+
+def has_starting_workers(log_state: LogState) -> bool:
+    """Return whether workers are still starting, on enough nodes to reach the quorum."""
+    starting = log_state.living.keys() - {worker.key for worker in log_state.workers.values()}
+    nodes = set(log_state.living.values())
+    return bool(starting) and len(nodes) >= log_state.settings.min_nodes
+
+
+def _is_complete(log_state: LogState, workers: Collection[Worker]) -> bool:
+    """Return whether all expected workers have registered."""
+    if log_state.is_paused and log_state.has_committed:
+        # All members were lost. Only the nodes that are still present will start new workers.
+        expected = sum(node.nproc for node in log_state.present_nodes.values())
+        return 0 < expected <= len(workers) or len(workers) >= log_state.max_active
+
+    refused = {worker for worker, _ in log_state.refusals} - {worker.worker for worker in workers}
+    return len(workers) + len(refused) >= log_state.max_active + log_state.settings.spares
+
+
+def may_start(
+    log_state: LogState, local: LocalObservations, workers: Collection[Worker], now: float
+) -> bool:
+    """Return whether enough workers have registered for training to start now."""
+    if not has_quorum(log_state, workers):
+        return False
+    if _is_complete(log_state, workers):
+        return True
+    return has_elapsed(local.ready_since, log_state.settings.last_call, now)
+
+
+def members_without(
+    log_state: LogState, gone: Collection[str], *, joiners: Sequence[Worker]
+) -> tuple[Member, ...]:
+    """Return the workers of the next ring, in order, after removing `gone` and adding `joiners`."""
+    if not log_state.members_except(gone):
+        return first_order(joiners, log_state.max_active, build_topology(log_state))
+    current = {worker.worker for worker in log_state.workers.values() if worker.current}
+    return next_order(
+        log_state.members,
+        gone,
+        joiners,
+        log_state.max_active,
+        current,
+        topology=build_topology(log_state),
+    )
+
+
+def can_run(log_state: LogState, members: Collection[Member]) -> bool:
+    """Return whether the job can run with these workers. Otherwise, it must pause."""
+    if has_quorum(log_state, members):
+        return True
+    if members and log_state.completed():
+        return True
+    return needs_final_checkpoint(log_state, members)
+
+
+def needs_final_checkpoint(log_state: LogState, members: Collection[Member]) -> bool:
+    """Return whether a leaving worker has training progress that no checkpoint contains yet.
+
+    Training then continues until the checkpoint is written, even below the minimum number of nodes.
+    This is safe because results do not depend on the number of nodes.
+    """
+    return any(worker.leaving and worker.unsaved for worker in log_state.workers_of(members))
+
+
+def describe_awaited(log_state: LogState, members: Collection[Member]) -> str:
+    """Describe the nodes or workers that a paused job is waiting for."""
+    minimum = log_state.settings.min_nodes
+    present = sorted(nodes_of(members), key=natural_sort_key)
+    if not present:
+        return "a worker" if minimum == 1 else f"{minimum} nodes"
+    missing = format_count(max(minimum - len(present), 1), "more node")
+    return f"{missing} (minimum {minimum}; present: {', '.join(present)})"

@@ -1,0 +1,155 @@
+"""Applies the events about a ring's steps, links and members to `LogState`."""
+
+from __future__ import annotations
+
+from reknit._utils import frozen
+from reknit.events import Member, RingBroken, RingRecovered, StepsCommitted, WorldChanged
+from reknit.services.membership.evidence import make_evidence
+from reknit.services.membership.link_history import LinkHistory
+from reknit.services.membership.participants import Worker, key_of
+from reknit.services.membership.state import (
+    LogState,
+    count_node_failure,
+    end_worker,
+    links_with_this_break,
+)
+
+
+def on_ring_recovered(log_state: LogState, event: RingRecovered) -> LogState:
+    """Record the first step of a rebuilt ring, whose ledger record an abridged replay omits."""
+    return _record_commit(_reset_link_history(log_state), event.step)
+
+
+def on_steps_committed(log_state: LogState, event: StepsCommitted) -> LogState:
+    """Record the progress in a ledger record of the current run."""
+    if event.generation == log_state.generation:
+        log_state = _reset_link_history(log_state)
+    log_state = frozen.replace(log_state, worked_seconds=_worked_seconds(log_state, event))
+    return _record_commit(log_state, event.last)
+
+
+def _record_commit(log_state: LogState, step: int) -> LogState:
+    return frozen.replace(
+        log_state, has_committed=True, committed=max(log_state.committed, step + 1)
+    )
+
+
+def _worked_seconds(log_state: LogState, record: StepsCommitted) -> float:
+    """Return the duration of the run's steps.
+
+    That of the steps before the first known record is an estimate.
+    """
+    if log_state.worked_seconds:
+        return log_state.worked_seconds + record.seconds
+    earlier_steps = max(0, record.first - log_state.base)
+    recorded_steps = max(1, record.last + 1 - record.first)
+    return record.seconds * (1 + earlier_steps / recorded_steps)
+
+
+def on_ring_broken(log_state: LogState, event: RingBroken) -> LogState:
+    """Record a member's report that its link to another member has broken."""
+    if (event.worker, event.incarnation) not in log_state.member_keys:
+        return log_state
+    peers = {member.worker for member in log_state.members} - {event.worker}
+    if event.peer not in peers:
+        return log_state
+    return frozen.replace(log_state, breaks=(*log_state.breaks, event))
+
+
+def _reset_link_history(log_state: LogState) -> LogState:
+    """Reset the history of connection failures, because the ring has completed a step."""
+    inside = {member.worker for member in log_state.members}
+    return frozen.replace(
+        log_state, relinks=0, linkage=LinkHistory(), partitioned=log_state.partitioned - inside
+    )
+
+
+def on_ring_changed(log_state: LogState, world: WorldChanged) -> LogState:
+    """Apply a new membership of the current run."""
+    if log_state.is_inherited(world):
+        log_state = _inherit_workers(log_state, world)
+    log_state = _count_break(log_state, world)
+
+    processes = {key_of(member) for member in world.members}
+    for member in log_state.members:
+        if key_of(member) not in processes and log_state.ending(member) is None:
+            log_state = _evict(log_state, member, world)
+
+    if world.status == "running":
+        log_state = _mark_initial_members(log_state, world)
+        has_ring = bool(processes)
+    else:
+        has_ring = log_state.has_ring and not processes.isdisjoint(log_state.member_keys)
+    if not world.planned:
+        log_state = frozen.replace(log_state, oldest_running_generation=world.generation)
+    return frozen.replace(log_state, world=world, breaks=(), has_ring=has_ring)
+
+
+def _evict(log_state: LogState, member: Member, world: WorldChanged) -> LogState:
+    evidence = [item for item in world.evidence if item.about == member.worker]
+    if not evidence:
+        evidence = [make_evidence("join", member.worker, world.decided_by, world.reason)]
+    log_state = end_worker(log_state, member, "evicted", evidence[0])
+
+    has_hung = any(item.source == "progress" and item.certain for item in evidence)
+    if has_hung:
+        return count_node_failure(log_state, member.node, f"{member.worker} hung")
+    return log_state
+
+
+def _mark_initial_members(log_state: LogState, world: WorldChanged) -> LogState:
+    """Mark all members as having the training state if none has it yet.
+
+    They then start together from a checkpoint or from initial weights.
+    """
+    workers = list(log_state.workers_of(world.members))
+    if any(worker.current for worker in workers):
+        return log_state
+    initial = {worker.worker: frozen.replace(worker, current=True) for worker in workers}
+    return frozen.replace(log_state, workers={**log_state.workers, **initial})
+
+
+def _inherit_workers(log_state: LogState, world: WorldChanged) -> LogState:
+    """Monitor the members from an earlier event log, even if they never register in this log."""
+    workers = dict(log_state.workers)
+    for member in world.members:
+        inherited = Worker(
+            member.worker,
+            member.incarnation,
+            member.node,
+            member.pid,
+            member.address,
+            seq=log_state.world_seq,
+        )
+        if workers.setdefault(member.worker, inherited).key != inherited.key:
+            evidence = make_evidence(
+                "join", member.worker, member.worker, "replaced by another process"
+            )
+            log_state = end_worker(log_state, member, "died", evidence)
+    return frozen.replace(log_state, workers=workers)
+
+
+def _count_break(log_state: LogState, event: WorldChanged) -> LogState:
+    """Update the connection failure history of the all-reduce ring after a membership change.
+
+    If the same workers reconnect, this counts the retry and records the connection that failed.
+    """
+    processes = {key_of(member) for member in event.members}
+    if processes < log_state.member_keys and not event.partitioned:
+        # Removing a dead worker does not repair other links.
+        return frozen.replace(
+            log_state, linkage=log_state.linkage.among({worker for worker, _ in processes})
+        )
+    if processes != log_state.member_keys or not log_state.breaks:
+        return frozen.replace(
+            log_state,
+            relinks=0,
+            linkage=LinkHistory(),
+            partitioned=log_state.partitioned | set(event.partitioned),
+        )
+    return frozen.replace(
+        log_state,
+        relinks=log_state.relinks + 1,
+        links=links_with_this_break(log_state),
+        linkage=log_state.linkage.after(log_state.members, log_state.breaks),
+    )

@@ -1,0 +1,126 @@
+"""Delays a membership change briefly, so that related failures are handled together.
+
+A death with certain evidence is only delayed for information that arrives within milliseconds: the
+result of a probe in progress or, if several workers died, further deaths, because processes that
+are killed together exit one by one. Other deaths wait until the set of failed workers has been
+stable for `SETTLE` and no other member is unstable, but at most `MAX_DELAY`. This is the cut
+detection of Rapid (Suresh et al., 2018). A broken link without a death waits slightly longer, in
+case a death turns out to be the cause.
+"""
+
+from __future__ import annotations
+
+from reknit.events import Member
+from reknit.services.membership.observations import has_elapsed, node_is_gone
+from reknit.services.membership.participants import key_of
+from reknit.services.membership.state import LocalObservations, LogState
+
+from .failure_detector import Verdict
+
+SETTLE = 0.1  # Seconds for which the set of failed workers must be stable.
+MAX_DELAY = 3.0  # Maximum seconds by which any membership change is delayed.
+UNSTABLE_WAIT = 0.5  # Maximum seconds that a membership change waits for unstable members.
+CHECK_WAIT = 0.05  # Maximum seconds that a certain death waits for the results of urgent probes.
+BURST = 0.03  # Seconds to wait for further failures after two workers have died.
+# Extra seconds for each additional failure. A machine that is tearing down many processes is slow
+# to schedule the agent that reports them.
+BURST_EACH = 0.015
+MAX_BURST = 0.15  # Maximum seconds to wait for further failures.
+# Seconds from the first report of a broken connection until the ring is rebuilt. Doubles with each
+# retry.
+RELINK = 0.15
+# Replaces `RELINK` if a worker broke the link because results diverged, since no death will follow.
+DIVERGED = 0.01
+_MAX_DOUBLINGS = 8
+
+
+def is_removal_due(
+    log_state: LogState, local: LocalObservations, verdict: Verdict, now: float
+) -> bool:
+    """Return whether the workers that have failed or left should be removed from the job now."""
+    gone = removable_workers(log_state, verdict)
+    if not gone:
+        return False
+    waited = now - local.gone_since
+    if waited >= MAX_DELAY:
+        return True
+
+    is_stable = now - local.gone_changed >= SETTLE
+    if not verdict.certain:
+        awaits_unstable = waited < UNSTABLE_WAIT and bool(verdict.unstable)
+        return is_stable and not awaits_unstable
+    if not verdict.dead and any(map(log_state.is_leaving, log_state.members_except(gone))):
+        # Workers that leave at the same step boundary share one membership change.
+        return is_stable
+    if waited < CHECK_WAIT and _has_pending_probes(log_state, local, verdict, now):
+        return False
+
+    quiet_period = BURST + BURST_EACH * max(0, len(verdict.dead) - 2)
+    has_waited_enough = waited >= MAX_BURST or now - local.gone_changed >= quiet_period
+    return has_waited_enough or not _is_burst(log_state, local, verdict, now)
+
+
+def removable_workers(log_state: LogState, verdict: Verdict) -> frozenset[str]:
+    """Return the workers that have died, finished or left, and must be removed from the ring.
+
+    After the run has completed, a finished worker only counts if it finished in an earlier
+    generation. Its new neighbors would otherwise wait for a worker that has already left the
+    training loop.
+    """
+    if not log_state.completed():
+        return verdict.gone
+    finished = {
+        member.worker for member in log_state.members if _has_finished_earlier(log_state, member)
+    }
+    return frozenset(verdict.dead) | finished
+
+
+def _has_finished_earlier(log_state: LogState, member: Member) -> bool:
+    ending = log_state.ending(member)
+    if ending is None or ending.how != "finished":
+        return False
+    return 0 < ending.generation < log_state.generation
+
+
+def _has_pending_probes(
+    log_state: LogState, local: LocalObservations, verdict: Verdict, now: float
+) -> bool:
+    probed = {
+        (worker, probe.incarnation)
+        for worker, probe in local.checks.items()
+        if probe.urgent and now - probe.at < CHECK_WAIT
+    }
+    return any(key_of(member) in probed for member in log_state.members_except(verdict.gone))
+
+
+def _is_burst(log_state: LogState, local: LocalObservations, verdict: Verdict, now: float) -> bool:
+    """Return whether several workers have failed and more failures are likely.
+
+    The loss of a single node is excluded.
+    """
+    if len(verdict.dead) <= 1:
+        return False
+    nodes = {member.node for member in log_state.members if member.worker in verdict.dead}
+    if len(nodes) > 1:
+        return True
+
+    node = nodes.pop()
+    if any(member.node == node for member in log_state.members_except(verdict.gone)):
+        return True
+    return not log_state.has_left(node) and not node_is_gone(local, node, now)
+
+
+def is_ring_rebuild_due(
+    log_state: LogState, local: LocalObservations, verdict: Verdict, now: float
+) -> bool:
+    """Return whether to rebuild the ring because a connection broke, although no worker died."""
+    if not log_state.breaks or verdict.dead:
+        return False
+    return has_elapsed(local.breaks_since, ring_rebuild_delay(log_state), now)
+
+
+def ring_rebuild_delay(log_state: LogState) -> float:
+    """Return the seconds from a broken connection until the same workers rebuild the ring."""
+    has_diverged = any(report.diverged for report in log_state.breaks)
+    first_delay = DIVERGED if has_diverged else RELINK
+    return min(first_delay * 2.0 ** min(log_state.relinks, _MAX_DOUBLINGS), MAX_DELAY)

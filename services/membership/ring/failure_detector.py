@@ -1,0 +1,328 @@
+"""Detects the failed workers of a ring.
+
+A worker is declared dead after one conclusive observation, such as a process exit, or after two
+independent inconclusive observations. A single inconclusive observation only marks the worker as
+suspected. `failure_batching` decides when dead workers are removed.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+from collections.abc import Iterator, Mapping, Sequence
+
+from reknit._utils.formatting import format_names
+from reknit.events import Evidence, Member, WorkerHeartbeat
+from reknit.network.gossip.config import TRAIN, Preset
+from reknit.network.gossip.observers import Reachability, aggregate_reports, observers
+from reknit.services.membership.evidence import is_conclusive, make_evidence
+from reknit.services.membership.observations import (
+    COMPUTING_PHASES,
+    has_open_report,
+    is_cut_off,
+    is_late,
+    is_unresponsive,
+    node_is_gone,
+    phi_of,
+)
+from reknit.services.membership.participants import Worker
+from reknit.services.membership.phi_accrual import SLOW
+from reknit.services.membership.state import LocalObservations, LogState, node_key
+
+# Minimum seconds that the ring must wait before the stall counts against a worker on an
+# unresponsive node.
+MIN_STALL = 1.0
+# The ring must also have waited this many step times, because a long step is not a failure.
+LONG_STEPS = 3.0
+REPORT_TTL = 3.0  # Seconds for which an agent's reachability report is valid.
+NO_REPORTS = Reachability({}, frozenset())
+_MAX_NAMES = 4  # The maximum number of workers that a message lists.
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Verdict:
+    """The failure detector's result: which workers are dead, finished, suspected or slow."""
+
+    dead: Mapping[str, tuple[Evidence, ...]]  # Workers with sufficient failure evidence.
+    done: frozenset[str]  # Members that finished or left gracefully.
+    suspect: Mapping[str, tuple[Evidence, ...]]  # Workers with insufficient failure evidence.
+    slow: frozenset[str]  # Members whose heartbeats are late.
+    # Members with late heartbeats on nodes that some observers, but too few, report as unreachable.
+    disputed: frozenset[str] = frozenset()
+    # Members on unreachable nodes whose heartbeats are just starting to be late.
+    nearly_dead: frozenset[str] = frozenset()
+
+    @property
+    def gone(self) -> frozenset[str]:
+        """The workers that have died, finished training or left the job."""
+        return frozenset(self.dead) | self.done
+
+    @property
+    def unstable(self) -> frozenset[str]:
+        """The workers whose heartbeats are late, without enough evidence of a failure."""
+        return (self.slow & frozenset(self.suspect)) | self.disputed
+
+    @property
+    def certain(self) -> bool:
+        """Whether there is certain evidence against every dead worker."""
+        return all(any(e.certain for e in evidence) for evidence in self.dead.values())
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class RingWaits:
+    """The workers whose heartbeats show that they are blocked in the all-reduce, or computing."""
+
+    waiting: tuple[WorkerHeartbeat, ...]  # Latest heartbeats of the waiting workers.
+    computing: frozenset[str]  # Workers whose heartbeats show that they are computing.
+    waited: float = 0.0  # Longest wait so far, in seconds.
+    step: float = 0.0  # Longest step time of the waiting workers, in seconds.
+    blocked: str = ""  # Names of the waiting workers, for messages.
+
+
+def classify_workers(log_state: LogState, local: LocalObservations, now: float) -> Verdict:
+    """Classify the members of a ring by the evidence of their failure."""
+    reported = {worker for _, worker in local.noticed} | local.disconnected.keys()
+    candidates = [
+        member
+        for member in log_state.members
+        if member.worker in reported or not _is_healthy(log_state, local, member, now)
+    ]
+    if not candidates:  # The usual case skips the more expensive checks below.
+        return Verdict(dead={}, done=frozenset(), suspect={}, slow=frozenset())
+
+    ring_waits = _ring_waits(log_state, local, now)
+    reachability = compute_reachability(log_state, local, now)
+    dead: dict[str, tuple[Evidence, ...]] = {}
+    suspect: dict[str, tuple[Evidence, ...]] = {}
+    done: set[str] = set()
+    slow: set[str] = set()
+    disputed: set[str] = set()
+    nearly_dead: set[str] = set()
+    for member in candidates:
+        ending = log_state.ending(member)
+        if ending is not None and ending.is_graceful:
+            done.add(member.worker)
+            continue
+
+        phi = phi_of(local, member.worker, now)
+        if phi >= SLOW:
+            slow.add(member.worker)
+
+        # Gossip counts only if heartbeats are late from both the worker and its agent.
+        reporters: tuple[str, ...] = ()
+        if is_late(local, member.worker, now) and is_late(local, node_key(member.node), now):
+            reporters = reachability.out.get(member.node, ())
+            if member.node in reachability.unstable:
+                disputed.add(member.worker)
+        elif member.node in reachability.out and phi > 0.0:
+            nearly_dead.add(member.worker)
+
+        evidence = tuple(
+            _collect_evidence(
+                log_state, local, member, now, reporters=reporters, ring_waits=ring_waits
+            )
+        )
+        if is_conclusive(evidence):
+            dead[member.worker] = evidence
+        elif evidence:
+            suspect[member.worker] = evidence
+
+    return Verdict(
+        dead=dead,
+        done=frozenset(done),
+        suspect=suspect,
+        slow=frozenset(slow),
+        disputed=frozenset(disputed),
+        nearly_dead=frozenset(nearly_dead),
+    )
+
+
+def _is_healthy(log_state: LogState, local: LocalObservations, member: Member, now: float) -> bool:
+    """Return whether a member is running, sends its heartbeats on time, and is not stuck."""
+    if log_state.ending(member) is not None or phi_of(local, member.worker, now) > 0.0:
+        return False
+    working = local.working.get(member.worker)
+    return working is None or now - working.started_at <= log_state.settings.ring_stuck_after
+
+
+def _collect_evidence(
+    log_state: LogState,
+    local: LocalObservations,
+    member: Member,
+    now: float,
+    *,
+    reporters: Sequence[str],
+    ring_waits: RingWaits,
+) -> Iterator[Evidence]:
+    """Yield all evidence against a member. `reporters` are the nodes that cannot reach its node."""
+    if ending := log_state.ending(member):
+        yield ending.evidence
+    worker = log_state.worker_of(member)
+    if worker is None:
+        return
+
+    yield from _heartbeat_evidence(local, member, reporters, now)
+    yield from _connection_evidence(log_state, local, worker, now)
+    yield from _neighbor_evidence(log_state, local, member)
+    if worker.frozen and has_open_report(log_state, local, "frozen", worker.worker):
+        detail = f"process is frozen (state {worker.frozen})"
+        yield make_evidence("frozen", worker.worker, f"agent of {worker.node}", detail)
+    if stuck := _stuck_evidence(log_state, local, member, ring_waits, now):
+        yield stuck
+    elif blocking := _blocking_evidence(local, member, ring_waits, now):
+        yield blocking
+
+
+def _heartbeat_evidence(
+    local: LocalObservations, member: Member, reporters: Sequence[str], now: float
+) -> Iterator[Evidence]:
+    """Yield the evidence from missed heartbeats and from the reports of other nodes.
+
+    If other nodes report the worker's node as unreachable, fewer missed heartbeats are required.
+    """
+    if reporters or is_unresponsive(local, member.worker, now):
+        silence = local.streams[member.worker].silence(now)
+        phi = phi_of(local, member.worker, now)
+        detail = f"no heartbeat for {silence:.1f} s (phi {phi:.0f})"
+        yield make_evidence("heartbeat", member.worker, "membership", detail)
+    if reporters:
+        detail = f"node {member.node} is unreachable from {', '.join(reporters)}"
+        yield make_evidence("gossip", member.worker, "gossip", detail)
+
+
+def _connection_evidence(
+    log_state: LogState, local: LocalObservations, worker: Worker, now: float
+) -> Iterator[Evidence]:
+    """Yield the evidence from a worker's broker connection and from TCP probes."""
+    if is_cut_off(local, now):
+        return
+    if worker.worker in local.disconnected:
+        yield make_evidence("disconnect", worker.worker, "broker", "disconnected from the broker")
+    if worker.unreachable and has_open_report(log_state, local, "unreachable", worker.worker):
+        detail = f"{worker.address} is unreachable ({worker.unreachable})"
+        yield make_evidence("unreachable", worker.worker, "membership", detail)
+
+
+def _neighbor_evidence(
+    log_state: LogState, local: LocalObservations, member: Member
+) -> Iterator[Evidence]:
+    """Yield the evidence from ring neighbors that lost their connection to a worker.
+
+    When a connection breaks, both ends close their other connections, so reports propagate around
+    the ring. Reports are therefore ignored if the worker has itself reported a broken connection,
+    or has sent a heartbeat since.
+    """
+    if any(report.worker == member.worker for report in log_state.breaks):
+        return
+    if not has_open_report(log_state, local, "ring", member.worker):
+        return
+
+    reports = {report.worker: report for report in log_state.breaks if report.peer == member.worker}
+    for neighbor, report in reports.items():
+        detail = f"{neighbor} lost its connection"
+        if report.error:
+            detail += f" ({report.error})"
+        yield make_evidence("ring", member.worker, neighbor, detail)
+
+
+def _ring_waits(log_state: LogState, local: LocalObservations, now: float) -> RingWaits:
+    """Determine which workers are blocked in the all-reduce and which are still computing."""
+    waiting = []
+    computing = set()
+    for member in log_state.members:
+        heartbeat = local.heartbeats.get(member.worker)
+        if heartbeat is None or heartbeat.incarnation != member.incarnation:
+            continue
+        if heartbeat.generation < log_state.oldest_running_generation:
+            continue
+        if is_unresponsive(local, member.worker, now):
+            continue
+
+        # After the last step, workers wait until all have left the training loop.
+        is_finishing = heartbeat.phase == "finish" and log_state.ending(member) is None
+        if heartbeat.phase == "reduce" or is_finishing:
+            waiting.append(heartbeat)
+        elif heartbeat.phase in COMPUTING_PHASES:
+            computing.add(member.worker)
+
+    waited = _longest_wait(local, waiting, now)
+    step = max((heartbeat.step_seconds for heartbeat in waiting), default=0.0)
+    return RingWaits(tuple(waiting), frozenset(computing), waited, step, _waiting_names(waiting))
+
+
+def _longest_wait(
+    local: LocalObservations, waiting: Sequence[WorkerHeartbeat], now: float
+) -> float:
+    waits = (
+        heartbeat.in_phase + local.streams[heartbeat.worker].silence(now) for heartbeat in waiting
+    )
+    return max(waits, default=0.0)
+
+
+def _stuck_evidence(
+    log_state: LogState, local: LocalObservations, member: Member, ring_waits: RingWaits, now: float
+) -> Evidence | None:
+    """Return certain evidence if a worker's computation has blocked its peers for too long."""
+    working = local.working.get(member.worker)
+    if working is None or working.incarnation != member.incarnation:
+        return None
+    timeout = log_state.settings.ring_stuck_after
+    if now - working.started_at <= timeout:
+        return None
+
+    peers = [heartbeat for heartbeat in ring_waits.waiting if heartbeat.worker != member.worker]
+    # A worker that is between steps or evaluating blocks the next step.
+    blocked = [heartbeat for heartbeat in peers if heartbeat.step >= working.step]
+    seconds = min(now - working.started_at, _longest_wait(local, blocked, now))
+    if seconds <= timeout:
+        return None
+
+    detail = (
+        f"stuck at step {working.step} for {seconds:.0f} s (timeout {timeout:g} s), blocking "
+        f"{_waiting_names(peers)}"
+    )
+    return make_evidence("progress", member.worker, "membership", detail, certain=True)
+
+
+def _blocking_evidence(
+    local: LocalObservations, member: Member, ring_waits: RingWaits, now: float
+) -> Evidence | None:
+    """Return evidence if the whole ring is waiting while a worker and its node are unresponsive."""
+    if not is_unresponsive(local, member.worker, now) or not node_is_gone(local, member.node, now):
+        return None
+    if ring_waits.computing:
+        return None  # The ring may be waiting for a worker that is still computing.
+    # The unresponsive member itself is not in `ring_waits.waiting`.
+    if ring_waits.waited <= max(MIN_STALL, LONG_STEPS * ring_waits.step):
+        return None
+
+    detail = f"blocking {ring_waits.blocked} for {ring_waits.waited:.1f} s"
+    return make_evidence("progress", member.worker, "membership", detail)
+
+
+def _waiting_names(waiting: Sequence[WorkerHeartbeat]) -> str:
+    """Format the names of the blocked workers for a message, truncating a long list."""
+    return format_names(sorted(heartbeat.worker for heartbeat in waiting), _MAX_NAMES)
+
+
+def compute_reachability(log_state: LogState, local: LocalObservations, now: float) -> Reachability:
+    """Find the nodes that their neighbors cannot reach, from the agents' recent reports."""
+    recent = {
+        node: report.unreachable
+        for node, report in local.reports.items()
+        if now - report.at < REPORT_TTL
+    }
+    reports = {node: peers for node, peers in recent.items() if peers is not None}
+    if not reports:
+        return NO_REPORTS
+
+    names = sorted(name for name, node in log_state.present_nodes.items() if node.gossip)
+    watched = _watched(tuple(names), TRAIN)
+    isolated = frozenset(recent.keys() - reports.keys())
+    relevant = {node: peers for node, peers in reports.items() if node in watched}
+    return aggregate_reports(relevant, watched, TRAIN, isolated)
+
+
+@functools.lru_cache(maxsize=16)
+def _watched(names: tuple[str, ...], preset: Preset) -> dict[str, tuple[str, ...]]:
+    return observers(names, preset)

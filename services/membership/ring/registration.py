@@ -1,0 +1,203 @@
+"""Accepts or rejects the workers that register for a job in ring mode."""
+
+from __future__ import annotations
+
+from reknit._utils import frozen
+from reknit.events import WorkerRefused, WorkerRegistered
+from reknit.services.membership import quarantine
+from reknit.services.membership.evidence import make_evidence
+from reknit.services.membership.participants import Worker
+from reknit.services.membership.quarantine import NodeFailureHistory
+from reknit.services.membership.state import (
+    LogState,
+    end_worker,
+    find_live_worker,
+    live_worker,
+    mark_node_found,
+    put,
+    update_worker,
+    without,
+)
+
+from .compatibility import (
+    configuration_difference,
+    dataset_change,
+    dataset_difference,
+    forbidden_numerics_difference,
+    numerics_difference,
+    script_difference,
+)
+
+
+def on_registered(log_state: LogState, event: WorkerRegistered, seq: int) -> LogState:
+    """Accept a worker's request to join the job, reject it, or recognize it as a duplicate."""
+    process = (event.worker, event.incarnation)
+    if log_state.spec is None or process in log_state.refusals:
+        return log_state
+
+    previous = log_state.workers.get(event.worker)
+    if previous is not None and _is_same_registration(previous, event):
+        return _on_registered_again(log_state, previous, event, seq)
+    if process in log_state.endings:
+        return log_state
+    if reason := _rejection_reason(log_state, event):
+        return frozen.replace(log_state, refusals=put(log_state.refusals, process, reason))
+
+    if previous is not None:
+        log_state = _replace_incarnation(log_state, previous, event)
+    return _accept(log_state, event, seq)
+
+
+def _is_same_registration(worker: Worker, event: WorkerRegistered) -> bool:
+    identity = (event.incarnation, event.pid, event.address)
+    return (worker.incarnation, worker.pid, worker.address) == identity
+
+
+def _replace_incarnation(
+    log_state: LogState, previous: Worker, event: WorkerRegistered
+) -> LogState:
+    if previous.key not in log_state.endings:
+        detail = f"replaced by incarnation {event.incarnation}"
+        evidence = make_evidence("join", event.worker, event.worker, detail)
+        return end_worker(log_state, previous, "died", evidence)
+    if previous.is_process(event.node, event.pid):
+        return _on_returned(log_state, previous)
+    return log_state
+
+
+def _accept(log_state: LogState, event: WorkerRegistered, seq: int) -> LogState:
+    log_state = mark_node_found(log_state, event.node)
+    log_state = _retire_address(log_state, event)
+    log_state = _record_inexact(log_state, event)
+    if log_state.terms is None:
+        log_state = frozen.replace(log_state, terms=event.terms)
+
+    worker = Worker(
+        worker=event.worker,
+        incarnation=event.incarnation,
+        node=event.node,
+        pid=event.pid,
+        address=event.address,
+        client_id=event.client_id,
+        has_state_of=event.has_state_of,
+        seq=seq,
+        content=event.terms.content,
+        code=event.terms.code,
+    )
+    return frozen.replace(
+        log_state,
+        workers=put(log_state.workers, event.worker, worker),
+        drains=log_state.drains - {event.worker},
+    )
+
+
+def _rejection_reason(log_state: LogState, event: WorkerRegistered) -> str | None:
+    """Return why a worker may not join the job, or ``None`` if it may."""
+    if event.run != log_state.run:
+        return f"the worker belongs to run {event.run}, but the current run is {log_state.run}"
+
+    if previous := find_live_worker(log_state, event.worker):
+        is_successor = event.node == previous.node and event.incarnation > previous.incarnation
+        if not is_successor:
+            return (
+                f"worker ID {event.worker} is already in use by pid {previous.pid} on "
+                f"{previous.node} at {previous.address} (incarnation {previous.incarnation})"
+            )
+    return _incompatibility(log_state, event)
+
+
+def _incompatibility(log_state: LogState, event: WorkerRegistered) -> str | None:
+    if log_state.terms is None:
+        return None
+    if difference := configuration_difference(log_state.terms, event.terms):
+        return difference
+    if log_state.settings.numerics == "strict":
+        if difference := forbidden_numerics_difference(log_state.terms, event.terms):
+            return difference
+        if difference := script_difference(log_state, event):
+            return difference
+    return dataset_difference(log_state, event)
+
+
+def _record_inexact(log_state: LogState, event: WorkerRegistered) -> LogState:
+    """Record a difference in numerics or data that may prevent bitwise identical results."""
+    if log_state.terms is None:
+        difference = dataset_change(log_state, event)
+    else:
+        difference = numerics_difference(log_state.terms, event.terms)
+    if difference is None:
+        return log_state
+    return frozen.replace(
+        log_state, inexact=put(log_state.inexact, (event.worker, event.incarnation), difference)
+    )
+
+
+def _on_registered_again(
+    log_state: LogState, previous: Worker, event: WorkerRegistered, seq: int
+) -> LogState:
+    """Handle a process that registers a second time, after an eviction or in a new event log."""
+    ending = log_state.endings.get(previous.key)
+    terms = event.terms
+    if log_state.terms is None:
+        log_state = frozen.replace(log_state, terms=terms)
+    if ending is None:
+        return update_worker(
+            log_state, previous, client_id=event.client_id, content=terms.content, code=terms.code
+        )
+    if ending.how != "evicted":
+        return log_state
+
+    log_state = _on_returned(log_state, previous)
+    log_state = frozen.replace(log_state, endings=without(log_state.endings, previous.key))
+    return update_worker(
+        log_state,
+        previous,
+        client_id=event.client_id,
+        has_state_of=event.has_state_of,
+        seq=seq,
+        current=False,
+        frozen=None,
+        unreachable=None,
+    )
+
+
+def _on_returned(log_state: LogState, previous: Worker) -> LogState:
+    """Record that an evicted worker has rejoined.
+
+    A node whose workers rejoin too often is quarantined.
+    """
+    ending = log_state.endings.get(previous.key)
+    if ending is None or ending.how != "evicted":
+        return log_state
+
+    history = log_state.node_histories.get(previous.node, NodeFailureHistory())
+    history = quarantine.record_worker_rejoin(history, log_state.clock)
+    log_state = mark_node_found(log_state, previous.node)
+    return frozen.replace(
+        log_state, node_histories=put(log_state.node_histories, previous.node, history)
+    )
+
+
+def _retire_address(log_state: LogState, event: WorkerRegistered) -> LogState:
+    """Mark other workers with the same address as dead, since a port has only one listener."""
+    for other in log_state.workers.values():
+        is_displaced = other.address == event.address and other.worker != event.worker
+        if is_displaced and other.key not in log_state.endings:
+            detail = f"address {other.address} was taken over by {event.worker}"
+            evidence = make_evidence("join", other.worker, event.worker, detail)
+            log_state = end_worker(log_state, other, "died", evidence)
+    return log_state
+
+
+def on_refused(log_state: LogState, event: WorkerRefused) -> LogState:
+    """Record that a worker was rejected, either when it registered or later by its peers."""
+    process = (event.worker, event.incarnation)
+    log_state = frozen.replace(log_state, refused=log_state.refused | {process})
+    worker = live_worker(log_state, *process)
+    if worker is None or process in log_state.refusals:
+        return log_state  # The rejection was for a different process with this ID.
+
+    detail = "data or results differ from the other workers'"
+    evidence = make_evidence("verification", event.worker, "peers", detail)
+    log_state = frozen.replace(log_state, refusals=put(log_state.refusals, process, event.reason))
+    return end_worker(log_state, worker, "died", evidence)
