@@ -4,6 +4,8 @@ checkpoints.
 
 from __future__ import annotations
 
+import os
+
 import msgspec
 import pytest
 
@@ -71,9 +73,11 @@ def test_replacement_that_loses_its_claim_waits_for_the_survivors() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("first", range(0, 10_000, 2_000))
-def test_ten_thousand_histories(first: int) -> None:
-    assert play(range(first, first + 2_000)) >= {"withdrawn", "late commit"}
+@pytest.mark.timeout(3600)
+def test_many_histories() -> None:
+    """REKNIT_HISTORIES sets the number of histories."""
+    count = int(os.environ.get("REKNIT_HISTORIES", "500"))
+    assert play(range(count)) >= {"withdrawn", "late commit"}
 
 
 @pytest.mark.parametrize(

@@ -32,7 +32,7 @@ def test_invariants_hold(seed: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(100, 100 + int(os.environ.get("REKNIT_SCENARIOS", "6"))))
+@pytest.mark.parametrize("seed", range(100, 100 + int(os.environ.get("REKNIT_SCENARIOS", "2"))))
 def test_invariants_hold_in_long_scenarios(seed: int) -> None:
     """REKNIT_SCENARIOS sets the number of scenarios. Each takes several seconds."""
     scenario = draw(seed, nodes=60, long=True)

@@ -1,7 +1,7 @@
 """Tracks which nodes have failed their health check, or still have to pass it.
 
 A node usually announces new processes before the service has named the root cause of a failure. The
-node's agent therefore cannot delay its announcement. Instead, each ``node.ready`` records how recent
+node's agent therefore cannot delay its announcement. Instead, each ``node.ready`` states how recent
 the node's last successful check is, and the agent publishes the event again after the next one. See
 ``worker/agent/decision/health.py``.
 """

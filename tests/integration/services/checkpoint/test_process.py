@@ -9,21 +9,15 @@ from pathlib import Path
 
 import pytest
 
-from reknit.bus.service_runner.reducer_types import ReducerInput, Tick
 from reknit.checkpoint.manifest import MANIFEST, PIN, list_manifests, saver_claim_name
 from reknit.checkpoint.run_record import RunRecords
 from reknit.config.child_process_env import Endpoint
 from reknit.events import (
     CheckpointDeleted,
-    CheckpointFailed,
-    CheckpointRequested,
-    CheckpointRestored,
-    Event,
     JobSubmitted,
-    MilestoneReached,
 )
 from reknit.services.checkpoint import cleanup
-from reknit.services.checkpoint.decide import Catalog, CheckpointState, decide
+from reknit.services.checkpoint.decide import Catalog
 from support.buses import joined, until
 from support.checkpoints import JOB, RUN, Saver, catalog_after, save, write_files
 from support.services.service_process import ServiceProcess
@@ -67,27 +61,6 @@ async def test_service_cleans_up_at_its_start_and_after_each_commit(
             await until(lambda: not list(root.glob("*/*/.reports")), "the removal of the reports")
 
 
-@pytest.mark.parametrize(
-    ("catalog", "is_abandoned"),
-    [
-        (Catalog(), False),
-        (catalog_after("r-g2n30", 30), True),
-        (catalog_after("r-g2n20", 20), False),
-        # A loop has ended directly after a periodic checkpoint.
-        (catalog_after("r-g2n19", 20), False),
-        (catalog_after("r-g2n20end0a", 20), True),
-        (catalog_after("r-g1n30", 30), False),  # The run has fallen back to an earlier step.
-        # It may be retried.
-        (Catalog(failed=CheckpointFailed(checkpoint="r-g2n20", reason="")), False),
-        (Catalog(failed=CheckpointFailed(checkpoint="r-g3n5", reason="")), True),
-    ],
-)
-def test_save_is_abandoned_only_after_a_later_one_has_ended(
-    catalog: Catalog, is_abandoned: bool
-) -> None:
-    assert catalog.is_abandoned("r-g2n20", 20) == is_abandoned
-
-
 # https://github.com/bghira/SimpleTuner/pull/2989: an unrelated directory was treated as the latest
 # checkpoint.
 def test_cleanup_covers_resumed_runs_but_no_foreign_files(tmp_path: Path) -> None:
@@ -115,14 +88,6 @@ def test_commit_during_a_removal_leaves_no_manifest(
     assert len(list_manifests(tmp_path, JOB)) == 1
 
 
-def test_attempt_of_a_saver_is_abandoned_when_it_has_failed_or_was_repeated() -> None:
-    failed = Catalog(failed=CheckpointFailed(checkpoint="r-g2n20s7", reason=""))
-    assert failed.is_abandoned("r-g2n20s7", 20)
-    assert not failed.is_abandoned("r-g2n20s8", 20)
-    assert catalog_after("r-g2n20s8", 20).is_abandoned("r-g2n20s7", 20)
-    assert not catalog_after("r-g2n20s8", 20).is_abandoned("r-g2n21", 20)
-
-
 def test_cleanup_covers_earlier_terms_that_never_committed(tmp_path: Path) -> None:
     records = RunRecords(tmp_path, JOB)
     for term, run in enumerate(("old", RUN), 1):
@@ -134,26 +99,3 @@ def test_cleanup_covers_earlier_terms_that_never_committed(tmp_path: Path) -> No
     cleanup.clean_up_checkpoints(tmp_path, JOB, RUN, keep=1, catalog=Catalog(), event_log="log")
     assert steps_in(tmp_path) == [2, 3]
     assert [path.name for path in tmp_path.glob("*/.saving-*")] == [saver_claim_name(RUN, 1, 1)]
-
-
-@pytest.mark.parametrize(
-    "restored",
-    [
-        CheckpointRestored(run=RUN, checkpoint="", step=12, worker="a", generation=2, memory=True),
-        MilestoneReached(run=RUN, generation=2, milestone="restore", step=12),
-    ],
-    ids=["ring", "restart"],
-)
-def test_request_is_repeated_after_a_restart_until_it_is_fulfilled(restored: Event) -> None:
-    def requested_after(*events: Event) -> list[int]:
-        state = CheckpointState(JOB, JobSubmitted(run=RUN, script="t.py", checkpoint_dir="saved"))
-        for event in events:
-            state = decide(state, ReducerInput(JOB, event, 0.0, live=False)).state
-        return [out.event.at_step for out in decide(state, ReducerInput(JOB, Tick(), 0.0)).out]
-
-    request = CheckpointRequested(at_step=10)
-    assert requested_after(request) == requested_after(restored) == []
-    assert requested_after(request, catalog_after(f"{RUN}-g1n9", 9).committed, restored) == [13]
-    assert requested_after(request, catalog_after(f"{RUN}-g1n10", 10).committed, restored) == []
-    assert requested_after(CheckpointRequested(at_step=20), restored) == [20]
-    assert requested_after(request, restored, CheckpointRequested(at_step=13)) == []

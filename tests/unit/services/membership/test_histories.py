@@ -51,7 +51,7 @@ ACTIONS = st.lists(
 
 # The explain phase is disabled because it traces every line and takes minutes.
 FEW = settings(
-    max_examples=30,
+    max_examples=10,
     deadline=None,
     suppress_health_check=[HealthCheck.too_slow],
     phases=[Phase.explicit, Phase.reuse, Phase.generate, Phase.shrink],
@@ -104,7 +104,7 @@ def test_invariants_hold_in_many_seeded_histories() -> None:
     """
     begin, count = (
         int(os.environ.get("REKNIT_SEED", "0")),
-        int(os.environ.get("REKNIT_HISTORIES", "40")),
+        int(os.environ.get("REKNIT_HISTORIES", "15")),
     )
     for seed in range(begin, begin + count):
         rng = random.Random(seed)

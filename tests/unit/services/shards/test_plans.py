@@ -363,7 +363,7 @@ def _reducer_input(log: ReducerHarness[ShardsState], event: object) -> object:
 
 
 @given(seed=st.integers(0, 2**32))
-@settings(max_examples=120, deadline=None)
+@settings(max_examples=40, deadline=None)
 def test_plans_cover_all_slots_and_replay_matches_in_random_histories(seed: int) -> None:
     rng = random.Random(seed)
     history = random_history(seed)

@@ -492,7 +492,7 @@ def test_only_a_refused_probe_of_a_disconnected_agent_ends_the_attempt_without_a
         ]
 
 
-# --------------------------------------------------------------------------------------- Unresponsive and missing nodes
+# ------------------------------------------------------------------- Unresponsive and missing nodes
 
 
 def outage(cluster: Cluster, nodes: str, seconds: float) -> None:
@@ -686,7 +686,7 @@ def test_restart_waits_for_the_nodes_that_hold_the_snapshot(
     assert (cluster.layout, len(cluster.attempts)) == (layout, 2)
 
 
-# -------------------------------------------------------------------------------------------------------------- Retries
+# ------------------------------------------------------------------------------------------ Retries
 
 
 def fail_during(cluster: Cluster, seconds: float, *, worked: float) -> list[float]:

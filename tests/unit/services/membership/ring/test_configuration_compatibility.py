@@ -47,8 +47,8 @@ ROWS: list[tuple[dict[str, Any], str]] = [
     (
         {"parameters": JOB.parameters[:2]},
         (
-            "tensor 2 is missing: the job tracks 'bn.mean float32 32', but this worker tracks only 2 "
-            "tensors"
+            "tensor 2 is missing: the job tracks 'bn.mean float32 32', but this worker tracks "
+            "only 2 tensors"
         ),
     ),
     (
@@ -76,19 +76,15 @@ ROWS: list[tuple[dict[str, Any], str]] = [
 
 
 @pytest.mark.parametrize(("changes", "expected"), ROWS)
-def test_first_difference_is_reported(changes: dict[str, Any], expected: str) -> None:
-    worker = msgspec.structs.replace(JOB, **changes)
-    assert (configuration_difference(JOB, worker) or numerics_difference(JOB, worker)) == expected
-
-
-@pytest.mark.parametrize(("changes", "expected"), ROWS)
-def test_numerics_differences_are_separate_from_incompatibilities(
-    changes: dict[str, Any], expected: str
+def test_first_difference_is_reported_as_numerical_or_as_incompatible(
+    changes: dict[str, Any], expected: str | None
 ) -> None:
     worker = msgspec.structs.replace(JOB, **changes)
-    bits = expected.startswith(("numerics.", "this machine"))
-    assert configuration_difference(JOB, worker) == ("" if bits else expected)
-    assert numerics_difference(JOB, worker) == (expected if bits else "")
+    differences = (configuration_difference(JOB, worker), numerics_difference(JOB, worker))
+    if expected is not None and expected.startswith("numerics."):
+        assert differences == (None, expected)
+    else:
+        assert differences == (expected, None)
 
 
 ON_GPU = {

@@ -169,10 +169,10 @@ def test_route_around_keeps_members_and_avoids_reported_links(
     members = world(" ".join(order))
     found, description = route_around(members, pairs)
     assert sorted(m.worker for m in found) == sorted(order)
-    if "reordering the ring" in description:
-        assert not neighbors(found) & set(pairs)
-    if not description:
+    if description is None:
         assert found == members
+    elif "reordering the ring" in description:
+        assert not neighbors(found) & set(pairs)
 
 
 # Topology
