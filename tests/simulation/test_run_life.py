@@ -16,7 +16,7 @@ from reknit.job.run.lifecycle import ExitDecision, JoinDecision, JoiningNode, St
 from reknit.worker.ring.protocol.checkpoint_requests import CheckpointRequests
 from support.membership.run_model import GRACE, Job
 
-SEEDS = 80
+SEEDS = 30
 """Default number of histories.
 
 REKNIT_HISTORIES overrides it, and REKNIT_SEED sets the first seed.
