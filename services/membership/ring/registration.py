@@ -138,8 +138,8 @@ def _on_registered_again(
     """Handle a process that registers a second time, after an eviction or in a new event log."""
     ending = log_state.endings.get(previous.key)
     terms = event.terms
-    if log_state.terms is None:
-        log_state = frozen.replace(log_state, terms=terms)
+    run_terms = terms if log_state.terms is None else log_state.terms
+    log_state = frozen.replace(log_state, terms=run_terms)
     if ending is None:
         return update_worker(
             log_state, previous, client_id=event.client_id, content=terms.content, code=terms.code

@@ -127,5 +127,5 @@ def test_device_type_must_match_when_weights_are_compared(verify: bool) -> None:
         for kind in ("cuda", "cpu")
     )
     assert (
-        "the job has cuda, this worker has cpu" in configuration_difference(job, worker)
+        "the job has cuda, this worker has cpu" in (configuration_difference(job, worker) or "")
     ) == verify
