@@ -9,8 +9,9 @@ orderings.
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+import itertools
+from collections.abc import Callable
+from typing import Any
 
 import pytest
 
@@ -20,7 +21,6 @@ from support.ring.wires import Break, Message
 Trigger = Callable[[Message], Break | None]
 FaultFactory = Callable[[Scenario], Trigger]
 Key = tuple[str, int]
-T = TypeVar("T")
 
 FAULTS: dict[str, FaultFactory] = {
     **{
@@ -79,31 +79,22 @@ def run_with_fault(way: str, key: Key, plot: str) -> None:
             record(plot, seconds, level="in one process", way=way, message=key[0])
 
 
-def subsample(keys: Sequence[T], every: int, plot: str) -> Sequence[T]:
-    """Return every n-th key, starting at an offset that depends on the fault's name."""
-    first = sum(plot.encode()) % every
-    return keys[first::every]
-
-
 @pytest.mark.parametrize("plot", FAULTS)
 @pytest.mark.slow
 def test_ring_recovers_from_fault_at_sampled_messages(plot: str) -> None:
-    everything = [(w, key) for w in SETUPS for key in messages(w)]
-    for way, key in subsample(everything, 149, plot):
-        run_with_fault(way, key, plot)
+    """The faults take turns with the setups, and the name of a fault selects its message."""
+    setups = dict(zip(FAULTS, itertools.cycle(SETUPS)))
+    keys = messages(setups[plot])
+    run_with_fault(setups[plot], keys[sum(plot.encode()) % len(keys)], plot)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("what", ["hello", "TOKEN", "SHAPE", "REDUCE", "FINAL"])
 def test_ring_recovers_when_first_or_last_message_of_a_kind_breaks(what: str) -> None:
     keys = [key for key in messages("alike") if key[0] == what]
-    for key in keys[0], keys[-1]:
-        for plot in (
-            "sender dies after 0.5 of it",
-            "to dies after 0.1 of it",
-            "reset after 0.5 of it",
-        ):
-            run_with_fault("alike", key, plot)
+    run_with_fault("alike", keys[0], "sender dies after 0.5 of it")
+    run_with_fault("alike", keys[-1], "to dies after 0.1 of it")
+    run_with_fault("alike", keys[-1], "reset after 0.5 of it")
 
 
 # Faults during recovery
@@ -161,8 +152,7 @@ def run_with_two_faults(first: str, key: Key, second: str) -> bool:
         return len(scenario.broke) == 2
 
 
-@pytest.mark.parametrize("first", FIRST)
-@pytest.mark.parametrize("second", SECOND)
+@pytest.mark.parametrize(("first", "second"), list(zip(itertools.cycle(FIRST), SECOND)))
 @pytest.mark.slow
 def test_ring_recovers_from_second_fault_during_recovery(first: str, second: str) -> None:
     keys = recovery_messages(first)

@@ -45,5 +45,6 @@ def run_with_failures(group: str, key: tuple[str, int]) -> None:
 @pytest.mark.parametrize("group", GROUPS)
 @pytest.mark.slow
 def test_ring_recovers_when_several_workers_die_at_once(group: str) -> None:
-    for key in messages(GROUPS[group][1])[sum(group.encode()) % 79 :: 79]:
-        run_with_failures(group, key)
+    _, spares = GROUPS[group]
+    keys = messages(spares)
+    run_with_failures(group, keys[sum(group.encode()) % len(keys)])

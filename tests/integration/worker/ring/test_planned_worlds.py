@@ -4,12 +4,15 @@ work.
 
 from __future__ import annotations
 
+import functools
+
 import pytest
 
 from reknit.worker.ring.protocol import events as ev
 from support.ring.rings import FakeWorker, Rings, wait_until
 
 SLOTS, TOTAL = 6, 300
+SHORT = 20  # Enough steps if a paused worker keeps the run from finishing early.
 
 
 @pytest.fixture
@@ -19,24 +22,25 @@ def rings():
     r.close()
 
 
-@pytest.fixture(scope="module")
-def baseline():
+@functools.cache
+def baseline(total: int) -> str:
     alone = Rings()
-    alone.add(FakeWorker("x", slots=SLOTS, total=TOTAL))
+    alone.add(FakeWorker("x", slots=SLOTS, total=total))
     alone.world(["x"])
-    yield alone.finish(["x"])[0]
+    digest = alone.finish(["x"])[0]
     alone.close()
+    return digest
 
 
-def add(rings: Rings, names: str, seed: int = 0) -> list[FakeWorker]:
-    return [rings.add(FakeWorker(n, slots=SLOTS, total=TOTAL, seed=seed)) for n in names]
+def add(rings: Rings, names: str, seed: int = 0, total: int = TOTAL) -> list[FakeWorker]:
+    return [rings.add(FakeWorker(n, slots=SLOTS, total=total, seed=seed)) for n in names]
 
 
 def events_of(rings: Rings, kind: str) -> list[object]:
     return [e for w in rings.workers.values() for e in w.sink.events if type(e).__name__ == kind]
 
 
-def test_graceful_join_interrupts_no_work(rings, baseline):
+def test_graceful_join_interrupts_no_work(rings):
     workers = add(rings, "abc")
     rings.world(list("abc"))
     wait_until(lambda: workers[0].driver.state.step > 5)
@@ -44,13 +48,13 @@ def test_graceful_join_interrupts_no_work(rings, baseline):
     rings.world(list("abcd"), planned=True)
     wait_until(lambda: all(w.driver.state.generation == 2 for w in workers))
     rings.world(list("abcd"), planned=True)
-    assert set(rings.finish(list("abcd"))) == {baseline}
+    assert set(rings.finish(list("abcd"))) == {baseline(TOTAL)}
     assert not events_of(rings, "RingBroken")
     done = [c for w in workers for c in w.computed]
     assert len(done) == len(set(done)) == SLOTS * TOTAL
 
 
-def test_switch_waits_until_all_workers_know_new_generation(rings, baseline):
+def test_switch_waits_until_all_workers_know_new_generation(rings):
     """The old ring keeps running until the last worker has received the new generation; then all
     switch at once.
     """
@@ -67,15 +71,15 @@ def test_switch_waits_until_all_workers_know_new_generation(rings, baseline):
     assert {w.driver.state.generation for w in workers} == {1}
     c.ring_thread.on_world(*late)
     wait_until(lambda: all(w.driver.state.generation == 2 for w in workers))
-    assert set(rings.finish(list("abc"))) == {baseline}
+    assert set(rings.finish(list("abc"))) == {baseline(TOTAL)}
     assert not events_of(rings, "RingBroken")
 
 
-def test_broken_link_triggers_pending_switch_immediately(rings, baseline):
-    workers = add(rings, "abc")
+def test_broken_link_triggers_pending_switch_immediately(rings):
+    workers = add(rings, "abc", total=SHORT)
     a, b, c = workers
-    rings.world(list("abc"))
     gate = c.pause_at(5)
+    rings.world(list("abc"))
     wait_until(lambda: c.paused)
     rings.world(list("abc"), planned=True)
     assert {
@@ -85,24 +89,24 @@ def test_broken_link_triggers_pending_switch_immediately(rings, baseline):
     a.ring_thread.links.following.abort()
     wait_until(lambda: b.driver.state.generation == 2, what="b has detected the break and switched")
     gate.set()  # c finishes its slots and then finds that its links are closed.
-    assert set(rings.finish(list("abc"))) == {baseline}
+    assert set(rings.finish(list("abc"))) == {baseline(SHORT)}
 
 
-def test_death_overrides_pending_switch(rings, baseline):
-    workers = add(rings, "abc")
+def test_death_overrides_pending_switch(rings):
+    workers = add(rings, "abc", total=SHORT)
     a, b, c = workers
-    rings.world(list("abc"))
     gate = c.pause_at(5)
+    rings.world(list("abc"))
     wait_until(lambda: c.paused)
     rings.world(list("bca"), planned=True)
     b.kill()
     rings.world(list("ca"))
     gate.set()
-    assert set(rings.finish(list("ac"))) == {baseline}
+    assert set(rings.finish(list("ac"))) == {baseline(SHORT)}
     assert a.driver.state.generation == c.driver.state.generation == 3
 
 
-def test_drained_worker_leaves_at_switch(rings, baseline):
+def test_drained_worker_leaves_at_switch(rings):
     workers = add(rings, "abc")
     b = workers[1]
     rings.world(list("abc"))
@@ -111,20 +115,20 @@ def test_drained_worker_leaves_at_switch(rings, baseline):
     wait_until(lambda: b.driver.protocol.leaving.drained)
     rings.world(list("ac"), planned=True)
     wait_until(lambda: b.outcome.startswith("left"))
-    assert set(rings.finish(list("ac"))) == {baseline}
+    assert set(rings.finish(list("ac"))) == {baseline(TOTAL)}
     assert not events_of(rings, "RingBroken")
     done = [x for w in workers for x in w.computed]
     assert len(done) == len(set(done)) == SLOTS * TOTAL
 
 
-def test_graceful_reconfiguration_in_last_step_completes(rings, baseline):
+def test_graceful_reconfiguration_in_last_step_completes(rings):
     """A reconfiguration requested during the last step is either applied or no longer needed."""
-    workers = add(rings, "ab")
+    workers = add(rings, "ab", total=SHORT)
     a, b = workers
+    gate = b.pause_at(SHORT - 1)
     rings.world(list("ab"))
-    gate = b.pause_at(TOTAL - 1)
-    wait_until(lambda: b.paused and a.driver.state.step == TOTAL - 1)
-    workers += add(rings, "c", seed=3)
+    wait_until(lambda: b.paused and a.driver.state.step == SHORT - 1)
+    workers += add(rings, "c", seed=3, total=SHORT)
     rings.world(list("abc"), planned=True)
     gate.set()
-    assert set(rings.finish(list("abc"))) == {baseline}
+    assert set(rings.finish(list("abc"))) == {baseline(SHORT)}

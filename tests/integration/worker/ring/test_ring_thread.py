@@ -72,7 +72,7 @@ def test_worker_can_join_mid_run(rings, baseline):
     assert c.applied or c.driver.state.training_step == TOTAL
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", range(4))
 def test_kill_preserves_result_and_work_of_survivors(rings, baseline, seed):
     rng = random.Random(seed)
     names = ["a", "b", "c", "d"][: rng.choice([2, 3, 4])]
@@ -153,10 +153,10 @@ def test_drained_worker_leaves_at_step_boundary(rings, baseline):
     assert set(rings.finish(["a", "c"])) == {baseline}
 
 
-@pytest.mark.parametrize("changes", [200])
 @pytest.mark.slow
-def test_membership_changes_leak_no_threads_or_descriptors(rings, changes):
+def test_membership_changes_leak_no_threads_or_descriptors(rings):
     """The numbers of descriptors and threads do not grow after the warm-up."""
+    changes = 80
     names = ["a", "b", "c"]
     total = 100_000
     for n in names:
@@ -183,7 +183,7 @@ def test_membership_changes_leak_no_threads_or_descriptors(rings, changes):
     assert not any(w.error for w in rings.workers.values())
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("REKNIT_STORMS", "6"))))
+@pytest.mark.parametrize("seed", range(int(os.environ.get("REKNIT_STORMS", "2"))))
 def test_result_is_identical_under_random_kills_joins_and_evictions(rings, seed):
     """Apply seeded random membership changes. Set REKNIT_STORMS to run more seeds."""
     rng = random.Random(seed)

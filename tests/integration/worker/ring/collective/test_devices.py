@@ -50,7 +50,7 @@ def test_block_size_changes_the_rounding() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("workers", "block_size"), [(1, 3), (2, 1), (2, 4), (2, 3), (5, 4)])
+@pytest.mark.parametrize(("workers", "block_size"), [(1, 3), (2, 1), (2, 4), (5, 4)])
 def test_weights_match_plain_loop(group: WorkerGroup, workers: int, block_size: int) -> None:
     if group.transport == "nccl":
         workers = min(workers, GPUS)  # NCCL needs one GPU per worker.

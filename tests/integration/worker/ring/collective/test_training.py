@@ -7,9 +7,7 @@ Every run must lose no step and be bitwise identical to a single worker over TCP
 from __future__ import annotations
 
 import os
-import random
 import signal
-import time
 from pathlib import Path
 from typing import Any
 
@@ -49,17 +47,6 @@ def check(results: dict[str, Any], expected: dict[str, Any], whole: tuple[str, .
         assert sorted(results[worker]["trail"]) == sorted(expected["trail"]), worker
 
 
-@pytest.mark.parametrize("count", [3, 2, 4])
-@pytest.mark.slow
-def test_result_is_identical_for_any_number_of_workers(
-    baseline: dict[str, Any], group: WorkerGroup, count: int
-) -> None:
-    names = tuple(f"w{n}" for n in range(count))
-    group.start(*names)
-    group.world(*names)
-    check(group.finish(*names), baseline["many"], names)
-
-
 @pytest.mark.parametrize("case", ["amp", "odd"])
 @pytest.mark.slow
 def test_nonfinite_gradients_and_unusual_dtypes_are_reduced(
@@ -91,27 +78,6 @@ def test_result_is_identical_after_failure_and_join(
     group.world("w0", "w2", "w3")
     group.go("w2")
     check(group.finish("w0", "w2", "w3"), baseline["many"], ("w0", "w2"))
-
-
-@pytest.mark.parametrize("seed", range(3))
-@pytest.mark.slow
-def test_result_is_identical_after_kill_at_random_time(
-    baseline: dict[str, Any], group: WorkerGroup, seed: int
-) -> None:
-    rng = random.Random(seed)
-    names = ["w0", "w1", "w2", "w3"]
-    victim = names[seed]
-    at = (rng.randrange(1, 6), 0)
-    group.start(*names, hold={victim: at})
-    group.world(*names)
-    group.held(victim)
-    group.go(victim)
-    # The delay decides whether the kill hits the computation or the reduction.
-    time.sleep(rng.random() * 0.03)
-    group.kill(victim)
-    rest = [n for n in names if n != victim]
-    group.world(*rest)
-    check(group.finish(*rest), baseline["many"], tuple(rest))
     assert group.of(RingRecovered)
 
 

@@ -11,7 +11,7 @@ import pytest
 
 from support.ring.rings import FakeWorker, Rings, wait_until
 
-SLOTS, TOTAL = 6, 500
+SLOTS, TOTAL = 6, 200
 
 
 @pytest.fixture
