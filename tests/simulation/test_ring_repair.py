@@ -26,7 +26,7 @@ from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.protocol import membership
 from reknit.worker.ring.protocol.audit_state import DataQueries
 from reknit.worker.ring.protocol.config import Config
-from reknit.worker.ring.protocol.stages import Stage
+from reknit.worker.ring.protocol.stages import RingStage
 from reknit.worker.ring.protocol.state_machine import RingProtocol
 
 HISTORIES = int(os.environ.get("REKNIT_HISTORIES", "300"))
@@ -111,7 +111,7 @@ class History:
                     state.membership.generation, state.membership.bypassed, state.stages.current = (
                         state.membership.world.generation,
                         state.membership.dead,
-                        Stage.REDUCING,
+                        RingStage.REDUCING,
                     )
                     self.serves[member] = state.membership.world
 

@@ -243,8 +243,8 @@ add(
 )
 add(
     "roll call",
-    lambda data: codec.decode(data, recovery_plan.Report),
-    codec.pack(example(recovery_plan.Report)),
+    lambda data: codec.decode(data, recovery_plan.HandshakeReport),
+    codec.pack(example(recovery_plan.HandshakeReport)),
 )
 add(
     "result",

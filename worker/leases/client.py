@@ -27,7 +27,7 @@ from reknit.events import (
 from reknit.worker.process.current_session import BROKER_TIMEOUT, ActiveSession
 from reknit.worker.process.failure import Left, failure
 
-from .shard_queue import REPORT_INTERVAL, Report, ShardQueue
+from .shard_queue import REPORT_INTERVAL, ShardProgress, ShardQueue
 
 _POLL_SECONDS = 0.5
 # After this many seconds a request is repeated, because the broker may have lost its data.
@@ -145,9 +145,9 @@ class LeaseClient:
             if not self._left:
                 self._left = True
                 self._stop_timer()
-                self._publish(Report(), left=True)
+                self._publish(ShardProgress(), left=True)
 
-    def _publish(self, report: Report | None, *, left: bool = False) -> None:
+    def _publish(self, report: ShardProgress | None, *, left: bool = False) -> None:
         if report is None:
             return
 

@@ -31,7 +31,7 @@ class LeasedShard(NamedTuple):
     number: int
 
 
-class Report(msgspec.Struct, frozen=True):
+class ShardProgress(msgspec.Struct, frozen=True):
     """The shards that a worker has finished, failed or released, and how many more it wants."""
 
     done: tuple[Taken, ...] = ()
@@ -99,7 +99,9 @@ class ShardQueue:
     def _has_unreported(self) -> bool:
         return bool(self._done or self._failed)
 
-    def report(self, now: float, *, idle: bool = False, flush: bool = False) -> Report | None:
+    def report(
+        self, now: float, *, idle: bool = False, flush: bool = False
+    ) -> ShardProgress | None:
         """Return a report of this worker's progress on its shards, or None if no report is due yet.
 
         Args:
@@ -122,7 +124,7 @@ class ShardQueue:
         if not (want or returned or is_due):
             return None
 
-        report = Report(_by_token(self._done), tuple(self._failed), returned, want)
+        report = ShardProgress(_by_token(self._done), tuple(self._failed), returned, want)
         self._done.clear()
         self._failed.clear()
         if want:

@@ -29,16 +29,24 @@ from reknit.network.reduction.block_sum import Blocks
 from reknit.network.reduction.rounds import Round, Term
 
 from . import plan
-from .flat_layout import Chunk, Section, Shape
+from .flat_layout import BufferChunk, Section, Shape
 from .link_monitor import LinkMonitor
-from .plan import LINKS, Choice, Connected, Measurement, Offer, Role, Workload
+from .plan import (
+    LINKS,
+    ConnectionInfo,
+    ProbeResult,
+    ReductionWorkload,
+    ServerChoice,
+    TransferRole,
+    WorkerOffer,
+)
 from .pool import ServerConnection, ServerPool
 
 _PROBE_BYTES = (1 << 20, 4 << 20, 16 << 20)
 _PROBE_SECONDS = 0.1  # A probe is repeated with the next size until it takes this long.
 
 
-class Peers(Protocol):
+class PeerCollectives(Protocol):
     """The collectives among the workers themselves."""
 
     @property
@@ -64,7 +72,7 @@ class _Place(NamedTuple):
     window: int
 
 
-class Transfer:
+class ServerTransfer:
     """The chunks of one buffer on their way through the reduction servers.
 
     Attributes:
@@ -75,9 +83,9 @@ class Transfer:
 
     def __init__(
         self,
-        chunks: Sequence[Chunk],
+        chunks: Sequence[BufferChunk],
         servers: Sequence[str],
-        role: Role,
+        role: TransferRole,
         number: int,
         monitor: LinkMonitor,
     ) -> None:
@@ -87,9 +95,9 @@ class Transfer:
         self._servers = dict(zip(chunks, servers, strict=True))
         self._number = number
         self._monitor = monitor
-        self._places: dict[Chunk, _Place] = {}
+        self._places: dict[BufferChunk, _Place] = {}
 
-    def chunks_of(self, servers: Collection[str]) -> list[Chunk]:
+    def chunks_of(self, servers: Collection[str]) -> list[BufferChunk]:
         """Return the chunks that are assigned to the given servers."""
         return [chunk for chunk, server in self._servers.items() if server in servers]
 
@@ -97,7 +105,7 @@ class Transfer:
         self,
         connection: ServerConnection,
         round_spec: Round,
-        chunks: Sequence[Chunk],
+        chunks: Sequence[BufferChunk],
         result: Buffer,
         window: int,
     ) -> None:
@@ -111,7 +119,7 @@ class Transfer:
         for index, chunk in enumerate(chunks):
             self._places[chunk] = _Place(connection, index, before + index, window)
 
-    def upload(self, chunk: Chunk, terms: Sequence[Buffer]) -> None:
+    def upload(self, chunk: BufferChunk, terms: Sequence[Buffer]) -> None:
         """Queue this worker's terms of a chunk, one for each of `role.uploads`.
 
         This does not block.
@@ -120,7 +128,7 @@ class Transfer:
             connection, piece, before, window = self._places[chunk]
             connection.upload(self._number, piece, term.data, after=before + 1 - window)
 
-    def wait(self, chunk: Chunk, timeout: float | None = None) -> bool:
+    def wait(self, chunk: BufferChunk, timeout: float | None = None) -> bool:
         """Wait until a chunk's sum is in the result. Only a worker that downloads can call this.
 
         Returns:
@@ -164,20 +172,20 @@ class ServerExchange:
         self._pool = pool
         self._report = report
         self._automatic = context.reduction == "auto"
-        self._peers: Peers | None = None
+        self._peers: PeerCollectives | None = None
         self._monitor: LinkMonitor | None = None
-        self._offers: Sequence[Offer] = ()
-        self._workload = Workload(gradient_bytes=0, block_size=1, in_ring=False)
+        self._offers: Sequence[WorkerOffer] = ()
+        self._workload = ReductionWorkload(gradient_bytes=0, block_size=1, in_ring=False)
         # This worker's connections to the servers that all workers could use at the latest
         # agreement, or None if an agreement is due regardless of the connections.
         self._agreed: dict[str, ServerConnection] | None = {} if self._automatic else None
-        self._measured: dict[str, Measurement] = {}
+        self._measured: dict[str, ProbeResult] = {}
         # The selected and the available servers in the latest report.
         self._reported: tuple[frozenset[str], frozenset[str]] | None = None
         self._transfers = 0
         self._in_flight = False
 
-    def use(self, peers: Peers, monitor: LinkMonitor) -> None:
+    def use(self, peers: PeerCollectives, monitor: LinkMonitor) -> None:
         """Start over with a new group of workers.
 
         `monitor` ends all waits for servers if that group breaks.
@@ -206,7 +214,7 @@ class ServerExchange:
         return bool(self._agreed)
 
     def agree(
-        self, slots: range, workload: Workload, failed: Collection[str] = ()
+        self, slots: range, workload: ReductionWorkload, failed: Collection[str] = ()
     ) -> frozenset[str]:
         """Update `shares` on all workers, and return the servers that failed for any of them.
 
@@ -221,10 +229,10 @@ class ServerExchange:
         draining = self._pool.draining()
         connections = self._pool.usable()
         servers = {
-            name: Connected(connection.id, connection.host)
+            name: ConnectionInfo(connection.id, connection.host)
             for name, connection in connections.items()
         }
-        offer = Offer(
+        offer = WorkerOffer(
             node=context.node,
             host=context.host,
             first=slots.start,
@@ -233,7 +241,7 @@ class ServerExchange:
             measured=self._measured,
             failed=frozenset(failed),
         )
-        self._offers = self._peers.all_gather(offer, Offer)
+        self._offers = self._peers.all_gather(offer, WorkerOffer)
         self._workload = workload
         self.slots = slots
 
@@ -252,7 +260,7 @@ class ServerExchange:
         self._publish(choice, frozenset(self._agreed))
         return failed_anywhere
 
-    def confirm(self, failed: Collection[str], workload: Workload) -> bool:
+    def confirm(self, failed: Collection[str], workload: ReductionWorkload) -> bool:
         """Return whether no server has failed for any worker, and the agreement is still valid.
 
         All workers call this together. If it returns True, they can omit `agree`, whose messages
@@ -263,13 +271,15 @@ class ServerExchange:
         self._in_flight = False
         return is_unchanged and workload == self._workload
 
-    def split(self, shape: Shape) -> list[Chunk]:
+    def split(self, shape: Shape) -> list[BufferChunk]:
         """Return the chunks of a buffer's gradient sections. `shares` must not be empty."""
         rates = [self._measured[server].rate for server in self.shares]
         size = plan.chunk_size(shape.gradient_bytes, rates)
         return [chunk for chunk in shape.chunks(size) if chunk.end <= shape.gradient_bytes]
 
-    def start(self, chunks: Sequence[Chunk], blocks: Blocks, result: Buffer) -> Transfer:
+    def start(
+        self, chunks: Sequence[BufferChunk], blocks: Blocks, result: Buffer
+    ) -> ServerTransfer:
         """Start to add chunks of a buffer through the agreed servers.
 
         All workers must pass the same chunks.
@@ -291,14 +301,14 @@ class ServerExchange:
 
     def _start(
         self,
-        chunks: Sequence[Chunk],
+        chunks: Sequence[BufferChunk],
         shares: Mapping[str, float],
-        roles: Sequence[Role],
+        roles: Sequence[TransferRole],
         block_size: int,
         result: Buffer,
         *,
         probe: bool = False,
-    ) -> Transfer:
+    ) -> ServerTransfer:
         assert self._peers is not None
         assert self._agreed is not None
         assert self._monitor is not None
@@ -306,7 +316,7 @@ class ServerExchange:
         self._in_flight = True
         role = roles[self._peers.rank]
         servers = plan.assign(len(chunks), shares)
-        transfer = Transfer(chunks, servers, role, self._transfers, self._monitor)
+        transfer = ServerTransfer(chunks, servers, role, self._transfers, self._monitor)
         if not (role.uploads or role.downloads):
             return transfer
 
@@ -328,7 +338,9 @@ class ServerExchange:
             transfer.begin(self._agreed[server], round_spec, share, result, window)
         return transfer
 
-    def _participants(self, server: str, roles: Sequence[Role]) -> tuple[list[Term], list[int]]:
+    def _participants(
+        self, server: str, roles: Sequence[TransferRole]
+    ) -> tuple[list[Term], list[int]]:
         """Return the terms that a server adds, and the connections that receive its sums."""
         terms = []
         receivers = []
@@ -341,9 +353,9 @@ class ServerExchange:
 
     # ----------------------------------------------------------------------------------- The choice
 
-    def _choose(self, servers: Sequence[str]) -> Choice:
+    def _choose(self, servers: Sequence[str]) -> ServerChoice:
         candidates = plan.candidates(self._offers, servers, automatic=self._automatic)
-        if isinstance(candidates, Choice):
+        if isinstance(candidates, ServerChoice):
             return candidates
 
         if self._automatic:
@@ -370,7 +382,7 @@ class ServerExchange:
                 host = self._offers[0].servers[name].host
             if not rate:
                 return 0.0
-            self._measured[name] = Measurement(rate, nodes, host)
+            self._measured[name] = ProbeResult(rate, nodes, host)
         return self._measured[name].rate
 
     def _measure(self, probe: Callable[[int], bool]) -> float:
@@ -415,7 +427,7 @@ class ServerExchange:
             return True
         return all(transfer.wait(chunk) for chunk in chunks)
 
-    def _publish(self, choice: Choice, available: frozenset[str]) -> None:
+    def _publish(self, choice: ServerChoice, available: frozenset[str]) -> None:
         assert self._peers is not None
         previous = self._reported
         self._reported = (frozenset(choice.shares), available)

@@ -42,7 +42,7 @@ class Section(msgspec.Struct, frozen=True):
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Chunk:
+class BufferChunk:
     """A byte range of the flat gradient buffer that has one dtype and is sent as one message."""
 
     dtype: Dtype
@@ -75,13 +75,13 @@ class Shape:
         """The size in bytes of the gradient sections, which is also the offset of the trailer."""
         return max((section.end for section in self.sections if section.gradients), default=0)
 
-    def chunks(self, size: int | None = None) -> tuple[Chunk, ...]:
+    def chunks(self, size: int | None = None) -> tuple[BufferChunk, ...]:
         """Split the buffer into chunks of at most `size` bytes, which must be a multiple of 8."""
         if size is None:
             size = PIECE if self.nbytes < LARGE else LARGE_PIECE
         return _split(self.sections, size)
 
-    def ring_chunks(self, workers: int) -> tuple[Chunk, ...]:
+    def ring_chunks(self, workers: int) -> tuple[BufferChunk, ...]:
         """Split the buffer for a ring all-reduce.
 
         A small ring needs fewer chunks to keep all of its links busy.
@@ -141,9 +141,9 @@ class Shape:
 
 
 @functools.lru_cache(maxsize=4)
-def _split(sections: tuple[Section, ...], size: int) -> tuple[Chunk, ...]:
+def _split(sections: tuple[Section, ...], size: int) -> tuple[BufferChunk, ...]:
     return tuple(
-        Chunk(section.dtype, offset, min(offset + size, section.end))
+        BufferChunk(section.dtype, offset, min(offset + size, section.end))
         for section in sections
         for offset in range(section.start, section.end, size)
     )

@@ -39,14 +39,14 @@ _PROBE_WINDOW = 4  # In chunks, while the bandwidth is unknown.
 _WINDOW_SECONDS = 0.01  # Several round trips in a data center.
 
 
-class Connected(msgspec.Struct, frozen=True, array_like=True):
+class ConnectionInfo(msgspec.Struct, frozen=True, array_like=True):
     """A worker's open connection to a server."""
 
     id: int  # The ID that the server has assigned to the connection.
     host: str  # The server's address without its port.
 
 
-class Measurement(msgspec.Struct, frozen=True, array_like=True):
+class ProbeResult(msgspec.Struct, frozen=True, array_like=True):
     """The result of a bandwidth probe."""
 
     rate: float  # Bytes per second in each direction.
@@ -55,21 +55,21 @@ class Measurement(msgspec.Struct, frozen=True, array_like=True):
     host: str  # The machine of the server, or empty for the links between the workers.
 
 
-class Offer(msgspec.Struct, frozen=True, array_like=True):
+class WorkerOffer(msgspec.Struct, frozen=True, array_like=True):
     """The information that each worker shares before the workers plan an all-reduce."""
 
     node: str
     host: str
     first: int  # The worker owns the slots from `first` up to but excluding `end`.
     end: int
-    servers: dict[str, Connected] = {}
-    measured: dict[str, Measurement] = {}
+    servers: dict[str, ConnectionInfo] = {}
+    measured: dict[str, ProbeResult] = {}
     # The servers that have failed to deliver a sum in this all-reduce.
     failed: frozenset[str] = frozenset()
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Workload:
+class ReductionWorkload:
     """The properties of an all-reduce that determine how long it takes."""
 
     gradient_bytes: int
@@ -79,7 +79,7 @@ class Workload:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Role:
+class TransferRole:
     """The part of one worker in an all-reduce through servers.
 
     Each range is a term: the sum of these slots.
@@ -94,7 +94,7 @@ class Role:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Choice:
+class ServerChoice:
     """The servers that the workers use, and the reason for that."""
 
     # Each server's fraction of the chunks. Empty if the workers add all chunks themselves.
@@ -102,7 +102,7 @@ class Choice:
     reason: str
 
 
-def roles(offers: Sequence[Offer], blocks: Blocks, *, in_ring: bool) -> list[Role]:
+def roles(offers: Sequence[WorkerOffer], blocks: Blocks, *, in_ring: bool) -> list[TransferRole]:
     """Return the role of each worker.
 
     Consecutive workers on one node combine their slots into as few terms as the canonical order
@@ -116,7 +116,7 @@ def roles(offers: Sequence[Offer], blocks: Blocks, *, in_ring: bool) -> list[Rol
     return [role for group in groups for role in _roles_on_node(group, blocks)]
 
 
-def _roles_on_node(offers: Sequence[Offer], blocks: Blocks) -> list[Role]:
+def _roles_on_node(offers: Sequence[WorkerOffer], blocks: Blocks) -> list[TransferRole]:
     terms = blocks.split(range(offers[0].first, offers[-1].end))
 
     def unfinished_at(slot: int) -> tuple[range, ...]:
@@ -126,11 +126,11 @@ def _roles_on_node(offers: Sequence[Offer], blocks: Blocks) -> list[Role]:
                 return blocks.split(range(term.start, slot))
         return ()
 
-    def finished_by(offer: Offer) -> tuple[range, ...]:
+    def finished_by(offer: WorkerOffer) -> tuple[range, ...]:
         return tuple(term for term in terms if offer.first < term.stop <= offer.end)
 
     return [
-        Role(
+        TransferRole(
             uploads=finished_by(offer),
             incoming=unfinished_at(offer.first),
             outgoing=unfinished_at(offer.end),
@@ -141,26 +141,26 @@ def _roles_on_node(offers: Sequence[Offer], blocks: Blocks) -> list[Role]:
     ]
 
 
-def probe_roles(offers: Sequence[Offer]) -> list[Role]:
+def probe_roles(offers: Sequence[WorkerOffer]) -> list[TransferRole]:
     """Return the roles in a bandwidth probe, in which one worker per node transfers one term."""
     nodes: set[str] = set()
     assigned = []
     for offer in offers:
         if offer.node in nodes:
-            assigned.append(Role())
+            assigned.append(TransferRole())
         else:
             term = range(len(nodes), len(nodes) + 1)
-            assigned.append(Role(uploads=(term,), downloads=True))
+            assigned.append(TransferRole(uploads=(term,), downloads=True))
             nodes.add(offer.node)
     return assigned
 
 
-def failed_servers(offers: Sequence[Offer]) -> frozenset[str]:
+def failed_servers(offers: Sequence[WorkerOffer]) -> frozenset[str]:
     """Return the servers that have failed for any worker."""
     return frozenset(server for offer in offers for server in offer.failed)
 
 
-def common_servers(offers: Sequence[Offer]) -> list[str]:
+def common_servers(offers: Sequence[WorkerOffer]) -> list[str]:
     """Return the sorted names of the working servers that all workers are connected to."""
     common = set(offers[0].servers)
     for offer in offers:
@@ -168,7 +168,7 @@ def common_servers(offers: Sequence[Offer]) -> list[str]:
     return sorted(common - failed_servers(offers))
 
 
-def merge_measurements(offers: Sequence[Offer]) -> dict[str, Measurement]:
+def merge_measurements(offers: Sequence[WorkerOffer]) -> dict[str, ProbeResult]:
     """Return the measurements of all workers that are still valid.
 
     A measurement expires when the job grows or when the server moves to another host.
@@ -184,23 +184,23 @@ def merge_measurements(offers: Sequence[Offer]) -> dict[str, Measurement]:
     return merged
 
 
-def count_nodes(offers: Sequence[Offer]) -> int:
+def count_nodes(offers: Sequence[WorkerOffer]) -> int:
     """Return the number of different nodes."""
     return len({offer.node for offer in offers})
 
 
 def candidates(
-    offers: Sequence[Offer], servers: Sequence[str], *, automatic: bool
-) -> list[str] | Choice:
+    offers: Sequence[WorkerOffer], servers: Sequence[str], *, automatic: bool
+) -> list[str] | ServerChoice:
     """Return the servers whose bandwidth is worth measuring, or else the choice to use none."""
     if not servers:
-        return Choice({}, "no reduction server is connected to all workers")
+        return ServerChoice({}, "no reduction server is connected to all workers")
     if len(offers) == 1:
-        return Choice({}, "a single worker exchanges no gradients")
+        return ServerChoice({}, "a single worker exchanges no gradients")
     if not automatic:
         return list(servers)
     if count_nodes(offers) == 1:
-        return Choice(
+        return ServerChoice(
             {}, "all workers are on one node, so their gradients do not cross the network"
         )
 
@@ -208,14 +208,18 @@ def candidates(
     separate = [name for name in servers if offers[0].servers[name].host not in hosts]
     if separate:
         return separate
-    return Choice(
+    return ServerChoice(
         {}, "the reduction servers run on the workers' machines, so they add no bandwidth"
     )
 
 
 def choose(
-    offers: Sequence[Offer], workload: Workload, rates: Mapping[str, float], *, automatic: bool
-) -> Choice:
+    offers: Sequence[WorkerOffer],
+    workload: ReductionWorkload,
+    rates: Mapping[str, float],
+    *,
+    automatic: bool,
+) -> ServerChoice:
     """Divide the chunks among the servers. An automatic choice uses them only if that is faster.
 
     Args:
@@ -226,7 +230,7 @@ def choose(
         name: offers[0].servers[name].host for name, rate in rates.items() if name != LINKS and rate
     }
     if not hosts:
-        return Choice({}, "no reduction server has completed its bandwidth probe")
+        return ServerChoice({}, "no reduction server has completed its bandwidth probe")
 
     # The servers are measured one at a time, but those on one machine share its network interface.
     neighbors = collections.Counter(hosts.values())
@@ -234,7 +238,7 @@ def choose(
     total = sum(weights.values())
     shares = {name: weight / total for name, weight in weights.items()}
     if not automatic:
-        return Choice(shares, "--reduction servers was given")
+        return ServerChoice(shares, "--reduction servers was given")
 
     with_servers = _seconds_with_servers(offers, workload, rates[LINKS], total)
     without = workload.gradient_bytes * _load_without_servers(offers, workload) / rates[LINKS]
@@ -244,12 +248,12 @@ def choose(
         f"{1e3 * without:.0f} ms without ({format_bandwidth(rates[LINKS])} per node)"
     )
     if with_servers * _MIN_SPEEDUP < without:
-        return Choice(shares, reason)
-    return Choice({}, reason)
+        return ServerChoice(shares, reason)
+    return ServerChoice({}, reason)
 
 
 def _seconds_with_servers(
-    offers: Sequence[Offer], workload: Workload, node_rate: float, server_rate: float
+    offers: Sequence[WorkerOffer], workload: ReductionWorkload, node_rate: float, server_rate: float
 ) -> float:
     uploads = collections.Counter[str]()
     downloads = collections.Counter[str]()
@@ -265,7 +269,7 @@ def _seconds_with_servers(
     return workload.gradient_bytes * seconds_per_byte + _LATENCY * len(offers)
 
 
-def _load_without_servers(offers: Sequence[Offer], workload: Workload) -> float:
+def _load_without_servers(offers: Sequence[WorkerOffer], workload: ReductionWorkload) -> float:
     """Return the busiest node's traffic without servers, as a multiple of the gradients' size."""
     size = len(offers)
     if workload.in_ring:
@@ -289,7 +293,7 @@ def chunk_size(gradient_bytes: int, rates: Collection[float]) -> int:
     return 1 << (size.bit_length() - 1)
 
 
-def window(chunk_bytes: int, measured: Measurement | None) -> int:
+def window(chunk_bytes: int, measured: ProbeResult | None) -> int:
     """Return how many chunks a worker may upload ahead of the sums that a server has returned.
 
     Without a limit, a worker's connections fill the queues of the network and advance at different

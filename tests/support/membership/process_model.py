@@ -7,7 +7,7 @@ import dataclasses
 from reknit.checkpoint.policy import CheckpointSchedule
 from reknit.events import Range
 from reknit.worker.ring.protocol.checkpoint_requests import CheckpointRequests
-from reknit.worker.ring.protocol.recovery_plan import Report
+from reknit.worker.ring.protocol.recovery_plan import HandshakeReport
 
 GRACE = 30.0
 """Seconds from SIGTERM to SIGKILL."""
@@ -50,9 +50,9 @@ class Process:
     def worker_key(self) -> tuple[str, int]:
         return self.name, self.incarnation
 
-    def entry(self, restorable: int) -> Report:
+    def entry(self, restorable: int) -> HandshakeReport:
         has_state = self.has_state
-        return Report(
+        return HandshakeReport(
             worker=self.name,
             incarnation=self.incarnation,
             role="active",

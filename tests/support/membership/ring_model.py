@@ -26,8 +26,8 @@ from reknit.events import (
 from reknit.job.sampling.micro_batch_assignment import split
 from reknit.worker.ring.collective.step_agreement import (
     Committed,
-    Plan,
     SaveActivity,
+    SlotPlan,
     StepDecision,
     StepRequests,
     can_exit,
@@ -329,7 +329,7 @@ class Workers(FakeCluster):
         # The workers that the shards service would consider eligible.
         able = [p.name for p in ring if p.has_state and not p.leaving]
         plan = (
-            Plan(world.generation, 1, split(SLOTS, able))
+            SlotPlan(world.generation, 1, split(SLOTS, able))
             if set(able) - {r.worker for r in owners}
             else None
         )

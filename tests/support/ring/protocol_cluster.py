@@ -21,7 +21,7 @@ from reknit.job.sampling.micro_batch_assignment import split
 from reknit.network.reduction.block_sum import SlotSum
 from reknit.worker.reduction.flat_layout import Shape
 from reknit.worker.ring.collective.all_reduce import route
-from reknit.worker.ring.collective.step_agreement import Plan, merge
+from reknit.worker.ring.collective.step_agreement import SlotPlan, merge
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.protocol import instructions as op
 from reknit.worker.ring.protocol import tasks
@@ -29,7 +29,7 @@ from reknit.worker.ring.protocol.audit_state import DataQueries
 from reknit.worker.ring.protocol.config import Config
 from reknit.worker.ring.protocol.events import Observations
 from reknit.worker.ring.protocol.state_machine import RingProtocol
-from reknit.worker.ring.protocol.status import Status
+from reknit.worker.ring.protocol.status import ProtocolStatus
 
 SLOTS, STEPS = 8, 10
 SHAPE = Shape(())
@@ -382,7 +382,7 @@ class Worker:
         return [
             w
             for w in members
-            if w is not self and not w.outcome and Status(w.state).can_serve_catch_up
+            if w is not self and not w.outcome and ProtocolStatus(w.state).can_serve_catch_up
         ]
 
     def _fetch(self, min_step: int) -> Thread:
@@ -544,7 +544,9 @@ class Cluster:
             if other is not worker and other.name not in self._draining
         )
         return any(
-            s.joining.up_to_date and Status(s).can_serve_catch_up and s.log.step >= furthest - 1
+            s.joining.up_to_date
+            and ProtocolStatus(s).can_serve_catch_up
+            and s.log.step >= furthest - 1
             for s in others
         )
 
@@ -606,7 +608,7 @@ class Cluster:
             self._plans += 1
             for worker in self.members:
                 worker.inbox.append(
-                    ev.PlanReceived(Plan(len(self.worlds), self._plans, split(SLOTS, ready)))
+                    ev.PlanReceived(SlotPlan(len(self.worlds), self._plans, split(SLOTS, ready)))
                 )
 
     # Scheduler
@@ -665,7 +667,7 @@ class Cluster:
             f"generations: {[''.join(m.worker for m in world.members) for world in self.worlds]}"
         ]
         for w in self.workers.values():
-            s = Status(w.state)
+            s = ProtocolStatus(w.state)
             lines.append(
                 f"{w.name} {w.outcome} {w.state.stages.current.name} generation={s.generation} "
                 f"step={s.step}/{s.training_step} up_to_date={s.up_to_date} syncing={s.syncing} "

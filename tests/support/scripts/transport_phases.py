@@ -9,7 +9,7 @@ from typing import Any
 
 from reknit.network.links.frames import PIECE
 from reknit.worker.ring.collective import group_transport
-from reknit.worker.ring.collective.all_reduce import Reduction, Route
+from reknit.worker.ring.collective.all_reduce import Reduction, RingRoute
 from reknit.worker.ring.runtime.partial_slot import PartialSlot
 from support.scripts import on_device
 from support.worker_group import Gate
@@ -69,7 +69,7 @@ def train(ring: Any, gate: Gate, *, hold_step: int, **options: Any) -> dict[str,
         work.local_sums(1)
         reach("assemble", reducing)
 
-    def before_transfers(tick: int, _place: int, route: Route, buckets: int) -> None:
+    def before_transfers(tick: int, _place: int, route: RingRoute, buckets: int) -> None:
         if tick == 1:
             reach("partial_sums", reducing)
         if tick == buckets + route.last - 1:

@@ -17,7 +17,7 @@ from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.events import Member
 
 from .disk_cache import ANY_RUN, CachedFile, CacheFullError, name_of, write_and_hash
-from .peer_files import Peers, disk_of, rank_nodes
+from .peer_files import FileClient, disk_of, rank_nodes
 
 _NOT_VERSION_KEYS = {"name", "size", "type", "mimetype", "url", "partial", "islink"}
 """Metadata keys that do not identify a file's version, because they can stay the same when the
@@ -83,7 +83,7 @@ class Files:
     def __init__(self, context: WorkerContext) -> None:
         self._context = context
         self._disk = disk_of(context)
-        self._peers = Peers(context, self._disk)
+        self._peers = FileClient(context, self._disk)
 
     def open(self, store: AbstractFileSystem, path: str) -> BinaryIO:
         """Open ``path`` in the file system ``store``, fetching it first unless it is cached."""

@@ -111,7 +111,7 @@ class FileServer(SideServer):
             cached.file.close()
 
 
-class Peers:
+class FileClient:
     """The client that exchanges cached data files with other nodes.
 
     Safe to use from any thread and after a fork.

@@ -37,7 +37,7 @@ from reknit.network.links.frames import Header, Kind
 from reknit.network.links.link import Link, LinkBroken
 from reknit.network.reduction import addition
 from reknit.network.reduction.block_sum import Blocks, SlotSum, Target
-from reknit.worker.reduction.flat_layout import Chunk, SchemaMismatch, Shape
+from reknit.worker.reduction.flat_layout import BufferChunk, SchemaMismatch, Shape
 
 from . import step_agreement
 from .recovery_collectives import all_gather
@@ -61,7 +61,7 @@ _ALL = sys.maxsize
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Route:
+class RingRoute:
     """This worker's position along the ring in the all-reduce of one step."""
 
     place: int  # The distance from the owner of slot 0 along the ring.
@@ -86,7 +86,7 @@ class Route:
         return self.size > 1 and (self.place + 1) % self.size != self.last
 
 
-def route(ring: Sequence[str], owners: Sequence[Range], this_worker: str) -> Route:
+def route(ring: Sequence[str], owners: Sequence[Range], this_worker: str) -> RingRoute:
     """Compute a worker's position in the all-reduce from the assignment of micro-batches.
 
     The ranges in `owners` must be nonempty and in micro-batch order, which is also the ring order
@@ -96,7 +96,7 @@ def route(ring: Sequence[str], owners: Sequence[Range], this_worker: str) -> Rou
     rotated = [*ring[start:], *ring[:start]]
     places = {worker: place for place, worker in enumerate(rotated)}
     earlier = [owner for owner in owners if places[owner.worker] < places[this_worker]]
-    return Route(
+    return RingRoute(
         place=places[this_worker],
         last=places[owners[-1].worker],
         size=len(ring),
@@ -141,7 +141,7 @@ class Reduction:
     step: int
     slots: int  # The number of slots of the step.
     shape: Shape  # The shape of the previous step, until place 0 announces another one.
-    route: Route
+    route: RingRoute
     previous: Link | None  # Both links are None if this is the only worker.
     following: Link | None
     chain: int  # The rolling hash of all earlier results.
@@ -164,7 +164,7 @@ class Reduction:
     on_device: torch.Tensor | None = None
     # A buffer from `take` for a block that is divided among workers.
     open_block: Buffer | None = None
-    chunks: tuple[Chunk, ...] = ()
+    chunks: tuple[BufferChunk, ...] = ()
 
     _result: Buffer | None = dataclasses.field(default=None, init=False)
     _in_shared_memory: bool = dataclasses.field(default=False, init=False)
@@ -483,7 +483,7 @@ class Reduction:
         self._forward(kind, self._reduced, coverage, total)
         self._reduced += 1
 
-    def _open_block(self, chunk: Chunk) -> Buffer:
+    def _open_block(self, chunk: BufferChunk) -> Buffer:
         """Return the memory for a chunk of the sum of the open block."""
         if not (self.receives_open_block or self.sends_open_block):
             # The block is added to the total before the next chunk.
@@ -548,7 +548,7 @@ class Reduction:
             self._forward(Kind.FINAL, number, self.slots, view)
         digest.update(view.data)
 
-    def _receive(self, chunk: Chunk) -> Buffer:
+    def _receive(self, chunk: BufferChunk) -> Buffer:
         assert self.previous is not None
         view = self.result[chunk.start : chunk.end]
         self.previous.receive_into(view.data)

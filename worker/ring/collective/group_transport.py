@@ -36,16 +36,16 @@ from reknit.network.links.link import Link, LinkBroken
 from reknit.network.reduction.block_sum import SlotSum, Target
 from reknit.worker.process import accelerator
 from reknit.worker.process.collective_errors import check_backend
-from reknit.worker.reduction.flat_layout import Chunk, Shape
+from reknit.worker.reduction.flat_layout import BufferChunk, Shape
 from reknit.worker.reduction.link_monitor import LinkMonitor
 from reknit.worker.state.tensors.checksums import row_sums
 
-from .all_reduce import Reduction, Route
+from .all_reduce import Reduction, RingRoute
 from .recovery_collectives import all_gather
 from .step_agreement import StepDecision
 
 
-class Group(Protocol):
+class NeighborGroup(Protocol):
     """A process group in which a worker exchanges tensors with its two ring neighbors."""
 
     def exchange(self, out: Sequence[torch.Tensor], into: Sequence[torch.Tensor]) -> None:
@@ -58,7 +58,7 @@ class Group(Protocol):
         """Raise an error if a transfer for which the device has waited did not succeed."""
 
 
-GroupFactory = Callable[[Store, int, int, torch.device], Group]
+GroupFactory = Callable[[Store, int, int, torch.device], NeighborGroup]
 """Creates a process group from a store, a rank, a size and this worker's device. It may block."""
 
 EXCHANGE_TIMEOUT = 60.0
@@ -181,7 +181,7 @@ class GlooGroup:
         """Do nothing, because `exchange` raises gloo's errors."""
 
 
-def abort_group(group: Group) -> threading.Thread:
+def abort_group(group: NeighborGroup) -> threading.Thread:
     """Abort a process group on a new thread, because releasing its resources can be slow."""
     thread = threading.Thread(target=group.abort, name="group-abort", daemon=True)
     thread.start()
@@ -197,7 +197,7 @@ _DTYPES = {"bf16": torch.bfloat16, "f4": torch.float32, "f8": torch.float64}
 Exchange = Callable[[Sequence[torch.Tensor], Sequence[torch.Tensor]], None]
 
 
-def outgoing_buckets(tick: int, place: int, route: Route, count: int) -> list[int]:
+def outgoing_buckets(tick: int, place: int, route: RingRoute, count: int) -> list[int]:
     """Return the buckets that the worker at ring position `place` sends in iteration `tick`."""
     final_position = route.last + route.size - 1  # No bucket leaves this position.
     buckets = []
@@ -237,7 +237,7 @@ class OrderedReduce:
         """Enqueue the all-reduce on the current stream.
 
         Args:
-            exchange: See `Group.exchange`. It is not called if this is the only worker.
+            exchange: See `NeighborGroup.exchange`. It is not called if this is the only worker.
             await_backward: Makes the current stream wait for the kernels that the training thread
                 has launched.
         """
@@ -284,7 +284,7 @@ class OrderedReduce:
             tensors.append(_view(self.total, self._buckets[number]))
         return tensors
 
-    def _add(self, bucket: Chunk, own: Sequence[SlotSum]) -> None:
+    def _add(self, bucket: BufferChunk, own: Sequence[SlotSum]) -> None:
         """Add this worker's gradients to the partial sums of one bucket."""
         work = self._work
         out = _view(self.total, bucket)
@@ -312,7 +312,7 @@ class OrderedReduce:
                 self.sent.append(_sum_of_words(memory))
 
 
-def _view(data: torch.Tensor, bucket: Chunk) -> torch.Tensor:
+def _view(data: torch.Tensor, bucket: BufferChunk) -> torch.Tensor:
     return data[bucket.start : bucket.end].view(_DTYPES[bucket.dtype])
 
 
@@ -372,7 +372,7 @@ class GroupTransport:
         self._interrupted = interrupted
         self._previous: Link | None = None
         self._watch: LinkMonitor | None = None
-        self._group: Group | None = None
+        self._group: NeighborGroup | None = None
         self._training_stream: torch.Stream | None = None
         if device != accelerator.HOST:
             self._training_stream = torch.accelerator.current_stream(device)
@@ -457,7 +457,9 @@ class GroupTransport:
 
     # ------------------------------------------------------------------------------- Process groups
 
-    def _create_group(self, route: Route, previous: Link | None, following: Link | None) -> None:
+    def _create_group(
+        self, route: RingRoute, previous: Link | None, following: Link | None
+    ) -> None:
         """Create a process group for the current ring, replacing any previous group."""
         self._destroy_group()
         # Transfers of the previous group may still block the old stream.

@@ -2,7 +2,7 @@
 
 This check (an *audit*) runs at the start of a run and after a worker joins, then at increasing
 intervals, and also once every `INTERVAL` steps. In an audited step, each worker recomputes one
-micro-batch of another worker. Both workers report their digests (an `Attempt`) in the step's
+micro-batch of another worker. Both workers report their digests (an `AuditAttempt`) in the step's
 control message, so the comparison happens before the step is committed. If the digests differ, the
 step is not committed. All workers then compute that micro-batch `ATTEMPTS` times, and `evaluate`
 determines the cause.
@@ -79,7 +79,7 @@ class Check:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Attempt:
+class AuditAttempt:
     """The digests from one computation of a micro-batch.
 
     The field names are part of the wire format.
@@ -98,7 +98,7 @@ class Attempt:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Verdict:
+class AuditVerdict:
     """The outcome of comparing redundantly computed micro-batches.
 
     The field names are part of the wire format.
@@ -111,7 +111,7 @@ class Verdict:
     in_batch: bool = False  # The micro-batches already differ before the script receives them.
     # The number of slots that several workers have computed, and that have passed the comparison.
     checked: int = 0
-    # The latest `Attempt.since` of the new workers, or `NO_STEP` if one of them has none.
+    # The latest `AuditAttempt.since` of the new workers, or `NO_STEP` if one of them has none.
     since: int = NO_STEP
 
     @property
@@ -120,7 +120,7 @@ class Verdict:
         return self.cause in ("", "chance", "kernels")
 
 
-AGREED = Verdict()
+AGREED = AuditVerdict()
 """The verdict of a step in which no micro-batch was computed redundantly."""
 
 
@@ -161,8 +161,8 @@ def select_checks(
 
 
 def evaluate(
-    attempts: Sequence[Attempt], voters: Sequence[str], *, exact_gradients: bool = True
-) -> Verdict:
+    attempts: Sequence[AuditAttempt], voters: Sequence[str], *, exact_gradients: bool = True
+) -> AuditVerdict:
     """Compare the digests of redundantly computed micro-batches, and identify any faulty workers.
 
     Args:
@@ -182,18 +182,18 @@ def evaluate(
     differing = [slot for slot, count in digests_per_slot.items() if count > 1]
     if verdict.cause or not differing:
         return verdict
-    return Verdict("kernels", min(differing), right=voters[0], checked=verdict.checked)
+    return AuditVerdict("kernels", min(differing), right=voters[0], checked=verdict.checked)
 
 
-def _without_gradient_value(attempt: Attempt) -> Attempt:
+def _without_gradient_value(attempt: AuditAttempt) -> AuditAttempt:
     """Return an attempt whose gradient digest only shows whether a gradient exists."""
     if attempt.gradient == NO_GRADIENT:
         return attempt
     return dataclasses.replace(attempt, gradient=1)
 
 
-def _compare(attempts: Iterable[Attempt], voters: Sequence[str]) -> Verdict:
-    by_slot: dict[int, list[Attempt]] = collections.defaultdict(list)
+def _compare(attempts: Iterable[AuditAttempt], voters: Sequence[str]) -> AuditVerdict:
+    by_slot: dict[int, list[AuditAttempt]] = collections.defaultdict(list)
     for attempt in attempts:
         by_slot[attempt.slot].append(attempt)
     if not by_slot:
@@ -214,10 +214,10 @@ def _compare(attempts: Iterable[Attempt], voters: Sequence[str]) -> Verdict:
         counts = collections.Counter(attempt.worker for attempt in by_slot[slot])
         if all(counts[worker] >= ATTEMPTS for worker in voters):
             return _judge(slot, by_slot[slot], voters)
-    return Verdict("contested", contested[0])
+    return AuditVerdict("contested", contested[0])
 
 
-def _agreement(attempts_by_slot: Iterable[Sequence[Attempt]]) -> Verdict:
+def _agreement(attempts_by_slot: Iterable[Sequence[AuditAttempt]]) -> AuditVerdict:
     """Return the verdict for slots whose attempts all agree."""
     checked = 0
     starts = []
@@ -227,11 +227,11 @@ def _agreement(attempts_by_slot: Iterable[Sequence[Attempt]]) -> Verdict:
         starts += [attempt.since for attempt in attempts if attempt.new]
 
     if not starts or NO_STEP in starts:
-        return Verdict(checked=checked)
-    return Verdict(checked=checked, since=max(starts))
+        return AuditVerdict(checked=checked)
+    return AuditVerdict(checked=checked, since=max(starts))
 
 
-def _is_contested(attempts: Sequence[Attempt], voters: Sequence[str]) -> bool:
+def _is_contested(attempts: Sequence[AuditAttempt], voters: Sequence[str]) -> bool:
     was_skipped = any(attempt.left_out for attempt in attempts)
     workers = {attempt.worker for attempt in attempts}
     if was_skipped and not workers.issuperset(voters):
@@ -239,7 +239,7 @@ def _is_contested(attempts: Sequence[Attempt], voters: Sequence[str]) -> bool:
     return len({(attempt.batch, attempt.gradient) for attempt in attempts}) > 1
 
 
-def _judge(slot: int, attempts: Sequence[Attempt], voters: Sequence[str]) -> Verdict:
+def _judge(slot: int, attempts: Sequence[AuditAttempt], voters: Sequence[str]) -> AuditVerdict:
     """Determine why the attempts of a slot differ, after all voters have repeated it."""
     failed = {attempt.worker for attempt in attempts if attempt.left_out}
     if failed and not failed.issuperset(voters):
@@ -247,7 +247,7 @@ def _judge(slot: int, attempts: Sequence[Attempt], voters: Sequence[str]) -> Ver
 
     batches = _by_worker(attempts, lambda attempt: attempt.batch)
     if any(len(group) > 1 for group in batches.values()):
-        return Verdict("chance", slot, right=voters[0], in_batch=True)
+        return AuditVerdict("chance", slot, right=voters[0], in_batch=True)
     digests = {worker: next(iter(group)) for worker, group in batches.items()}
     if len(set(digests.values())) > 1:
         return _find_different_data(slot, digests, attempts, voters)
@@ -255,8 +255,8 @@ def _judge(slot: int, attempts: Sequence[Attempt], voters: Sequence[str]) -> Ver
 
 
 def _find_different_data(
-    slot: int, digests: dict[str, int], attempts: Sequence[Attempt], voters: Sequence[str]
-) -> Verdict:
+    slot: int, digests: dict[str, int], attempts: Sequence[AuditAttempt], voters: Sequence[str]
+) -> AuditVerdict:
     """Identify the workers whose data differs. Any dataset is acceptable if all workers use it."""
     right = _majority(digests, voters, attempts)
     if not right:
@@ -265,13 +265,15 @@ def _find_different_data(
     return _blame("data", slot, wrong, voters)
 
 
-def _find_reference_worker(attempts: Iterable[Attempt], voters: Sequence[str]) -> str:
+def _find_reference_worker(attempts: Iterable[AuditAttempt], voters: Sequence[str]) -> str:
     """Return the first voter that has not joined recently, whose data serves as the reference."""
     new = {attempt.worker for attempt in attempts if attempt.new}
     return next((worker for worker in voters if worker not in new), voters[0])
 
 
-def _find_faulty_workers(slot: int, attempts: Sequence[Attempt], voters: Sequence[str]) -> Verdict:
+def _find_faulty_workers(
+    slot: int, attempts: Sequence[AuditAttempt], voters: Sequence[str]
+) -> AuditVerdict:
     """Identify the faulty workers when the same micro-batch has produced different gradients.
 
     A worker whose gradient varies between attempts is excluded from the vote. Without a majority, a
@@ -284,23 +286,23 @@ def _find_faulty_workers(slot: int, attempts: Sequence[Attempt], voters: Sequenc
         wrong = [worker for worker in voters if stable.get(worker) != right]
         return _blame("machine", slot, wrong, voters)
     if len(stable) < len(gradients):
-        return Verdict("chance", slot, right=voters[0])
+        return AuditVerdict("chance", slot, right=voters[0])
 
     new = {attempt.worker for attempt in attempts if attempt.new}
     if 0 < len(new) < len(gradients):
         return _blame("machine", slot, new, voters)
-    return Verdict("unknown", slot, tuple(voters))
+    return AuditVerdict("unknown", slot, tuple(voters))
 
 
-def _blame(cause: Cause, slot: int, wrong: Collection[str], voters: Sequence[str]) -> Verdict:
+def _blame(cause: Cause, slot: int, wrong: Collection[str], voters: Sequence[str]) -> AuditVerdict:
     """Return a verdict against some voters, which the first of the remaining voters reports."""
     faulty = tuple(worker for worker in voters if worker in wrong)
     correct = [worker for worker in voters if worker not in wrong]
-    return Verdict(cause, slot, wrong=faulty, right=correct[0], in_batch=cause == "data")
+    return AuditVerdict(cause, slot, wrong=faulty, right=correct[0], in_batch=cause == "data")
 
 
 def _by_worker(
-    attempts: Sequence[Attempt], digest_of: Callable[[Attempt], int]
+    attempts: Sequence[AuditAttempt], digest_of: Callable[[AuditAttempt], int]
 ) -> dict[str, set[int]]:
     digests: dict[str, set[int]] = collections.defaultdict(set)
     for attempt in attempts:
@@ -308,7 +310,9 @@ def _by_worker(
     return digests
 
 
-def _majority(digests: dict[str, int], voters: Collection[str], attempts: Iterable[Attempt]) -> int:
+def _majority(
+    digests: dict[str, int], voters: Collection[str], attempts: Iterable[AuditAttempt]
+) -> int:
     """Return the digest that more than half of the voters have computed, or 0 if there is none.
 
     Joining workers alone cannot outvote the workers that have trained so far, because they may all
@@ -346,7 +350,7 @@ _KERNELS_HINT = (
 
 
 def describe(
-    verdict: Verdict, step: int, samples: Sequence[int], *, compared: int = NO_STEP
+    verdict: AuditVerdict, step: int, samples: Sequence[int], *, compared: int = NO_STEP
 ) -> str:
     """Return a message that explains why redundant computations of a micro-batch differed.
 
@@ -388,7 +392,7 @@ def describe(
     return _describe_nondeterminism(verdict, slot)
 
 
-def _describe_nondeterminism(verdict: Verdict, slot: str) -> str:
+def _describe_nondeterminism(verdict: AuditVerdict, slot: str) -> str:
     """Return the message for a difference that no worker is at fault for."""
     if verdict.cause == "kernels":
         return f"the same weights and data gave different gradients in {slot}. {_KERNELS_HINT}"
@@ -410,7 +414,7 @@ def _describe_nondeterminism(verdict: Verdict, slot: str) -> str:
     )
 
 
-def _unverified_steps(verdict: Verdict, step: int, compared: int) -> str:
+def _unverified_steps(verdict: AuditVerdict, step: int, compared: int) -> str:
     """Return a sentence that lists the committed steps with unverified, suspect gradients."""
     if step - compared < 2:
         return ""

@@ -26,10 +26,10 @@ from reknit.events import Range
 from reknit.network.links.frames import PIECE, Kind
 from reknit.network.links.link import Link, LinkBroken
 from reknit.network.reduction.addition import add
-from reknit.worker.reduction.exchange import ServerExchange, Transfer
-from reknit.worker.reduction.flat_layout import Chunk
+from reknit.worker.reduction.exchange import ServerExchange, ServerTransfer
+from reknit.worker.reduction.flat_layout import BufferChunk
 from reknit.worker.reduction.link_monitor import LinkMonitor
-from reknit.worker.reduction.plan import Workload
+from reknit.worker.reduction.plan import ReductionWorkload
 
 from .all_reduce import Reduction
 from .recovery_collectives import all_gather
@@ -39,7 +39,7 @@ from .transport import TcpTransport, Transport
 
 @dataclasses.dataclass(slots=True)
 class _RingPeers:
-    """The collectives of `exchange.Peers`, over the links of one ring."""
+    """Implements `PeerCollectives` over the links of one ring."""
 
     previous: Link | None
     following: Link | None
@@ -157,7 +157,7 @@ class ServerTransport:
         exchange = self._exchange
         work.assemble()
         slots = range(work.route.before, work.route.before + work.route.own)
-        workload = Workload(work.shape.gradient_bytes, work.blocks.size, in_ring=True)
+        workload = ReductionWorkload(work.shape.gradient_bytes, work.blocks.size, in_ring=True)
         if self._must_agree:
             exchange.agree(slots, workload)
         if not exchange.shares:
@@ -177,7 +177,7 @@ class ServerTransport:
         return not missing
 
 
-def _upload(work: Reduction, transfer: Transfer) -> None:
+def _upload(work: Reduction, transfer: ServerTransfer) -> None:
     """Add this worker's gradients to its node's terms, and upload or forward the sums."""
     role = transfer.role
     for number, chunk in enumerate(transfer.chunks):
@@ -197,7 +197,7 @@ def _upload(work: Reduction, transfer: Transfer) -> None:
 
 
 def _sum(
-    work: Reduction, chunk: Chunk, terms: Sequence[tuple[range, Buffer]], slots: range
+    work: Reduction, chunk: BufferChunk, terms: Sequence[tuple[range, Buffer]], slots: range
 ) -> Buffer:
     """Add those terms that lie within `slots`. A single term is returned without a copy."""
 
@@ -208,7 +208,7 @@ def _sum(
     return work.blocks.sum(selected, add_terms)
 
 
-def _download(work: Reduction, transfer: Transfer) -> None:
+def _download(work: Reduction, transfer: ServerTransfer) -> None:
     """Receive the sums from the servers or the previous worker.
 
     An empty frame stands for a sum that is missing.

@@ -37,7 +37,7 @@ from reknit.network.links.link import Link, LinkBroken
 from reknit.network.links.shared_memory import MIN_PAYLOAD
 from reknit.network.reduction import addition
 from reknit.network.reduction.block_sum import Blocks, Target
-from reknit.worker.reduction.flat_layout import Chunk, Section
+from reknit.worker.reduction.flat_layout import BufferChunk, Section
 
 from . import step_agreement
 from .all_reduce import Reduction, compare_digests, decode_control
@@ -249,7 +249,7 @@ def _exchange_decision(
 @functools.lru_cache(maxsize=4)
 def _slices(
     sections: tuple[Section, ...], adders: tuple[int, ...]
-) -> tuple[tuple[int, Chunk], ...]:
+) -> tuple[tuple[int, BufferChunk], ...]:
     """Divide a flat buffer equally among the given places.
 
     Returns the chunks in order, each with its place.
@@ -262,13 +262,15 @@ def _slices(
             start = section.start + number * share
             end = min(start + share, section.end)
             chunks += [
-                (adder, Chunk(section.dtype, offset, min(offset + PIECE, end)))
+                (adder, BufferChunk(section.dtype, offset, min(offset + PIECE, end)))
                 for offset in range(start, end, PIECE)
             ]
     return tuple(chunks)
 
 
-def _add(blocks: Blocks, chunk: Chunk, terms: Sequence[tuple[range, Buffer]], out: Buffer) -> None:
+def _add(
+    blocks: Blocks, chunk: BufferChunk, terms: Sequence[tuple[range, Buffer]], out: Buffer
+) -> None:
     """Write the canonical sum of one chunk of the terms to `out`."""
 
     def add(left: Buffer, right: Buffer, target: Target) -> Buffer:

@@ -24,14 +24,14 @@ from reknit.job.sampling.stream_position import LaneNote
 
 from . import redundant_computation as audit
 from .means import Sums, add, means
-from .redundant_computation import AGREED, Attempt, Verdict
+from .redundant_computation import AGREED, AuditAttempt, AuditVerdict
 
 NEVER = 1 << 62
 """A step number that is greater than any real one."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Plan:
+class SlotPlan:
     """An assignment of micro-batch slots to workers."""
 
     generation: int
@@ -109,7 +109,7 @@ class SaveStatus(msgspec.Struct, frozen=True, omit_defaults=True):
 class StepRequests(msgspec.Struct, frozen=True, omit_defaults=True):
     """The requests and digests that the workers add to the control message."""
 
-    plan: Plan | None = None  # The latest plan that a worker has received.
+    plan: SlotPlan | None = None  # The latest plan that a worker has received.
     leaving: frozenset[str] = frozenset()  # The workers that want no slots from the next step on.
     saving: SaveStatus = SaveStatus()
     ledger: int = -1  # The latest step whose ledger record is known to be stored.
@@ -127,7 +127,7 @@ class StepRequests(msgspec.Struct, frozen=True, omit_defaults=True):
     # step, or 0.
     state: int = 0
     sent: int = 0  # The digest of the partial sums that the previous worker has sent.
-    attempts: tuple[Attempt, ...] = ()  # The results of the redundant computation.
+    attempts: tuple[AuditAttempt, ...] = ()  # The results of the redundant computation.
     # All of these workers expect bitwise identical gradients in `attempts`.
     exact_gradients: bool = True
     # The workers whose scripts have left the loop. Their slots are empty.
@@ -138,7 +138,7 @@ class StepRequests(msgspec.Struct, frozen=True, omit_defaults=True):
     runs_since: int = NEVER  # The same for the scripts that are still in the loop.
     servers: bool = False  # A worker's connections to the reduction servers have changed.
     # The digests of a micro-batch, for a joining worker to reproduce.
-    reference: Attempt | None = None
+    reference: AuditAttempt | None = None
 
 
 class StepDecision(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -167,7 +167,7 @@ class StepDecision(msgspec.Struct, frozen=True, omit_defaults=True):
     after: int = 0
     state: int = 0
     # If this verdict does not commit, all other fields must be ignored.
-    audit: Verdict = AGREED
+    audit: AuditVerdict = AGREED
     # See `StepRequests`. If this is not empty, the step is not committed, and `owners` applies to
     # its repetition.
     left_loop: frozenset[str] = msgspec.field(default=frozenset(), name="away")
@@ -180,7 +180,7 @@ class StepDecision(msgspec.Struct, frozen=True, omit_defaults=True):
     accumulates: bool = msgspec.field(default=False, name="goes_on")
     # The workers agree on the reduction servers again before the next all-reduce.
     servers: bool = False
-    reference: Attempt | None = None  # See `StepRequests`.
+    reference: AuditAttempt | None = None  # See `StepRequests`.
 
     @property
     def commits(self) -> bool:
@@ -328,7 +328,7 @@ def _accumulates(notes: Sequence[SlotNote], slots: int) -> bool:
 
 
 def is_applicable(
-    plan: Plan, slots: int, generation: int, ring: Sequence[str], current: Collection[str]
+    plan: SlotPlan, slots: int, generation: int, ring: Sequence[str], current: Collection[str]
 ) -> bool:
     """Return whether an assignment is valid for this generation, its workers and their order."""
     if plan.generation != generation:

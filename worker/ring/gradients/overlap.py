@@ -21,7 +21,7 @@ from collections.abc import Callable
 
 import torch
 
-from reknit.worker.reduction.flat_layout import Chunk
+from reknit.worker.reduction.flat_layout import BufferChunk
 from reknit.worker.ring.runtime.driver import RingDriver
 
 from .flat_buffer import FlatLayout
@@ -270,7 +270,7 @@ def _differs(grad: torch.Tensor | None, copy: torch.Tensor) -> torch.Tensor:
 _BITS = {torch.bfloat16: torch.int16, torch.float32: torch.int32, torch.float64: torch.int64}
 
 
-def _round_down_to_chunks(offsets: list[int], chunks: tuple[Chunk, ...]) -> list[int]:
+def _round_down_to_chunks(offsets: list[int], chunks: tuple[BufferChunk, ...]) -> list[int]:
     """Round byte offsets down to chunk boundaries, so that the ring thread is not woken for every small gradient."""
     boundaries = [0, *(chunk.end for chunk in chunks)]
     return [boundaries[bisect.bisect(boundaries, offset) - 1] for offset in offsets]

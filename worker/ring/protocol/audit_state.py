@@ -12,7 +12,7 @@ from typing import NamedTuple, Protocol
 
 from reknit.events import Range
 from reknit.worker.ring.collective import redundant_computation
-from reknit.worker.ring.collective.redundant_computation import NO_STEP, Attempt, Verdict
+from reknit.worker.ring.collective.redundant_computation import NO_STEP, AuditAttempt, AuditVerdict
 from reknit.worker.ring.collective.step_agreement import NEVER, Committed, busy_workers
 
 
@@ -48,7 +48,7 @@ class _Reference(NamedTuple):
     """The digests of one micro-batch of a step, which a joining worker has to reproduce."""
 
     step: int
-    attempt: Attempt
+    attempt: AuditAttempt
 
 
 class AuditState:
@@ -73,7 +73,7 @@ class AuditState:
         self._first_steps: dict[str, int] = {}  # The step since which each worker has had slots.
         self._owners: tuple[Range, ...] = ()  # The assignment that `_first_steps` reflects.
         self._step: int | None = None  # The step that the next two attributes belong to.
-        self._attempts: list[Attempt] = []
+        self._attempts: list[AuditAttempt] = []
         self._contested: int | None = None
         self._checked_start = NO_STEP  # The value of `start_step` at the latest comparison.
         # The step before which this worker has last copied its state for a joining worker.
@@ -99,7 +99,7 @@ class AuditState:
         """Start to provide references for a worker that joins with the state before `step`."""
         self._copied_step = step
 
-    def reference(self) -> Attempt | None:
+    def reference(self) -> AuditAttempt | None:
         """Return the digests that joining workers must reproduce for the current step, if any."""
         if self._reference is None or self._reference.step != self._view.step:
             return None
@@ -140,7 +140,7 @@ class AuditState:
             self.caught = caught
         if step == self._view.step:
             self._move_to(step)
-            attempt = Attempt(
+            attempt = AuditAttempt(
                 slot=slot,
                 worker=self._view.worker,
                 batch=batch,
@@ -156,7 +156,7 @@ class AuditState:
         elif self._replay is not None and self._replay.step == step:
             self._record_replay(step, self._replay.attempt, batch, gradient)
 
-    def _record_replay(self, step: int, reference: Attempt, batch: int, gradient: int) -> None:
+    def _record_replay(self, step: int, reference: AuditAttempt, batch: int, gradient: int) -> None:
         self._replayed_step = step
         if (batch, gradient) != (reference.batch, reference.gradient):
             # Two workers cannot decide which of them is wrong, so the ring's own checks have to
@@ -184,7 +184,7 @@ class AuditState:
         self._move_to(self._view.step)
         self._contested = slot
 
-    def report(self) -> tuple[Attempt, ...]:
+    def report(self) -> tuple[AuditAttempt, ...]:
         """Return the digests of this step's micro-batches, and of an unverified sample order."""
         view = self._view
         attempts = list(self._current_attempts())
@@ -195,10 +195,12 @@ class AuditState:
         epoch, digest = sample_order
         if self._agreed_order != (view.generation, epoch):
             slot = redundant_computation.ORDER
-            attempts.append(Attempt(slot, view.worker, batch=digest, gradient=0, new=self.unproven))
+            attempts.append(
+                AuditAttempt(slot, view.worker, batch=digest, gradient=0, new=self.unproven)
+            )
         return tuple(attempts)
 
-    def committed(self, step: int, verdict: Verdict) -> None:
+    def committed(self, step: int, verdict: AuditVerdict) -> None:
         """Record that a step passed its comparison, which verifies its epoch's sample order."""
         self._agreed_order = None
         sample_order = self._data.order(step)
@@ -263,7 +265,7 @@ class AuditState:
             self._attempts = []
             self._contested = None
 
-    def _current_attempts(self) -> list[Attempt]:
+    def _current_attempts(self) -> list[AuditAttempt]:
         return self._attempts if self._step == self._view.step else []
 
     def _is_check_due(self, start_step: int) -> bool:

@@ -7,7 +7,7 @@ from typing import Literal
 from reknit._utils.errors import RefusedByJob, UsageError
 from reknit.events import JobInexact, JobUnverified, Member, WorkerDiverged, WorkerRefused
 from reknit.worker.ring.collective import redundant_computation
-from reknit.worker.ring.collective.redundant_computation import Verdict
+from reknit.worker.ring.collective.redundant_computation import AuditVerdict
 from reknit.worker.ring.collective.step_agreement import busy_workers
 
 from . import events as ev
@@ -16,20 +16,20 @@ from .audit_state import AuditState
 from .config import Config
 from .joining import Joining
 from .membership import Membership
-from .output import Output
+from .output import ProtocolOutput
 from .stages import Stages
 from .step_log import StepLog
 from .tasks import Result
 from .verification import UPDATE_HINT, Diverged, Mismatch, WeightsCheck
 
 
-class Divergence:
+class DivergenceHandler:
     """Records the training thread's digests, and handles their comparison with those of peers."""
 
     def __init__(
         self,
         config: Config,
-        output: Output,
+        output: ProtocolOutput,
         *,
         membership: Membership,
         log: StepLog,
@@ -118,7 +118,7 @@ class Divergence:
         if not self._joining.syncing:
             self._audit.record(event.step, event.slot, event.batch, event.gradient, event.caught)
 
-    def handle_passed_audit(self, step: int, verdict: Verdict) -> None:
+    def handle_passed_audit(self, step: int, verdict: AuditVerdict) -> None:
         """Handle a comparison that allows the commit.
 
         If it has found a difference, mark the run as inexact.
@@ -146,7 +146,7 @@ class Divergence:
             )
         )
 
-    def handle_failed_audit(self, step: int, verdict: Verdict) -> None:
+    def handle_failed_audit(self, step: int, verdict: AuditVerdict) -> None:
         """Repeat a failed comparison on all workers, or evict the workers that are faulty."""
         stages = self._stages
         worker = self._config.worker
@@ -179,7 +179,7 @@ class Divergence:
             stages.on_link_failed(ev.LinkFailed("previous", reason, diverged=True))
 
     def _report_faulty_member(
-        self, member: Member, step: int, verdict: Verdict, reason: str
+        self, member: Member, step: int, verdict: AuditVerdict, reason: str
     ) -> None:
         subject: Literal["data", "gradient"] = "data" if verdict.cause == "data" else "gradient"
         self._output.publish(

@@ -18,10 +18,15 @@ from reknit.events import (
 from reknit.job.run.ring_repair_without_broker import ConfirmedExit
 from reknit.network.reduction.block_sum import SlotSum
 from reknit.worker.reduction.flat_layout import Shape
-from reknit.worker.ring.collective.step_agreement import Plan, SaveActivity, SlotNote, StepDecision
+from reknit.worker.ring.collective.step_agreement import (
+    SaveActivity,
+    SlotNote,
+    SlotPlan,
+    StepDecision,
+)
 
-from .recovery_plan import Report
-from .tasks import CopyRequest, Result, Sender, StateCopy
+from .recovery_plan import HandshakeReport
+from .tasks import CopyRequest, Result, SendProgress, StateCopy
 
 if TYPE_CHECKING:
     import torch
@@ -65,7 +70,7 @@ class DeathsReported(Event, frozen=True):
 class PlanReceived(Event, frozen=True):
     """The shards service has published a new assignment of micro-batch slots to workers."""
 
-    plan: Plan
+    plan: SlotPlan
 
 
 class SaveRequested(Event, frozen=True):
@@ -290,7 +295,7 @@ class Connected(Event, frozen=True):
 class ReportsReceived(Event, frozen=True):
     """Delivers the progress reports of all workers, in ring order, from the recovery handshake."""
 
-    reports: tuple[Report, ...]
+    reports: tuple[HandshakeReport, ...]
 
 
 class RestorePrepared(Event, frozen=True):
@@ -325,7 +330,7 @@ class AllReduceFinished(Event, frozen=True):
     chain: int
     buffer: Buffer
     shape: Shape
-    link: Sender | None = None
+    link: SendProgress | None = None
     ticket: int = 0
     on_device: torch.Tensor | None = None  # See `Result`.
 

@@ -6,9 +6,9 @@ from . import events as ev
 from . import instructions as op
 from .joining import Joining
 from .membership import Membership
-from .output import Output
+from .output import ProtocolOutput
 from .recovery_plan import final_states_agree
-from .stages import Stage, Stages
+from .stages import RingStage, Stages
 from .step_log import StepLog
 from .verification import WeightsCheck
 
@@ -18,7 +18,7 @@ class Finishing:
 
     def __init__(
         self,
-        output: Output,
+        output: ProtocolOutput,
         *,
         membership: Membership,
         log: StepLog,
@@ -42,12 +42,12 @@ class Finishing:
             return None
         if self._membership.rank == 0:
             return op.StoreLedger()
-        self._stages.enter(Stage.FINAL_CHECK)
+        self._stages.enter(RingStage.FINAL_CHECK)
         return None
 
     def on_ledger_stored(self, _: ev.LedgerStored) -> None:
         """Continue with the comparison."""
-        self._stages.enter(Stage.FINAL_CHECK)
+        self._stages.enter(RingStage.FINAL_CHECK)
 
     def final_check(self) -> op.GatherFinalDigests | None:
         """Exchange the digests of the final states, once the training thread has hashed its own."""
@@ -69,7 +69,7 @@ class Finishing:
     def on_final_digests_received(self, event: ev.FinalDigestsReceived) -> None:
         """Close the ring if the final states agree, and otherwise start a recovery."""
         if final_states_agree(event.digests):
-            self._stages.enter(Stage.CLOSING)
+            self._stages.enter(RingStage.CLOSING)
         else:
             reason = f"diverged: the workers have different states after step {self._log.total - 1}"
             self._stages.on_link_failed(ev.LinkFailed("previous", reason, diverged=True))
@@ -82,4 +82,4 @@ class Finishing:
         """Stop the ring thread."""
         self.finished = True
         self._output.enter("finish")
-        self._stages.enter(Stage.STOPPED)
+        self._stages.enter(RingStage.STOPPED)

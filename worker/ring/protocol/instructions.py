@@ -15,7 +15,7 @@ from reknit._utils.large_buffers import Buffer
 from reknit.events import Event, Member, Range, WorldChanged
 from reknit.worker.reduction.flat_layout import Shape
 
-from .recovery_plan import Report
+from .recovery_plan import HandshakeReport
 from .tasks import Result
 
 # --------------------------------------------------------------------------------------- Operations
@@ -54,7 +54,7 @@ class Handshake(msgspec.Struct, frozen=True):
 
     rank: int
     size: int
-    report: Report
+    report: HandshakeReport
 
 
 class PrepareRestore(msgspec.Struct, frozen=True):

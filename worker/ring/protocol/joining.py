@@ -10,7 +10,7 @@ from . import events as ev
 from . import instructions as op
 from . import tasks
 from .audit_state import AuditState
-from .output import Output
+from .output import ProtocolOutput
 from .step_log import StepLog
 from .tasks import StateCopy
 from .verification import WeightsCheck
@@ -25,7 +25,7 @@ class Joining:
     """Tracks whether this worker has the state of the run, and its progress in obtaining it."""
 
     def __init__(
-        self, output: Output, log: StepLog, weights: WeightsCheck, audit: AuditState
+        self, output: ProtocolOutput, log: StepLog, weights: WeightsCheck, audit: AuditState
     ) -> None:
         # The weights and the results reach the step in progress. An eviction keeps this.
         self.has_state = False

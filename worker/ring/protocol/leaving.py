@@ -12,7 +12,7 @@ from . import instructions as op
 from .checkpoint_requests import CheckpointRequests
 from .joining import Joining
 from .membership import Membership
-from .output import Output
+from .output import ProtocolOutput
 from .step_log import StepLog
 
 
@@ -21,7 +21,7 @@ class Leaving:
 
     def __init__(
         self,
-        output: Output,
+        output: ProtocolOutput,
         membership: Membership,
         log: StepLog,
         joining: Joining,

@@ -11,13 +11,13 @@ from reknit.job.run.ring_repair_without_broker import ConfirmedExit, bypassed_me
 
 from . import instructions as op
 from .config import Config
-from .output import Output
+from .output import ProtocolOutput
 
 
 class Membership:
     """One worker's view of the job's membership."""
 
-    def __init__(self, config: Config, output: Output, incarnation: int) -> None:
+    def __init__(self, config: Config, output: ProtocolOutput, incarnation: int) -> None:
         self.incarnation = incarnation
         # The latest generation that has taken effect, of any status.
         self.world: WorldChanged | None = None

@@ -10,7 +10,7 @@ from .events import Phase
 _WAKE = op.Wake()
 
 
-class Output:
+class ProtocolOutput:
     """The protocol's pending effects, its fatal error, and the activity that heartbeats report.
 
     Attributes:

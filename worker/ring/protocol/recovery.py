@@ -11,14 +11,14 @@ from . import events as ev
 from . import instructions as op
 from .audit_state import AuditState
 from .config import Config
-from .divergence import Divergence
+from .divergence import DivergenceHandler
 from .joining import Joining
 from .leaving import Leaving
 from .membership import Membership
-from .output import Output
-from .recovery_plan import RecoveryPlan, Report, plan_recovery
+from .output import ProtocolOutput
+from .recovery_plan import HandshakeReport, RecoveryPlan, plan_recovery
 from .recovery_reporter import RecoveryReporter
-from .stages import Stage, Stages
+from .stages import RingStage, Stages
 from .step_log import StepLog
 from .stepping import Stepping
 from .verification import Diverged, Mismatch, WeightsCheck
@@ -30,14 +30,14 @@ class Recovery:
     def __init__(
         self,
         config: Config,
-        output: Output,
+        output: ProtocolOutput,
         *,
         membership: Membership,
         log: StepLog,
         stages: Stages,
         joining: Joining,
         leaving: Leaving,
-        divergence: Divergence,
+        divergence: DivergenceHandler,
         stepping: Stepping,
         weights: WeightsCheck,
         audit: AuditState,
@@ -68,10 +68,10 @@ class Recovery:
         self._cold_start = False
         self._reporter.entered_ring()
         if self._joining.catching_up:
-            self._stages.enter(Stage.JOINING)
+            self._stages.enter(RingStage.JOINING)
         else:
             self._output.enter("recover")
-            self._stages.enter(Stage.CONNECTING)
+            self._stages.enter(RingStage.CONNECTING)
 
     def joining(self) -> op.FinishCatchUp:
         """Receive the results that the run has committed before it admitted this worker."""
@@ -84,7 +84,7 @@ class Recovery:
         """Continue like the other members."""
         self._joining.finish_catching_up(complete=event.complete)
         self._output.enter("recover")
-        self._stages.enter(Stage.CONNECTING)
+        self._stages.enter(RingStage.CONNECTING)
 
     def connecting(self) -> op.Connect:
         """Connect to both neighbors."""
@@ -96,7 +96,7 @@ class Recovery:
     def on_connected(self, _: ev.Connected) -> None:
         """Continue with the handshake."""
         self._reporter.connected()
-        self._stages.enter(Stage.HANDSHAKE)
+        self._stages.enter(RingStage.HANDSHAKE)
 
     # ------------------------------------------------------------------------------------ Handshake
 
@@ -105,7 +105,7 @@ class Recovery:
         self._joining.skip_to_received_state()
         return op.Handshake(self._membership.rank, len(self._membership.ring), self._report())
 
-    def _report(self) -> Report:
+    def _report(self) -> HandshakeReport:
         log = self._log
         joining = self._joining
         weights = self._weights
@@ -121,7 +121,7 @@ class Recovery:
         if log.step == 0 and weights.verified:
             initial_digest = joining.initial_digest
 
-        return Report(
+        return HandshakeReport(
             worker=member.worker,
             incarnation=member.incarnation,
             role=member.role,
@@ -176,7 +176,7 @@ class Recovery:
         elif plan.need_digest:
             if this_worker in plan.need_digest:
                 self._weights.requested = True
-                stages.enter(Stage.AWAITING_DIGEST)
+                stages.enter(RingStage.AWAITING_DIGEST)
         else:
             self._adopt(plan)
 
@@ -189,11 +189,11 @@ class Recovery:
 
         self._cold_start = True
         if leader == self._config.worker:
-            self._stages.enter(Stage.PREPARING_RESTORE)
+            self._stages.enter(RingStage.PREPARING_RESTORE)
         else:
-            self._stages.enter(Stage.HANDSHAKE)
+            self._stages.enter(RingStage.HANDSHAKE)
 
-    def _agree_on_end(self, reports: Sequence[Report], step: int) -> None:
+    def _agree_on_end(self, reports: Sequence[HandshakeReport], step: int) -> None:
         """Adopt a decision to end early that this worker has missed.
 
         A copy of the state does not contain it.
@@ -212,7 +212,7 @@ class Recovery:
         if self._membership.interrupted:
             self._stages.end_ring()
         elif self._joining.weights_digest() is not None:
-            self._stages.enter(Stage.HANDSHAKE)
+            self._stages.enter(RingStage.HANDSHAKE)
 
     def _adopt(self, plan: RecoveryPlan) -> None:
         weights = self._weights
@@ -240,9 +240,9 @@ class Recovery:
         self._report_diverged_members(plan)
 
         if this_worker in dict(plan.syncing):
-            self._stages.enter(Stage.STARTING_SYNC)
+            self._stages.enter(RingStage.STARTING_SYNC)
         else:
-            self._stages.enter(Stage.RESENDING)
+            self._stages.enter(RingStage.RESENDING)
 
     def _report_diverged_members(self, plan: RecoveryPlan) -> None:
         """Publish the plan's mismatches if this worker is the first up-to-date member."""
@@ -282,13 +282,13 @@ class Recovery:
                     memory=True,
                 )
             )
-        self._stages.enter(Stage.RESTORING)
+        self._stages.enter(RingStage.RESTORING)
 
     def restoring(self) -> None:
         """Repeat the handshake once this worker has a state."""
         if self._joining.up_to_date:
             self._output.emit(op.RewindLedger(self._log.step))
-            self._stages.enter(Stage.HANDSHAKE)
+            self._stages.enter(RingStage.HANDSHAKE)
         elif self._membership.interrupted:
             self._joining.cancel_restore()
             self._stages.end_ring()
@@ -296,7 +296,7 @@ class Recovery:
     def starting_sync(self) -> op.FetchState:
         """Fetch the state from the members that are up to date."""
         membership = self._membership
-        self._stages.enter(Stage.RESENDING)
+        self._stages.enter(RingStage.RESENDING)
         sources = tuple(
             member
             for member in membership.ring_world.members

@@ -18,7 +18,7 @@ from reknit.events import Range
 from reknit.job.sampling import micro_batch_assignment
 from reknit.worker.ring.collective import step_agreement
 from reknit.worker.ring.collective.step_agreement import (
-    Plan,
+    SlotPlan,
     StepDecision,
     StepRequests,
     nonempty_ranges,
@@ -29,7 +29,7 @@ from .verification import Ballot, Mismatch
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Report:
+class HandshakeReport:
     """One worker's progress, as shared in the recovery handshake.
 
     The field names are part of the wire format.
@@ -43,7 +43,7 @@ class Report:
     result: bool = False  # It still has the bytes of that result, and can resend them.
     owners: tuple[Range, ...] = ()  # The assignment of step `held + 1`, if the member knows it.
     computed: tuple[int, ...] = ()  # The slots of that step that it has computed.
-    plan: Plan | None = None  # The latest plan that it has received for this generation.
+    plan: SlotPlan | None = None  # The latest plan that it has received for this generation.
     chain: int = 0  # The rolling hash after step `held`.
     # The digest of its untrained state, or 0. Equal untrained states need no transfer.
     digest: int = 0
@@ -97,7 +97,7 @@ class RecoveryPlan:
         return self.furthest if mismatch.what == "result" else self.step
 
 
-def plan_recovery(reports: Sequence[Report], slots: int, generation: int) -> RecoveryPlan:
+def plan_recovery(reports: Sequence[HandshakeReport], slots: int, generation: int) -> RecoveryPlan:
     """Decide how a rebuilt ring resumes, from the progress reports of its workers in ring order.
 
     Raises:
@@ -157,13 +157,13 @@ def plan_recovery(reports: Sequence[Report], slots: int, generation: int) -> Rec
     return dataclasses.replace(plan, description=_describe(plan, len(ring)))
 
 
-def _reports_with_state(reports: Sequence[Report]) -> list[Report]:
+def _reports_with_state(reports: Sequence[HandshakeReport]) -> list[HandshakeReport]:
     """Return the reports of the up-to-date members, and of those with the same untrained state."""
     untrained = {report.digest for report in reports if report.current and report.digest}
     return [report for report in reports if report.current or report.digest in untrained]
 
 
-def _count_kept_slots(holders: Sequence[Report], owners: Sequence[Range]) -> int:
+def _count_kept_slots(holders: Sequence[HandshakeReport], owners: Sequence[Range]) -> int:
     owned = {owner.worker: range(owner.first, owner.end) for owner in owners}
     kept = 0
     for report in holders:
@@ -188,7 +188,9 @@ def _describe(plan: RecoveryPlan, size: int) -> str:
     return "; ".join(parts)
 
 
-def _find_diverged(holders: Sequence[Report]) -> tuple[tuple[Mismatch, ...], tuple[str, ...]]:
+def _find_diverged(
+    holders: Sequence[HandshakeReport],
+) -> tuple[tuple[Mismatch, ...], tuple[str, ...]]:
     """Return the mismatches with the majority, and the workers whose digests are missing.
 
     Results are compared first, because a different result is enough to explain different weights.
@@ -217,7 +219,9 @@ def _find_diverged(holders: Sequence[Report]) -> tuple[tuple[Mismatch, ...], tup
     return results.wrong + weights.wrong + wrong_states, ()
 
 
-def _without_outvoted(reports: Sequence[Report], mismatches: Sequence[Mismatch]) -> list[Report]:
+def _without_outvoted(
+    reports: Sequence[HandshakeReport], mismatches: Sequence[Mismatch]
+) -> list[HandshakeReport]:
     outvoted = {mismatch.worker for mismatch in mismatches}
     return [report for report in reports if report.worker not in outvoted]
 
@@ -309,10 +313,10 @@ def _fill_gaps(
     return nonempty_ranges(owners)
 
 
-def _cold_start(reports: Sequence[Report]) -> RecoveryPlan:
+def _cold_start(reports: Sequence[HandshakeReport]) -> RecoveryPlan:
     """Choose the member with the latest state, preferring memory and then the lowest rank."""
 
-    def progress(report: Report) -> tuple[int, int]:
+    def progress(report: HandshakeReport) -> tuple[int, int]:
         available_steps = max(report.memory + 1, report.restorable)
         return available_steps, report.memory
 
@@ -332,7 +336,7 @@ def _cold_start(reports: Sequence[Report]) -> RecoveryPlan:
 
 
 def _initial_assignment(
-    reports: Sequence[Report], slots: int, generation: int
+    reports: Sequence[HandshakeReport], slots: int, generation: int
 ) -> tuple[Range, ...]:
     """Assign a step that no owner has started. All active members take part, even syncing ones."""
     ring = [report.worker for report in reports]
@@ -347,13 +351,13 @@ def _initial_assignment(
     return nonempty_ranges(micro_batch_assignment.split(slots, starters))
 
 
-def _spares(current: Sequence[Report], owners: Sequence[Range]) -> list[str]:
+def _spares(current: Sequence[HandshakeReport], owners: Sequence[Range]) -> list[str]:
     owning = {owner.worker for owner in owners}
     idle = [report for report in current if report.worker not in owning]
     return [report.worker for report in idle if report.accepts_slots]
 
 
-def _state_source(ring: Sequence[str], worker: str, holders: Sequence[Report]) -> str:
+def _state_source(ring: Sequence[str], worker: str, holders: Sequence[HandshakeReport]) -> str:
     # Spread the syncing members over the sources, so that no single source becomes a bottleneck.
     index = ring.index(worker)
     return holders[index % len(holders)].worker

@@ -10,14 +10,14 @@ from reknit.worker.ring.collective.step_agreement import Committed
 
 from . import instructions as op
 from .membership import Membership
-from .output import Output
+from .output import ProtocolOutput
 from .recovery_plan import RecoveryPlan
 
 
 class RecoveryReporter:
     """Times the phases of a recovery, from the stall to the first commit of the new ring."""
 
-    def __init__(self, worker: str, output: Output, membership: Membership) -> None:
+    def __init__(self, worker: str, output: ProtocolOutput, membership: Membership) -> None:
         self.latest_trace = ""  # The trace of the latest membership change.
         self.awaits_first_commit = False
         self._worker = worker

@@ -9,13 +9,13 @@ from reknit.events import RingBroken
 
 from . import events as ev
 from .membership import Membership
-from .output import Output
+from .output import ProtocolOutput
 from .recovery_reporter import RecoveryReporter
 from .step_log import StepLog
 from .verification import WeightsCheck
 
 
-class Stage(enum.Enum):
+class RingStage(enum.Enum):
     """The states of the ring thread.
 
     A failed or canceled operation returns to `IDLE` from any state.
@@ -47,13 +47,13 @@ class Stages:
 
     def __init__(
         self,
-        output: Output,
+        output: ProtocolOutput,
         membership: Membership,
         log: StepLog,
         weights: WeightsCheck,
         reporter: RecoveryReporter,
     ) -> None:
-        self.current = Stage.IDLE
+        self.current = RingStage.IDLE
         self._output = output
         self._membership = membership
         self._log = log
@@ -63,15 +63,15 @@ class Stages:
     @property
     def is_training(self) -> bool:
         """Whether the ring has recovered, and has not ended since."""
-        return self.current in (Stage.REDUCING, Stage.DRAINING, Stage.SWITCHING)
+        return self.current in (RingStage.REDUCING, RingStage.DRAINING, RingStage.SWITCHING)
 
-    def enter(self, stage: Stage) -> None:
+    def enter(self, stage: RingStage) -> None:
         """Move to a stage."""
         self.current = stage
 
     def end_ring(self) -> None:
         """Abandon the current ring, and wait for the next generation."""
-        self.current = Stage.IDLE
+        self.current = RingStage.IDLE
         self._weights.requested = False
         self._membership.activate_pending_world()
         self._output.wake()
@@ -79,14 +79,14 @@ class Stages:
     def abort(self, error: Exception) -> None:
         """Stop the ring thread, and make the training thread raise an error."""
         self._output.fail(error)
-        self.current = Stage.STOPPED
+        self.current = RingStage.STOPPED
 
     def on_link_failed(self, failure: ev.LinkFailed) -> None:
         """End the ring. Report the failure, unless a membership change explains it."""
         # The neighbor has seen that all final states agree.
         if failure.orderly and self._log.training_finished:
             self.end_ring()
-            self.current = Stage.CLOSING
+            self.current = RingStage.CLOSING
             return
         self._reporter.stalled()
         self._output.enter("wait")

@@ -27,15 +27,15 @@ from . import tasks
 from .audit_state import AuditState, DataQueries
 from .checkpoint_requests import CheckpointRequests
 from .config import Config
-from .divergence import Divergence
+from .divergence import DivergenceHandler
 from .finishing import Finishing
 from .joining import Joining
 from .leaving import Leaving
 from .membership import Membership
-from .output import Output
+from .output import ProtocolOutput
 from .recovery import Recovery
 from .recovery_reporter import RecoveryReporter
-from .stages import Stage, Stages
+from .stages import RingStage, Stages
 from .state_source import StateSource
 from .step_log import StepLog
 from .stepping import Stepping
@@ -78,7 +78,7 @@ class RingProtocol:
     ) -> None:
         # Each part uses only the parts before it.
         self.config = config
-        self.output = Output(now)
+        self.output = ProtocolOutput(now)
         self.membership = Membership(config, self.output, incarnation)
         self.reporter = RecoveryReporter(config.worker, self.output, self.membership)
         self.log = StepLog(
@@ -93,7 +93,7 @@ class RingProtocol:
         self.leaving = Leaving(
             self.output, self.membership, self.log, self.joining, self.checkpoints
         )
-        self.divergence = Divergence(
+        self.divergence = DivergenceHandler(
             config,
             self.output,
             membership=self.membership,
@@ -193,7 +193,7 @@ class RingProtocol:
     @property
     def poll_interval(self) -> float | None:
         """Seconds after which the idle ring thread must recheck the deadline to leave, if any."""
-        if self.leaving.reason and self.stages.current is Stage.IDLE:
+        if self.leaving.reason and self.stages.current is RingStage.IDLE:
             return _LEAVE_POLL_INTERVAL
         return None
 
@@ -213,25 +213,25 @@ class RingProtocol:
             return tasks.Leave(exit_reason)
         return joining.begin_task()
 
-    def _route_stages(self) -> dict[Stage, Callable[[], op.Operation | None]]:
+    def _route_stages(self) -> dict[RingStage, Callable[[], op.Operation | None]]:
         """Map each stage to a function that returns an operation, changes the stage, or waits."""
         return {
-            Stage.IDLE: self._idle,
-            Stage.JOINING: self.recovery.joining,
-            Stage.CONNECTING: self.recovery.connecting,
-            Stage.HANDSHAKE: self.recovery.handshake,
-            Stage.PREPARING_RESTORE: self.recovery.preparing_restore,
-            Stage.RESTORING: self.recovery.restoring,
-            Stage.AWAITING_DIGEST: self.recovery.awaiting_digest,
-            Stage.STARTING_SYNC: self.recovery.starting_sync,
-            Stage.RESENDING: self.recovery.resending,
-            Stage.REDUCING: self.stepping.reducing,
-            Stage.DRAINING: self.stepping.draining,
-            Stage.SWITCHING: self.stepping.switching,
-            Stage.FINISHING: self.finishing.finishing,
-            Stage.FINAL_CHECK: self.finishing.final_check,
-            Stage.CLOSING: self.finishing.closing,
-            Stage.STOPPED: op.Stop,
+            RingStage.IDLE: self._idle,
+            RingStage.JOINING: self.recovery.joining,
+            RingStage.CONNECTING: self.recovery.connecting,
+            RingStage.HANDSHAKE: self.recovery.handshake,
+            RingStage.PREPARING_RESTORE: self.recovery.preparing_restore,
+            RingStage.RESTORING: self.recovery.restoring,
+            RingStage.AWAITING_DIGEST: self.recovery.awaiting_digest,
+            RingStage.STARTING_SYNC: self.recovery.starting_sync,
+            RingStage.RESENDING: self.recovery.resending,
+            RingStage.REDUCING: self.stepping.reducing,
+            RingStage.DRAINING: self.stepping.draining,
+            RingStage.SWITCHING: self.stepping.switching,
+            RingStage.FINISHING: self.finishing.finishing,
+            RingStage.FINAL_CHECK: self.finishing.final_check,
+            RingStage.CLOSING: self.finishing.closing,
+            RingStage.STOPPED: op.Stop,
         }
 
     def _route_events(self) -> dict[type[ev.Event], Callable[[Any], None]]:
@@ -291,14 +291,14 @@ class RingProtocol:
         membership = self.membership
         world = self.membership.world
         if membership.closed:
-            self.stages.enter(Stage.STOPPED)
+            self.stages.enter(RingStage.STOPPED)
             return None
 
         operation = None
         if world is not None and membership.outdated:
             operation = self._react_to_generation(world)
 
-        is_waiting = operation is None and self.stages.current is Stage.IDLE
+        is_waiting = operation is None and self.stages.current is RingStage.IDLE
         if is_waiting and self.output.phase not in {"starting", "sync"}:
             self.output.enter("wait")
         return operation
@@ -308,7 +308,7 @@ class RingProtocol:
         has_finished = is_new and world.status == "finished"
         if has_finished or self.leaving.may_exit(world):
             self.leaving.exit(world.reason or "the run has ended")
-            self.stages.enter(Stage.STOPPED)
+            self.stages.enter(RingStage.STOPPED)
             return None
         if not is_new:
             return None

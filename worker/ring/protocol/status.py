@@ -14,7 +14,7 @@ from .state_machine import RingProtocol
 from .tasks import Result
 
 
-class Status:
+class ProtocolStatus:
     """The current state of a `RingProtocol`. To change it, send an event."""
 
     __slots__ = ("_protocol",)

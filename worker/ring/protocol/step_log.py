@@ -9,13 +9,13 @@ from reknit._utils.errors import StaleGeneration
 from reknit.events import Range
 from reknit.network.reduction.block_sum import SlotSum
 from reknit.worker.reduction.flat_layout import Shape
-from reknit.worker.ring.collective.step_agreement import Plan, SlotNote
+from reknit.worker.ring.collective.step_agreement import SlotNote, SlotPlan
 
 from . import events as ev
 from . import instructions as op
 from .audit_state import DataQueries
 from .membership import Membership
-from .output import Output
+from .output import ProtocolOutput
 from .tasks import Compute, Result
 
 
@@ -35,7 +35,7 @@ class StepLog:
         self,
         worker: str,
         data: DataQueries,
-        output: Output,
+        output: ProtocolOutput,
         membership: Membership,
         *,
         shape: Shape,
@@ -64,7 +64,7 @@ class StepLog:
         self.results: dict[int, Result] = {}
         self._output = output
         self._membership = membership
-        self._plan: Plan | None = None
+        self._plan: SlotPlan | None = None
         self._computing: set[int] = set()
         self._orphans: set[int] = set()  # The slots that this worker took over in a recovery.
         self._own_slots = _CachedSlots(self.step, self.owners, slots=[])
@@ -77,7 +77,7 @@ class StepLog:
         return self._membership.generation
 
     @property
-    def plan(self) -> Plan | None:
+    def plan(self) -> SlotPlan | None:
         """The latest assignment that the shards service has proposed for the current generation."""
         if self._plan is None or self._plan.generation != self.generation:
             return None

@@ -16,14 +16,14 @@ from . import recovery_plan, tasks
 from .audit_state import AuditState
 from .checkpoint_requests import CheckpointRequests
 from .config import Config
-from .divergence import Divergence
+from .divergence import DivergenceHandler
 from .joining import Joining
 from .leaving import Leaving
 from .membership import Membership
-from .output import Output
+from .output import ProtocolOutput
 from .recovery_plan import RecoveryPlan
 from .recovery_reporter import RecoveryReporter
-from .stages import Stage, Stages
+from .stages import RingStage, Stages
 from .state_source import StateSource
 from .step_log import StepLog
 from .tasks import Result
@@ -36,7 +36,7 @@ class Stepping:
     def __init__(
         self,
         config: Config,
-        output: Output,
+        output: ProtocolOutput,
         *,
         membership: Membership,
         log: StepLog,
@@ -45,7 +45,7 @@ class Stepping:
         source: StateSource,
         leaving: Leaving,
         checkpoints: CheckpointRequests,
-        divergence: Divergence,
+        divergence: DivergenceHandler,
         weights: WeightsCheck,
         audit: AuditState,
         reporter: RecoveryReporter,
@@ -75,7 +75,7 @@ class Stepping:
         """Start to train in a ring that has recovered."""
         self._up_to_date = plan.up_to_date
         self._recomputed = plan.orphans
-        self._stages.enter(Stage.REDUCING)
+        self._stages.enter(RingStage.REDUCING)
 
     # ------------------------------------------------------------------------------ Training thread
 
@@ -146,7 +146,7 @@ class Stepping:
             self._output.wake()
 
     def _is_waiting_for_first_slot(self, step: int) -> bool:
-        if self._stages.current is not Stage.REDUCING or step != self._log.step:
+        if self._stages.current is not RingStage.REDUCING or step != self._log.step:
             return False
         return bool(self._log.own_slots()) and not self._log.computed
 
@@ -164,7 +164,7 @@ class Stepping:
         log = self._log
         membership = self._membership
         if log.step >= log.total:
-            self._stages.enter(Stage.FINISHING)
+            self._stages.enter(RingStage.FINISHING)
             membership.activate_pending_world()
             return None
 
@@ -305,7 +305,7 @@ class Stepping:
         if decision.switch:
             self._reporter.stalled()
             self._switch_to = decision.switch
-            self._stages.enter(Stage.DRAINING)
+            self._stages.enter(RingStage.DRAINING)
 
     def commit(self, result: Result, *, publish: bool) -> None:
         """Store the all-reduce result of a committed step, and advance to the next step."""
@@ -334,7 +334,7 @@ class Stepping:
 
     def draining(self) -> op.DrainLinks:
         """Send the rest of the last step before the ring ends."""
-        self._stages.enter(Stage.SWITCHING)
+        self._stages.enter(RingStage.SWITCHING)
         return op.DrainLinks()
 
     def switching(self) -> None:

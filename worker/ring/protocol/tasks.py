@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     import torch
 
 
-class Sender(Protocol):
+class SendProgress(Protocol):
     """The interface for querying how much of its queued data a ring connection has sent."""
 
     @property
@@ -34,7 +34,7 @@ class Result:
     buffer: Buffer  # The sum over all slots, not yet divided.
     commit: Committed
     shape: Shape
-    link: Sender | None = None  # This link reads the buffer until `link.done >= ticket`.
+    link: SendProgress | None = None  # This link reads the buffer until `link.done >= ticket`.
     ticket: int = 0
     # The bytes of the gradient sections, if the transport has left them on the device. They are
     # only copied into `buffer` when a peer needs the result.

@@ -37,7 +37,7 @@ from reknit.worker.ring.protocol import instructions as op
 from reknit.worker.ring.protocol.audit_state import DataQueries
 from reknit.worker.ring.protocol.config import Config
 from reknit.worker.ring.protocol.state_machine import RingProtocol
-from reknit.worker.ring.protocol.status import Status
+from reknit.worker.ring.protocol.status import ProtocolStatus
 from reknit.worker.ring.protocol.tasks import Result, StateCopy, Task
 
 from .buffer_pool import BufferPool
@@ -138,7 +138,7 @@ class RingDriver:
             total=schedule.steps,
             now=time.monotonic(),
         )
-        self.state = Status(self.protocol)
+        self.state = ProtocolStatus(self.protocol)
         self.network = Network()
         # Returns what this worker is doing for the checkpoints in progress. It must not block.
         self.save_activity: Callable[[], SaveActivity] = lambda: SaveActivity.IDLE

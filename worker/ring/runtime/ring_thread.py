@@ -29,7 +29,7 @@ from reknit.worker.ring.collective.step_agreement import StepRequests
 from reknit.worker.ring.collective.transport import TcpTransport, Transport
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.protocol import instructions as op
-from reknit.worker.ring.protocol.recovery_plan import Report
+from reknit.worker.ring.protocol.recovery_plan import HandshakeReport
 from reknit.worker.ring.protocol.tasks import Result
 
 from .buffer_pool import host_buffer
@@ -258,7 +258,7 @@ class RingThread(Network):
             case op.Handshake(rank, size, report):
                 items = self._all_gather(rank, size, msgpack_codec.encode(report))
                 return ev.ReportsReceived(
-                    tuple(msgpack_codec.decode(item, Report) for item in items)
+                    tuple(msgpack_codec.decode(item, HandshakeReport) for item in items)
                 )
             case op.PrepareRestore():
                 return self._prepare_restore(operation)

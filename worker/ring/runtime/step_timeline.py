@@ -31,7 +31,7 @@ def is_traced(step: int) -> bool:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Phase:
+class TimedPhase:
     """A timed part of a training step, such as the forward pass.
 
     Times are in nanoseconds since the Unix epoch.
@@ -51,10 +51,10 @@ class StepTrace:
     generation: int
     started: int  # Slightly before the previous result arrived, in nanoseconds since the epoch.
     opens: bool  # This worker records the root span, because it had the previous result first.
-    phases: tuple[Phase, ...]
+    phases: tuple[TimedPhase, ...]
 
 
-class Timeline:
+class StepTimeline:
     """Times the phases of the training steps that are sampled for tracing.
 
     Other steps have almost no overhead.
@@ -64,7 +64,7 @@ class Timeline:
         self._record = record
         self._step: int | None = None  # None unless the current step is traced.
         self._slot: int | None = None
-        self._phases: list[Phase] = []
+        self._phases: list[TimedPhase] = []
         self._started = 0
         self._last = 0  # The end of the previous phase.
         self._optimizer_start = 0
@@ -79,7 +79,7 @@ class Timeline:
         """If this step is traced, record the time since the previous phase as the phase `name`."""
         if self._step is not None:
             now = time.time_ns()
-            self._phases.append(Phase(name, self._last, now, self._slot))
+            self._phases.append(TimedPhase(name, self._last, now, self._slot))
             self._last = now
 
     def fetched(self, slot: int) -> None:
@@ -125,4 +125,4 @@ class Timeline:
 
     def _after_optimizer(self, *_: object) -> None:
         if self._step is not None:
-            self._phases.append(Phase("step.optimizer", self._optimizer_start, time.time_ns()))
+            self._phases.append(TimedPhase("step.optimizer", self._optimizer_start, time.time_ns()))

@@ -25,7 +25,7 @@ from reknit.events import (
 from reknit.worker.process.current_session import BROKER_TIMEOUT
 from reknit.worker.process.script_misuse import print_notice
 from reknit.worker.reduction.pool import ServerPool
-from reknit.worker.ring.collective.step_agreement import Plan
+from reknit.worker.ring.collective.step_agreement import SlotPlan
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.protocol.verification import Diverged
 from reknit.worker.ring.replica.checkpointing import Checkpointer
@@ -82,7 +82,9 @@ class JobEventListener:
                     self.event_log = received.event_log
                 self._on_membership(event, received.trace)
             case ShardsPlanned():
-                driver.send(ev.PlanReceived(Plan(event.generation, event.version, event.ranges)))
+                driver.send(
+                    ev.PlanReceived(SlotPlan(event.generation, event.version, event.ranges))
+                )
             case WorkerLeaving(unsaved=True):
                 driver.send(ev.PeerLeaving(event.worker, event.incarnation))
             case JobStopRequested():

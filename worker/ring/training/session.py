@@ -50,7 +50,7 @@ from reknit.worker.ring.runtime.driver import RingDriver
 from reknit.worker.ring.runtime.event_sink import BusEventSink, EventSink
 from reknit.worker.ring.runtime.heartbeat import HeartbeatMeter
 from reknit.worker.ring.runtime.ring_thread import RingThread
-from reknit.worker.ring.runtime.step_timeline import Timeline
+from reknit.worker.ring.runtime.step_timeline import StepTimeline
 from reknit.worker.state.api import State, items_for_ring
 from reknit.worker.state.snapshots.store import memory_budget
 
@@ -352,7 +352,7 @@ class Session:
             overlap=BackwardOverlap(flat, sums, driver, print_notice, enabled=overlaps),
             accumulation=accumulation,
             meter=meter,
-            timeline=Timeline(self._sink.step, optimizers),
+            timeline=StepTimeline(self._sink.step, optimizers),
             hooks=(
                 ScriptChecks(tracked, flat),
                 SampleOrderReporter(driver, batches, driver.ledger),

@@ -24,7 +24,7 @@ from reknit.worker.process.failure import one_line
 from reknit.worker.ring.collective.means import Sums
 from reknit.worker.ring.data.batches import Batches
 from reknit.worker.ring.gradients.flat_buffer import StepSummary
-from reknit.worker.ring.runtime.step_timeline import Timeline
+from reknit.worker.ring.runtime.step_timeline import StepTimeline
 
 
 class _Loop(Protocol):
@@ -32,7 +32,7 @@ class _Loop(Protocol):
 
     batches: Batches
     downloads: Downloads
-    timeline: Timeline
+    timeline: StepTimeline
 
     def after_backward(self, index: int, scaler: torch.amp.GradScaler | None) -> None:
         """Notify the step loop's hooks that a backward pass has ended."""

@@ -84,7 +84,7 @@ from reknit.worker.ring.protocol.tasks import (
 )
 from reknit.worker.ring.runtime.driver import RingDriver
 from reknit.worker.ring.runtime.heartbeat import HeartbeatMeter
-from reknit.worker.ring.runtime.step_timeline import Timeline
+from reknit.worker.ring.runtime.step_timeline import StepTimeline
 from reknit.worker.state.tensors import content_digest
 
 from .hooks import StepHook
@@ -144,7 +144,7 @@ class StepLoop:
         overlap: BackwardOverlap,
         accumulation: Accumulation,
         meter: HeartbeatMeter,
-        timeline: Timeline,
+        timeline: StepTimeline,
         hooks: Sequence[StepHook],
     ) -> None:
         self.driver = driver

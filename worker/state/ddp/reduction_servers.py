@@ -20,10 +20,10 @@ from reknit.events import ReductionSelected
 from reknit.network.reduction.addition import Dtype
 from reknit.network.reduction.block_sum import Blocks
 from reknit.worker.process import agent_channel
-from reknit.worker.reduction.exchange import ServerExchange, Transfer
-from reknit.worker.reduction.flat_layout import Chunk, Section, Shape
+from reknit.worker.reduction.exchange import ServerExchange, ServerTransfer
+from reknit.worker.reduction.flat_layout import BufferChunk, Section, Shape
 from reknit.worker.reduction.link_monitor import LinkMonitor
-from reknit.worker.reduction.plan import Workload
+from reknit.worker.reduction.plan import ReductionWorkload
 from reknit.worker.reduction.pool import ServerPool
 from reknit.worker.state.group import Group
 
@@ -45,8 +45,8 @@ class ServerSum:
 
     values: torch.Tensor  # This rank's bucket, in host memory.
     total: torch.Tensor  # The sum, in host memory. It is valid once no chunk is missing.
-    missing: Sequence[Chunk]
-    transfer: Transfer | None = None
+    missing: Sequence[BufferChunk]
+    transfer: ServerTransfer | None = None
 
 
 class RankServers:
@@ -68,7 +68,7 @@ class RankServers:
         self.pool = ServerPool(context)
         self._group = group
         self._agent = agent
-        self._workload = Workload(gradient_bytes, 1, in_ring=False)
+        self._workload = ReductionWorkload(gradient_bytes, 1, in_ring=False)
         self._exchange = ServerExchange(context, self.pool, self._report)
         self._exchange.use(group, LinkMonitor(None, None, lambda: False))
 

@@ -10,14 +10,14 @@ import pytest
 from reknit.network.links.frames import Kind
 from reknit.network.links.link import LinkBroken
 from reknit.network.reduction.block_sum import SlotSum
-from reknit.worker.reduction.flat_layout import Chunk, Section, Shape
-from reknit.worker.ring.collective.all_reduce import Reduction, Route
+from reknit.worker.reduction.flat_layout import BufferChunk, Section, Shape
+from reknit.worker.ring.collective.all_reduce import Reduction, RingRoute
 from reknit.worker.ring.collective.step_agreement import StepDecision, StepRequests
 from support.ring.links import linked
 
-CUT = (Chunk("f4", 0, 16), Chunk("f4", 16, 32))
+CUT = (BufferChunk("f4", 0, 16), BufferChunk("f4", 16, 32))
 STEP = 7
-FIRST, MIDDLE, LAST = Route(0, 2, 3, 0, 1), Route(1, 2, 3, 1, 1), Route(2, 2, 3, 2, 1)
+FIRST, MIDDLE, LAST = RingRoute(0, 2, 3, 0, 1), RingRoute(1, 2, 3, 1, 1), RingRoute(2, 2, 3, 2, 1)
 
 
 @pytest.mark.parametrize(
@@ -35,7 +35,7 @@ FIRST, MIDDLE, LAST = Route(0, 2, 3, 0, 1), Route(1, 2, 3, 1, 1), Route(2, 2, 3,
     ],
 )
 def test_unexpected_frame_is_rejected(
-    where: Route, kind: Kind, piece: int, coverage: int, step: int, size: int
+    where: RingRoute, kind: Kind, piece: int, coverage: int, step: int, size: int
 ) -> None:
     before, mine = linked(share_memory=False)
     onward, behind = linked(share_memory=False)

@@ -25,8 +25,8 @@ from reknit.network.reduction.addition import Dtype
 from reknit.network.reduction.block_sum import Blocks, SlotSum
 from reknit.services.reduction.server import ReductionServer
 from reknit.worker.reduction import exchange, flat_layout, pool
-from reknit.worker.reduction.exchange import ServerExchange, Transfer
-from reknit.worker.reduction.flat_layout import Chunk, Section, Shape
+from reknit.worker.reduction.exchange import ServerExchange, ServerTransfer
+from reknit.worker.reduction.flat_layout import BufferChunk, Section, Shape
 from reknit.worker.reduction.pool import ServerPool
 from reknit.worker.ring.collective.all_reduce import Reduction, route
 from reknit.worker.ring.collective.server_transport import ServerTransport
@@ -195,15 +195,17 @@ def make_cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[MakeCluster]:
 @contextlib.contextmanager
 def in_mid_upload(fault: Callable[[], object]) -> Iterator[None]:
     """Call `fault` once, when the first worker has queued half of the chunks of a transfer."""
-    upload, faults = Transfer.upload, iter([fault])
+    upload, faults = ServerTransfer.upload, iter([fault])
 
-    def upload_with_fault(transfer: Transfer, chunk: Chunk, terms: Sequence[Buffer]) -> None:
+    def upload_with_fault(
+        transfer: ServerTransfer, chunk: BufferChunk, terms: Sequence[Buffer]
+    ) -> None:
         if terms and chunk is transfer.chunks[len(transfer.chunks) // 2]:
             next(faults, lambda: None)()
         upload(transfer, chunk, terms)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Transfer, "upload", upload_with_fault)
+        patch.setattr(ServerTransfer, "upload", upload_with_fault)
         yield
     assert next(faults, None) is None
 
@@ -278,14 +280,16 @@ def test_servers_are_used_again_after_the_ring_breaks_during_a_transfer(
 def test_idle_connections_keep_no_buffer_alive(
     make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    upload = Transfer.upload
+    upload = ServerTransfer.upload
     uploaded: list[weakref.ref[Buffer]] = []
 
-    def record_upload(transfer: Transfer, chunk: Chunk, terms: Sequence[Buffer]) -> None:
+    def record_upload(
+        transfer: ServerTransfer, chunk: BufferChunk, terms: Sequence[Buffer]
+    ) -> None:
         uploaded.extend(map(weakref.ref, terms))
         upload(transfer, chunk, terms)
 
-    monkeypatch.setattr(Transfer, "upload", record_upload)
+    monkeypatch.setattr(ServerTransfer, "upload", record_upload)
     cluster = make_cluster("ab")
     cluster.add("x", "y")
     cluster.settle_on("x", "y")

@@ -12,7 +12,7 @@ import pytest
 from reknit._utils.errors import RefusedByJob
 from reknit.events import WorkerRefused
 from reknit.job.sampling.micro_batch_assignment import split
-from reknit.worker.ring.collective.step_agreement import Plan
+from reknit.worker.ring.collective.step_agreement import SlotPlan
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.protocol.verification import Diverged
 from support.ring.rings import FakeWorker, Rings, wait_until
@@ -68,7 +68,7 @@ def test_faulty_joining_worker_is_evicted_in_its_first_steps(rings, others):
     )
     rings.world([*others, "new"], planned=True)
     wait_until(lambda: all(w.driver.state.generation == 2 for w in rings.workers.values()))
-    plan = Plan(2, 1, split(SLOTS, [*others, "new"]))
+    plan = SlotPlan(2, 1, split(SLOTS, [*others, "new"]))
     for worker in rings.workers.values():
         worker.driver.send(ev.PlanReceived(plan))
     wait_until(lambda: isinstance(new.error, RefusedByJob), what="the new worker is evicted")
@@ -113,7 +113,7 @@ def test_joining_worker_checks_itself_while_it_catches_up(
     start += idle_steps
     rings.world(["a", "new"], planned=True)
     for worker in old, new:
-        worker.driver.send(ev.PlanReceived(Plan(2, 1, split(SLOTS, ["a", "new"]))))
+        worker.driver.send(ev.PlanReceived(SlotPlan(2, 1, split(SLOTS, ["a", "new"]))))
     old.pause_at(start + 20)
     gate.set()
     wait_until(lambda: old.paused)

@@ -7,7 +7,7 @@ import threading
 import pytest
 
 from reknit.events import Range
-from reknit.worker.ring.collective.step_agreement import Plan
+from reknit.worker.ring.collective.step_agreement import SlotPlan
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.protocol.tasks import StateCopy
 from support.ring.rings import FakeWorker, Rings, wait_until
@@ -115,7 +115,7 @@ def test_last_worker_does_not_hand_slots_to_drained_worker(rings):
     rings.world(["a", "b"])
     wait_until(lambda: a.driver.state.step > 2)
     for worker in (a, b):
-        worker.driver.send(ev.PlanReceived(Plan(1, 9, (Range(worker="a", first=0, end=4),))))
+        worker.driver.send(ev.PlanReceived(SlotPlan(1, 9, (Range(worker="a", first=0, end=4),))))
     wait_until(lambda: not b.driver.protocol.log.own_slots(), what="b has no slots")
     b.driver.send(ev.LeaveRequested("drain"))
     wait_until(lambda: b.driver.protocol.leaving.drained, what="b is idle")

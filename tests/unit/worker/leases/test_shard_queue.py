@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from reknit.events import FailedShard, Taken
-from reknit.worker.leases.shard_queue import Report, ShardQueue
+from reknit.worker.leases.shard_queue import ShardProgress, ShardQueue
 
 
 def warmed_up_queue(seconds: float, count: int = 1) -> tuple[ShardQueue, float]:
@@ -11,7 +11,7 @@ def warmed_up_queue(seconds: float, count: int = 1) -> tuple[ShardQueue, float]:
     `count` more.
     """
     queue = ShardQueue()
-    assert queue.report(0.0, idle=True) == Report(want=1)
+    assert queue.report(0.0, idle=True) == ShardProgress(want=1)
     assert queue.report(0.0, idle=True) is None  # A request is already pending.
     queue.add(1, ((0, 1),))
     assert queue.begin(0.0) == 0
@@ -28,7 +28,7 @@ def test_slow_shards_are_requested_one_at_a_time_with_report() -> None:
     queue.finish(now + 10.0)
     assert queue.report(now + 10.0) is None
     assert queue.begin(now + 10.0) is None
-    assert queue.report(now + 10.0, idle=True) == Report(
+    assert queue.report(now + 10.0, idle=True) == ShardProgress(
         done=(Taken(token=2, shards=((1, 2),)),), want=1
     )
 
@@ -43,14 +43,14 @@ def test_fast_shards_are_prefetched_and_reported_in_batches() -> None:
         reports += filter(None, [queue.report(now)])
     # The report is sent when fewer than half of the target of 51 shards remain.
     (report,) = reports
-    assert report == Report(done=(Taken(token=2, shards=((1, 16),)),), want=26)
+    assert report == ShardProgress(done=(Taken(token=2, shards=((1, 16),)),), want=26)
 
 
 def test_worker_stuck_on_one_shard_returns_the_others() -> None:
     queue, now = warmed_up_queue(0.01, count=5)
     assert queue.begin(now) == 1
     assert queue.report(now + 0.9) is None
-    assert queue.report(now + 1.1) == Report(returned=(Taken(token=2, shards=((2, 6),)),))
+    assert queue.report(now + 1.1) == ShardProgress(returned=(Taken(token=2, shards=((2, 6),)),))
     assert queue.report(now + 1.2) is None
 
 
@@ -60,4 +60,6 @@ def test_finished_shard_is_reported_while_next_one_runs() -> None:
     queue.finish(now, "no")
     queue.begin(now)
     assert queue.report(now + 0.15) is None
-    assert queue.report(now + 0.25) == Report(failed=(FailedShard(number=1, reason="no", token=2),))
+    assert queue.report(now + 0.25) == ShardProgress(
+        failed=(FailedShard(number=1, reason="no", token=2),)
+    )

@@ -15,17 +15,24 @@ from hypothesis import strategies as st
 from reknit.network.reduction.block_sum import Blocks
 from reknit.network.reduction.rounds import Round, Term
 from reknit.worker.reduction import plan
-from reknit.worker.reduction.plan import LINKS, Choice, Connected, Measurement, Offer, Workload
+from reknit.worker.reduction.plan import (
+    LINKS,
+    ConnectionInfo,
+    ProbeResult,
+    ReductionWorkload,
+    ServerChoice,
+    WorkerOffer,
+)
 
-SERVERS = {f"s{number}": Connected(number, f"server-{number}") for number in range(4)}
+SERVERS = {f"s{number}": ConnectionInfo(number, f"server-{number}") for number in range(4)}
 GBIT = 125e6
 
 
-def offers_of(nodes: Iterable[str], owned: Iterable[int], **fields: Any) -> list[Offer]:
+def offers_of(nodes: Iterable[str], owned: Iterable[int], **fields: Any) -> list[WorkerOffer]:
     ranges = itertools.pairwise(itertools.accumulate(owned, initial=0))
     fields = {"servers": SERVERS} | fields
     return [
-        Offer(node, node, first, end, **fields)
+        WorkerOffer(node, node, first, end, **fields)
         for node, (first, end) in zip(nodes, ranges, strict=False)
     ]
 
@@ -107,22 +114,22 @@ def test_auto_uses_servers_only_when_they_are_faster(
 ) -> None:
     offers = offers_of(nodes, [slots_each] * len(nodes))
     rates = dict.fromkeys([LINKS, *list(SERVERS)[:servers]], GBIT)
-    workload = Workload(int(megabytes * 1e6), block_size, in_ring=True)
+    workload = ReductionWorkload(int(megabytes * 1e6), block_size, in_ring=True)
     assert bool(plan.choose(offers, workload, rates, automatic=True).shares) == uses_servers
     assert len(plan.choose(offers, workload, rates, automatic=False).shares) == servers
 
 
 def test_shares_follow_the_bandwidth_of_each_machine() -> None:
     servers = {
-        "a": Connected(0, "x"),
-        "b": Connected(1, "x"),
-        "c": Connected(2, "y"),
-        "failed": Connected(3, "z"),
+        "a": ConnectionInfo(0, "x"),
+        "b": ConnectionInfo(1, "x"),
+        "c": ConnectionInfo(2, "y"),
+        "failed": ConnectionInfo(3, "z"),
     }
     rates = {"a": GBIT, "b": GBIT, "c": 3 * GBIT, "failed": 0.0}
     choice = plan.choose(
         offers_of("mn", [1, 1], servers=servers),
-        Workload(1, 1, in_ring=True),
+        ReductionWorkload(1, 1, in_ring=True),
         rates,
         automatic=False,
     )
@@ -130,7 +137,7 @@ def test_shares_follow_the_bandwidth_of_each_machine() -> None:
 
 
 def test_window_grows_with_the_bandwidth_of_a_connection() -> None:
-    rates = (None, Measurement(GBIT, 4, "x"), Measurement(100 * GBIT, 4, "x"))
+    rates = (None, ProbeResult(GBIT, 4, "x"), ProbeResult(100 * GBIT, 4, "x"))
     assert [plan.window(256 << 10, measured) for measured in rates] == [4, 2, 119]
 
 
@@ -144,7 +151,7 @@ def test_chunks_are_smaller_on_slow_links(gbits: list[float], kib: int) -> None:
 def test_auto_ignores_servers_on_the_workers_machines() -> None:
     offers = offers_of(["server-0", "server-1", "c"], [1] * 3)
     assert plan.candidates(offers, list(SERVERS), automatic=True) == ["s2", "s3"]
-    assert isinstance(plan.candidates(offers, ["s0", "s1"], automatic=True), Choice)
+    assert isinstance(plan.candidates(offers, ["s0", "s1"], automatic=True), ServerChoice)
     assert plan.candidates(offers, ["s0", "s1"], automatic=False) == ["s0", "s1"]
 
 
@@ -159,9 +166,9 @@ def test_server_is_used_only_when_it_works_for_all_workers() -> None:
 
 def test_measurements_are_shared_and_expire_when_the_job_grows_or_a_server_moves() -> None:
     measured = {
-        "s0": Measurement(GBIT, 3, "server-0"),
-        "s1": Measurement(GBIT, 2, "server-1"),
-        "s2": Measurement(GBIT, 3, "x"),
+        "s0": ProbeResult(GBIT, 3, "server-0"),
+        "s1": ProbeResult(GBIT, 2, "server-1"),
+        "s2": ProbeResult(GBIT, 3, "x"),
     }
     offers = [*offers_of("ab", [1, 1]), *offers_of("c", [1], measured=measured)]
     assert plan.merge_measurements(offers) == {"s0": measured["s0"]}

@@ -18,7 +18,7 @@ from reknit.worker.reduction import flat_layout
 from reknit.worker.reduction.flat_layout import SchemaMismatch, Section, Shape, TensorSpec
 from reknit.worker.reduction.link_monitor import LinkMonitor
 from reknit.worker.ring.collective import group_transport
-from reknit.worker.ring.collective.all_reduce import Reduction, Route
+from reknit.worker.ring.collective.all_reduce import Reduction, RingRoute
 from reknit.worker.ring.collective.group_transport import GroupTransport, ProcessGroupUnusable
 from reknit.worker.ring.collective.step_agreement import StepDecision, StepRequests
 from support.ring.pairs import pair
@@ -61,7 +61,7 @@ class WorkerPair:
             step=5,
             slots=3,
             shape=SHAPE,
-            route=Route(place=rank, last=1, size=2, before=rank, own=rank + 1),
+            route=RingRoute(place=rank, last=1, size=2, before=rank, own=rank + 1),
             previous=self.links[rank][0],
             following=self.links[rank][1],
             chain=77,

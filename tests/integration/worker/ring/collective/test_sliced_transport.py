@@ -14,7 +14,7 @@ import pytest
 from reknit.events import RingBroken
 from reknit.network.links.link import LinkBroken
 from reknit.network.reduction.block_sum import Blocks
-from reknit.worker.reduction.flat_layout import Chunk, Section
+from reknit.worker.reduction.flat_layout import BufferChunk, Section
 from reknit.worker.ring.collective import sliced_transport
 from reknit.worker.ring.collective.all_reduce import Reduction
 from reknit.worker.ring.protocol import events as ev
@@ -290,7 +290,7 @@ def test_blocks_are_added_in_the_canonical_order() -> None:
     out = np.empty(4 * FLOATS, np.uint8)
     sliced_transport._add(
         Blocks(3, 8),
-        Chunk("f4", 0, len(out)),
+        BufferChunk("f4", 0, len(out)),
         [(r, v.view(np.uint8)) for r, v in terms.items()],
         out,
     )

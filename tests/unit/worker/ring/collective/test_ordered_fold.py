@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 from reknit.network.reduction.block_sum import Blocks, SlotSum
 from reknit.worker.reduction.flat_layout import Section, Shape
 from reknit.worker.ring.collective import group_transport
-from reknit.worker.ring.collective.all_reduce import Reduction, Route
+from reknit.worker.ring.collective.all_reduce import Reduction, RingRoute
 from reknit.worker.ring.collective.group_transport import OrderedReduce, outgoing_buckets
 from reknit.worker.ring.collective.step_agreement import StepDecision, StepRequests
 
@@ -70,7 +70,7 @@ def reduce_in_ring(owned: Sequence[int], size: int, block_size: int) -> list[Ord
             step=0,
             slots=sum(owned),
             shape=SHAPE,
-            route=Route(rank, len(owned) - 1, size, before, count),
+            route=RingRoute(rank, len(owned) - 1, size, before, count),
             previous=None,
             following=None,
             chain=0,
@@ -117,7 +117,7 @@ def test_result_is_the_canonical_sum(
 @given(last=st.integers(0, 6), spares=st.integers(0, 4), count=st.integers(1, 9))
 def test_each_bucket_crosses_each_link_once_per_phase(last: int, spares: int, count: int) -> None:
     size = last + 1 + spares
-    where = Route(0, last, size, 0, 1)
+    where = RingRoute(0, last, size, 0, 1)
     ticks = range(count + 2 * size)
     sent = [
         (n, tick - n)

@@ -14,8 +14,8 @@ from reknit.worker.ring.collective.redundant_computation import (
     INTERVAL,
     NO_GRADIENT,
     ORDER,
-    Attempt,
-    Verdict,
+    AuditAttempt,
+    AuditVerdict,
     describe,
     evaluate,
     is_audit_due,
@@ -27,7 +27,7 @@ from support.ring.exchange import exchange
 ABC = ("a", "b", "c")
 
 
-def attempts(**digests: str) -> list[Attempt]:
+def attempts(**digests: str) -> list[AuditAttempt]:
     """Parse attempts such as `a="x1 x1 x2"`, where the letter is the batch digest and the digit the
     gradient digest.
 
@@ -35,7 +35,7 @@ def attempts(**digests: str) -> list[Attempt]:
     later and has not been verified yet.
     """
     return [
-        Attempt(
+        AuditAttempt(
             2, worker, ord(one[0]), int(one[1]) or NO_GRADIENT, left_out="-" in one, new="+" in one
         )
         for worker, text in digests.items()
@@ -120,7 +120,7 @@ def test_gradient_values_never_prevent_a_commit_when_gradients_are_inexact(
 ) -> None:
     voters = [f"w{number}" for number in range(len(gradients))]
     tries = [
-        Attempt(0, worker, 1, one)
+        AuditAttempt(0, worker, 1, one)
         for worker, own in zip(voters, gradients, strict=True)
         for one in own
     ]
@@ -131,9 +131,11 @@ def test_gradient_values_never_prevent_a_commit_when_gradients_are_inexact(
 
 def test_inexact_gradients_do_not_hide_different_data_in_the_same_step() -> None:
     noisy = attempts(a="x1", b="x2")
-    data = [Attempt(5, "a", 1, 1), Attempt(5, "b", 2, 1)]
-    assert evaluate([*noisy, *data], ("a", "b"), exact_gradients=False) == Verdict("contested", 5)
-    order = [Attempt(ORDER, "a", 1, 0), Attempt(ORDER, "b", 2, 0)]
+    data = [AuditAttempt(5, "a", 1, 1), AuditAttempt(5, "b", 2, 1)]
+    assert evaluate([*noisy, *data], ("a", "b"), exact_gradients=False) == AuditVerdict(
+        "contested", 5
+    )
+    order = [AuditAttempt(ORDER, "a", 1, 0), AuditAttempt(ORDER, "b", 2, 0)]
     assert evaluate([*noisy, *order], ("a", "b"), exact_gradients=False).cause == "data"
 
 
@@ -169,10 +171,13 @@ def test_mismatch_is_a_fault_only_when_all_workers_expect_exact_gradients(
 
 
 def test_matching_slots_are_counted() -> None:
-    both = [Attempt(slot, worker, 1, 1) for slot in (0, 3) for worker in "ab"]
-    assert evaluate(both, ("a", "b")) == Verdict(checked=2)
+    both = [AuditAttempt(slot, worker, 1, 1) for slot in (0, 3) for worker in "ab"]
+    assert evaluate(both, ("a", "b")) == AuditVerdict(checked=2)
     assert (
-        evaluate([*both, Attempt(1, "a", 1, 1), Attempt(1, "a", 1, 1)], ("a", "b")).checked == 2
+        evaluate(
+            [*both, AuditAttempt(1, "a", 1, 1), AuditAttempt(1, "a", 1, 1)], ("a", "b")
+        ).checked
+        == 2
     ), "a worker's comparison with itself must not count"
 
 
@@ -222,7 +227,7 @@ def test_workers_agree_on_start_of_initial_checks() -> None:
             if step == 19:
                 then = here
             auditing.follow(
-                Committed(step, 1, here, StepDecision(then, audit=Verdict(checked=1)), 0, 0)
+                Committed(step, 1, here, StepDecision(then, audit=AuditVerdict(checked=1)), 0, 0)
             )
             start_steps.setdefault(worker, []).append(auditing.start_step)
         assert auditing.last_compared == len(memberships) - 2
@@ -258,7 +263,7 @@ def test_joining_worker_is_unproven_until_its_slot_is_compared() -> None:
                 step,
                 1,
                 owned("a", "b"),
-                StepDecision(owned("a", "b"), audit=Verdict(checked=2)),
+                StepDecision(owned("a", "b"), audit=AuditVerdict(checked=2)),
                 0,
                 0,
             )

@@ -16,9 +16,9 @@ from reknit.events import Range
 from reknit.worker.ring.collective import step_agreement
 from reknit.worker.ring.collective.means import ordered_means
 from reknit.worker.ring.collective.step_agreement import (
-    Plan,
     SaveStatus,
     SlotNote,
+    SlotPlan,
     StepDecision,
     StepRequests,
 )
@@ -165,7 +165,7 @@ def test_stopping_job_does_not_continue_on_spares() -> None:
     [
         StepRequests(),
         StepRequests(
-            plan=Plan(3, 2, OWNERS),
+            plan=SlotPlan(3, 2, OWNERS),
             leaving=frozenset({"w1"}),
             saving=SaveStatus(is_due=True),
             ledger=12,

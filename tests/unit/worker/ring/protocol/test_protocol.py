@@ -34,10 +34,10 @@ from reknit.worker.ring.protocol import instructions as op
 from reknit.worker.ring.protocol import tasks
 from reknit.worker.ring.protocol.audit_state import DataQueries
 from reknit.worker.ring.protocol.config import Config
-from reknit.worker.ring.protocol.recovery_plan import Report
-from reknit.worker.ring.protocol.stages import Stage
+from reknit.worker.ring.protocol.recovery_plan import HandshakeReport
+from reknit.worker.ring.protocol.stages import RingStage
 from reknit.worker.ring.protocol.state_machine import RingProtocol
-from reknit.worker.ring.protocol.status import Status
+from reknit.worker.ring.protocol.status import ProtocolStatus
 from reknit.worker.ring.protocol.verification import Mismatch
 from support.ring.protocol_cluster import STEPS, Cluster, Tamper
 
@@ -157,21 +157,24 @@ def test_worker_must_resume_if_only_its_peers_stop_before_the_last_step(
         step, 2, (), StepDecision((), leaving=frozenset("bc"), stop=True), chain=0, computed_again=0
     )
     state.log.append(tasks.Result(commit=commit, buffer=None, shape=Shape(())))
-    assert (Status(state).total, Status(state).must_resume) == (step + 1, must_resume)
+    assert (ProtocolStatus(state).total, ProtocolStatus(state).must_resume) == (
+        step + 1,
+        must_resume,
+    )
 
 
 def test_worker_serves_no_catch_up_stream_while_it_catches_up_itself() -> None:
     state = training_worker()
-    assert Status(state).can_serve_catch_up
+    assert ProtocolStatus(state).can_serve_catch_up
     state.handle(world(3, "bc"), 0)
     state.handle(CANCELLED, 0)
     assert state.next_operation(0) is None
     assert state.next_task(0) == tasks.Rejoin(last_step=-1, has_state=True)
     assert isinstance(state.next_operation(0), op.StartCatchUp)
-    assert not Status(state).can_serve_catch_up
+    assert not ProtocolStatus(state).can_serve_catch_up
 
 
-def start_handshake(state: RingProtocol, generation: int, names: str) -> Report:
+def start_handshake(state: RingProtocol, generation: int, names: str) -> HandshakeReport:
     """Move the worker to a new generation, and return the report that it sends there."""
     state.handle(world(generation, names), 0)
     state.handle(CANCELLED, 0)
@@ -233,7 +236,7 @@ def test_interruption_is_adopted_unless_the_ring_has_trained_beyond_it(
     state.handle(
         ev.ReportsReceived((own, interrupted, dataclasses.replace(own, worker="c", held=held))), 0
     )
-    assert (state.log.total, Status(state).must_resume) == (total, total < 10)
+    assert (state.log.total, ProtocolStatus(state).must_resume) == (total, total < 10)
 
 
 def test_interrupted_worker_fails_when_the_ring_has_continued() -> None:
@@ -242,7 +245,7 @@ def test_interrupted_worker_fails_when_the_ring_has_continued() -> None:
     own = start_handshake(state, 3, "ab")
     other = dataclasses.replace(own, worker="b", held=3, total=10, interrupted=False)
     state.handle(ev.ReportsReceived((own, other)), 0)
-    assert "the other workers have continued" in str(Status(state).error)
+    assert "the other workers have continued" in str(ProtocolStatus(state).error)
 
 
 def test_interrupted_worker_fails_when_it_catches_up_with_a_later_step() -> None:
@@ -252,7 +255,7 @@ def test_interrupted_worker_fails_when_it_catches_up_with_a_later_step() -> None
     state.handle(
         ev.CatchUpResultReceived(tasks.Result(commit=commit, buffer=None, shape=Shape(()))), 0
     )
-    assert "the other workers have continued" in str(Status(state).error)
+    assert "the other workers have continued" in str(ProtocolStatus(state).error)
     assert not state.log.results
 
 
@@ -299,7 +302,7 @@ def committed(name: str, step: int) -> When:
     return lambda c: c[name].state.log.step > step
 
 
-def in_stage(name: str, stage: Stage, generation: int = 1) -> When:
+def in_stage(name: str, stage: RingStage, generation: int = 1) -> When:
     return lambda c: (
         (c[name].state.stages.current, c[name].state.membership.generation) == (stage, generation)
     )
@@ -363,22 +366,22 @@ SCENARIOS = {
         [(computed("b", 3), KILL, "abd")], "c", recomputed={0, 1, 2, 3, 6, 7}
     ),
     "failure while connecting": Scenario(
-        [(computed("b", 3), KILL, "b"), (in_stage("c", Stage.CONNECTING, 2), KILL, "c")],
+        [(computed("b", 3), KILL, "b"), (in_stage("c", RingStage.CONNECTING, 2), KILL, "c")],
         "ad",
         {2, 3, 4, 5},
     ),
     "failure during the handshake": Scenario(
-        [(computed("b", 3), KILL, "b"), (in_stage("c", Stage.HANDSHAKE, 2), KILL, "c")],
+        [(computed("b", 3), KILL, "b"), (in_stage("c", RingStage.HANDSHAKE, 2), KILL, "c")],
         "ad",
         {2, 3, 4, 5},
     ),
     "failure of the worker that resends the result": Scenario(
-        [(sending_result("a", 3), KILL, "a"), (in_stage("d", Stage.RESENDING, 2), KILL, "d")],
+        [(sending_result("a", 3), KILL, "a"), (in_stage("d", RingStage.RESENDING, 2), KILL, "d")],
         "bc",
         {0, 1, 6, 7},
     ),
     "failure during the final check": Scenario(
-        [(in_stage("b", Stage.FINAL_CHECK), KILL, "b")], "acd", set()
+        [(in_stage("b", RingStage.FINAL_CHECK), KILL, "b")], "acd", set()
     ),
     "link reset": Scenario([(computed("b", 3), RESET, "b")], "abcd", recomputed=set(), breaks=True),
     "graceful leave": Scenario([(committed("b", 1), DRAIN, "b")], "acd", set(), resent=False),

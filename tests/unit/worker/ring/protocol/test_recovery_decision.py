@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 from reknit.events import Range
 from reknit.job.sampling import micro_batch_assignment
 from reknit.worker.ring.collective import step_agreement
-from reknit.worker.ring.collective.step_agreement import Plan
+from reknit.worker.ring.collective.step_agreement import SlotPlan
 from reknit.worker.ring.protocol import recovery_plan
-from reknit.worker.ring.protocol.recovery_plan import Report, plan_recovery, reassign_slots
+from reknit.worker.ring.protocol.recovery_plan import HandshakeReport, plan_recovery, reassign_slots
 from reknit.worker.ring.protocol.verification import Diverged, Mismatch
 
 
@@ -26,9 +26,9 @@ def ranges(text: str) -> tuple[Range, ...]:
     )
 
 
-def entry(worker: str, held: int, **fields) -> Report:
+def entry(worker: str, held: int, **fields) -> HandshakeReport:
     values = {"role": "active", "current": True, "result": True, "chain": 100 + held} | fields
-    return Report(worker=worker, incarnation=1, held=held, **values)
+    return HandshakeReport(worker=worker, incarnation=1, held=held, **values)
 
 
 @pytest.mark.parametrize(
@@ -175,7 +175,7 @@ def test_spares_and_leaving_workers_get_no_initial_slots():
 
 
 def test_plan_of_current_generation_is_used_for_unstarted_step():
-    plan = Plan(4, 1, ranges("a:0-6 b:6-8"))
+    plan = SlotPlan(4, 1, ranges("a:0-6 b:6-8"))
     assert plan_recovery([entry("a", -1, plan=plan), entry("b", -1)], 8, 4).owners == plan.ranges
     assert plan_recovery([entry("a", -1, plan=plan), entry("b", -1)], 8, 5).owners == ranges(
         "a:0-4 b:4-8"
@@ -308,11 +308,11 @@ def test_diverged_workers_get_no_slots_and_sync_from_healthy_ones(members):
 
 
 def test_report_round_trips_through_msgpack():
-    plan = Plan(4, 1, ranges("a:0-6 b:6-8"))
+    plan = SlotPlan(4, 1, ranges("a:0-6 b:6-8"))
     e = entry("a", 6, owners=ranges("a:0-8"), computed=(1, 2), plan=plan, digest=2**63 + 1)
     from reknit._utils import msgpack_codec
 
-    assert msgpack_codec.decode(msgpack_codec.encode(e), recovery_plan.Report) == e
+    assert msgpack_codec.decode(msgpack_codec.encode(e), recovery_plan.HandshakeReport) == e
 
 
 @given(st.lists(st.sampled_from("abcdef"), unique=True, min_size=1, max_size=6), st.data())
@@ -338,16 +338,16 @@ def test_settle_assigns_no_slots_to_leaving_workers(ring, data):
 def test_settle_ignores_invalid_plans():
     owners = ranges("a:0-4 b:4-8")
     args = {"generation": 3, "ring": ["a", "b", "c"], "current": {"a", "b"}}
-    good = Plan(3, 2, ranges("a:0-2 b:2-5 c:5-8"))
+    good = SlotPlan(3, 2, ranges("a:0-2 b:2-5 c:5-8"))
     assert (
         step_agreement.decide(step_agreement.StepRequests(plan=good), owners, 8, **args).owners
         == good.ranges
     )
     for bad in (
-        Plan(2, 9, good.ranges),
-        Plan(3, 2, ranges("a:0-2 b:2-5")),
-        Plan(3, 2, ranges("a:0-2 x:2-8")),
-        Plan(3, 2, ranges("b:0-4 a:4-8")),
+        SlotPlan(2, 9, good.ranges),
+        SlotPlan(3, 2, ranges("a:0-2 b:2-5")),
+        SlotPlan(3, 2, ranges("a:0-2 x:2-8")),
+        SlotPlan(3, 2, ranges("b:0-4 a:4-8")),
     ):
         assert (
             step_agreement.decide(step_agreement.StepRequests(plan=bad), owners, 8, **args).owners
@@ -365,8 +365,8 @@ SAVE_STATUSES = st.builds(
 
 @given(st.integers(-1, 9), st.integers(-1, 9), SAVE_STATUSES, SAVE_STATUSES)
 def test_merge_is_commutative(l1, l2, c1, c2):
-    a = step_agreement.StepRequests(Plan(1, 1, ()), frozenset("p"), c1, l1)
-    b = step_agreement.StepRequests(Plan(1, 2, ()), frozenset("q"), c2, l2)
+    a = step_agreement.StepRequests(SlotPlan(1, 1, ()), frozenset("p"), c1, l1)
+    b = step_agreement.StepRequests(SlotPlan(1, 2, ()), frozenset("q"), c2, l2)
     assert step_agreement.merge(a, b) == step_agreement.merge(b, a)
     assert step_agreement.merge(a, b).plan == b.plan
 
@@ -375,7 +375,7 @@ def test_control_messages_round_trip_and_garbage_is_rejected():
     from reknit._utils.errors import WireError
 
     w = step_agreement.StepRequests(
-        Plan(1, 1, ranges("a:0-8")), frozenset("ab"), step_agreement.SaveStatus(4, 2), 7
+        SlotPlan(1, 1, ranges("a:0-8")), frozenset("ab"), step_agreement.SaveStatus(4, 2), 7
     )
     s = step_agreement.StepDecision(ranges("a:0-8"), frozenset("b"), checkpoint=True, ledger=7)
     assert step_agreement.decode(step_agreement.encode(w)) == w

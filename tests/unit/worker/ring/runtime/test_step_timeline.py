@@ -6,7 +6,7 @@ from itertools import pairwise
 
 import torch
 
-from reknit.worker.ring.runtime.step_timeline import StepTrace, Timeline, is_traced
+from reknit.worker.ring.runtime.step_timeline import StepTimeline, StepTrace, is_traced
 
 
 def test_traced_steps_become_sparser_with_bounded_gaps() -> None:
@@ -18,7 +18,7 @@ def test_traced_steps_become_sparser_with_bounded_gaps() -> None:
     assert all(after <= 1.2 * before for before, after in pairwise(traced[9:]))
 
 
-def step(timeline: Timeline, number: int, slots: int, *, backward: bool = True) -> None:
+def step(timeline: StepTimeline, number: int, slots: int, *, backward: bool = True) -> None:
     """Record the phases of one step, as the training thread does."""
     timeline.mark("step.script")
     for slot in range(slots):
@@ -33,7 +33,7 @@ def step(timeline: Timeline, number: int, slots: int, *, backward: bool = True) 
 def test_trace_has_consecutive_phases_with_nested_optimizer_phase() -> None:
     traced: list[StepTrace] = []
     optimizer = torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], lr=0.1)
-    timeline = Timeline(traced.append, [optimizer])
+    timeline = StepTimeline(traced.append, [optimizer])
     for number in range(30):
         optimizer.step()
         step(timeline, number, 2, backward=number < 15)
@@ -64,7 +64,7 @@ def test_trace_has_consecutive_phases_with_nested_optimizer_phase() -> None:
 
 def test_no_trace_when_worker_computed_nothing_or_skipped_steps() -> None:
     traced: list[StepTrace] = []
-    timeline = Timeline(traced.append)
+    timeline = StepTimeline(traced.append)
     for number in range(15):
         step(timeline, number, 0)
     step(timeline, 19, 1)
