@@ -19,7 +19,7 @@ _declared: GlobalBatch | None = None
 def accumulation_steps(
     *, global_batch_size: int, micro_batch_size: int, model_parallel_size: int = 1
 ) -> int:
-    """Return how many micro-batches each rank must accumulate, so that the global batch is equal at any world size.
+    """Return how many micro-batches each rank must accumulate to keep the global batch constant.
 
     Under ``reknit run``, the job then uses only the world sizes that divide the global batch. If
     the current size does not, the job restarts at a usable size or waits for one. All ranks must
@@ -38,19 +38,19 @@ def accumulation_steps(
 
     Example::
 
-        accumulation = reknit.accumulation_steps(
-            global_batch_size=48, micro_batch_size=4
-        )  # 6 with two ranks.
+        # The result is 6 with two ranks.
+        accumulation = reknit.accumulation_steps(global_batch_size=48, micro_batch_size=4)
     """
     global _declared  # noqa: PLW0603
     batch = GlobalBatch(global_batch_size, micro_batch_size, model_parallel_size)
     world_size = _world_size()
+
     # A restart repeats the calls of earlier trainings, so a second batch must not replace the first
     # restriction.
     source = f"batch-{batch.micro_batches}x{model_parallel_size}"
-    usable_sizes.report(
-        source, UsableSizes(batch.world_sizes(), batch.reason), world_size=world_size
-    )
+    sizes = UsableSizes(batch.world_sizes(), batch.reason)
+    usable_sizes.report(source, sizes, world_size=world_size)
+
     _declared = batch
     steps = batch.accumulation_steps(world_size)
     assert steps is not None

@@ -7,18 +7,15 @@ import math
 from .schedule import Measurements
 
 MIN_STEPS = 32
-"""Steps for which a save waits if no long accumulation has ended yet.
-
-The optimizer may never step.
-"""
+"""Steps for which a save waits until a longer accumulation is known. An optimizer may be idle."""
 TIMEOUT = 120.0
 """Seconds after which a save no longer waits, unless the job may be resized."""
 
 
 class AccumulationWait:
-    """The wait of a due snapshot, checkpoint or stop.
+    """Postpones a due snapshot, checkpoint or stop until the gradients have been applied.
 
-    It depends only on values that are equal on all ranks.
+    Its decisions depend only on values that are equal on all ranks.
     """
 
     def __init__(self) -> None:
@@ -30,7 +27,7 @@ class AccumulationWait:
 
     @property
     def is_waiting(self) -> bool:
-        """Whether the latest coordination point has postponed a save in a script that accumulates gradients."""
+        """Whether the latest coordination point has postponed a save for an accumulation."""
         return self._start is not None
 
     def postpones(self, measured: Measurements, *, is_due: bool) -> bool:
@@ -38,13 +35,15 @@ class AccumulationWait:
         if not is_due:
             self._end()
             return bool(measured.postpone)
-        if measured.postpone and not measured.accumulating and measured.update_interval <= 1:
+
+        uses_accumulation = measured.accumulating or measured.update_interval > 1
+        if measured.postpone and not uses_accumulation:
             return True
+
         is_expired = self._advance(measured)
         if measured.postpone:
             return True
-        # The checkpoint of `--keep-best` must contain the weights that were evaluated.
-        if measured.accumulating and not measured.evaluated:
+        if _should_wait(measured):
             if not is_expired:
                 return True
             self._expired_step = int(measured.step)
@@ -52,14 +51,17 @@ class AccumulationWait:
         return False
 
     def abandons_accumulation(self, measured: Measurements) -> bool:
-        """Return whether a stop that cannot wait any longer keeps the previous snapshot, which is valid at any size."""
-        is_stopping = measured.stop_requested or measured.signaled
+        """Return whether a stop that cannot wait any longer keeps the previous snapshot.
+
+        Unlike a snapshot inside an accumulation, the previous one is valid at any world size.
+        """
+        if not measured.is_stopping or not _should_wait(measured):
+            return False
         is_progressing = measured.step - measured.update_step < _step_limit(measured)
-        is_inside = measured.accumulating and not measured.evaluated
-        return bool(is_stopping and is_inside and is_progressing and _needs_boundary(measured))
+        return is_progressing and _needs_boundary(measured)
 
     def awaits_update(self, measured: Measurements, *, snapshot_step: int) -> bool:
-        """Return whether a snapshot with non-finite gradients must wait until an optimizer applies or discards them.
+        """Return whether a snapshot with non-finite gradients must wait for an optimizer step.
 
         Gradients that outlast an optimizer step belong to an idle optimizer, and must not prevent
         all further saves.
@@ -72,19 +74,28 @@ class AccumulationWait:
         """Start or continue the wait, and return whether it has reached a limit."""
         if self._start is None:
             self._start = measured
-        if self._stop_deadline is None and (measured.stop_requested or measured.signaled):
+        if self._stop_deadline is None and measured.is_stopping:
             self._stop_deadline = measured.since_snapshot - measured.negated_stop_timeout
         if self._expired_step is not None and measured.update_step <= self._expired_step:
             return True  # An earlier save has already waited for this accumulation.
-        deadline = math.inf if _needs_boundary(measured) else self._start.since_snapshot + TIMEOUT
+
+        deadline = math.inf
+        if not _needs_boundary(measured):
+            deadline = self._start.since_snapshot + TIMEOUT
         if self._stop_deadline is not None:
             deadline = min(deadline, self._stop_deadline)
-        next_step_is_late = measured.since_snapshot + measured.step_seconds > deadline
-        return next_step_is_late or measured.step - self._start.step >= _step_limit(measured)
+        if measured.since_snapshot + measured.step_seconds > deadline:
+            return True
+        return measured.step - self._start.step >= _step_limit(measured)
 
     def _end(self) -> None:
         self._start = None
         self._stop_deadline = None
+
+
+def _should_wait(measured: Measurements) -> bool:
+    # The checkpoint of `--keep-best` must contain the weights that were evaluated.
+    return bool(measured.accumulating) and not measured.evaluated
 
 
 def _step_limit(measured: Measurements) -> float:

@@ -47,20 +47,29 @@ class AgentInbox:
         with suppress(BlockingIOError):
             while True:
                 message, _ = agent_channel.receive(self._agent, wait=False)
-                if isinstance(message, agent_channel.StopRequested):
-                    self.stop = message
-                elif isinstance(message, agent_channel.SaverChanged):
-                    self.saver = message.status
-                elif isinstance(message, agent_channel.SaveRequested):
-                    self.requested_step = message.step
-                elif isinstance(message, agent_channel.Terminating):
-                    self.is_terminating = True
-                elif isinstance(message, agent_channel.ResizeDeferred):
-                    self.is_resize_deferred = message.is_deferred
-                elif isinstance(message, agent_channel.ServerChanged):
-                    self._server_changes.append(message)
-                elif isinstance(message, agent_channel.EventLogReplaced):
-                    self._checkpoints.event_log = message.event_log
+                self._handle(message)
+
+    def _handle(self, message: object) -> None:
+        match message:
+            case agent_channel.StopRequested():
+                self.stop = message
+            case agent_channel.SaverChanged():
+                self.saver = message.status
+            case agent_channel.SaveRequested():
+                self.requested_step = message.step
+            case agent_channel.Terminating():
+                self.is_terminating = True
+            case agent_channel.ResizeDeferred():
+                self.is_resize_deferred = message.is_deferred
+            case agent_channel.ServerChanged():
+                self._server_changes.append(message)
+            case agent_channel.EventLogReplaced():
+                self._checkpoints.event_log = message.event_log
+
+    @property
+    def is_node_leaving(self) -> bool:
+        """Whether the agent has requested a stop because this node leaves the job."""
+        return self.stop is not None and self.stop.leaving
 
     def wait_for_stop(self) -> None:
         """Block until the agent has requested a stop, or has announced its stop signal."""

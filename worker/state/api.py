@@ -75,6 +75,8 @@ class State:
             state.best = max(state.best, evaluate())
     """
 
+    # A public attribute would take a name away from the items, so the other code in this module
+    # accesses the private one.
     __slots__ = ("_runner",)
     _runner: _Runner
 
@@ -103,6 +105,7 @@ class State:
                 f"{skip_restore_check!r}",
                 hint=f"the declared items are: {', '.join(items)}",
             )
+
         options = Options(snapshot_every, on_resize, set(skip_restore_check), max_trainings)
         runner = _Runner(Items(items), options)
         object.__setattr__(self, "_runner", runner)
@@ -145,13 +148,12 @@ class State:
                 ),
             )
         check_declaration(iterable, resizable)
-        return Loop(
-            iterable, functools.partial(self._runner.run, replay=replay, resizable=resizable)
-        )
+        run = functools.partial(self._runner.run, replay=replay, resizable=resizable)
+        return Loop(iterable, run)
 
     @property
     def __dict__(self) -> dict[str, Any]:  # type: ignore[override]
-        """The plain values, so that ring mode notices a change in them if a dataset refers to the ``State``."""
+        """The plain values, in which ring mode detects changes if a dataset refers to the state."""
         return self._runner.items.plain_values()
 
     def __getattr__(self, name: str) -> Any:
@@ -191,7 +193,7 @@ class Loop(Generic[T]):
 
 
 class _Runner:
-    """Runs ``state.loop()`` with snapshots under ``reknit run``, and as an ordinary loop otherwise."""
+    """Runs ``state.loop()``, with snapshots under ``reknit run`` and without them otherwise."""
 
     def __init__(self, items: Items, options: Options) -> None:
         items.reject_fsdp1()
@@ -200,9 +202,12 @@ class _Runner:
         self.open_loops = 0
         self.trainer_names: set[str] = set()
         """The items that a Trainer has declared for the current training."""
-        self._checked = False
+        self._has_checked_serialization = False
         self._agent = agent_channel.to_agent()
-        mode = from_env(WORKER, WorkerContext).mode if os.environ.get(WORKER) else None
+
+        mode = None
+        if os.environ.get(WORKER):
+            mode = from_env(WORKER, WorkerContext).mode
         self.in_ring_mode = mode == "ring"
         if self._agent is None and mode == "restart":
             report(
@@ -210,8 +215,10 @@ class _Runner:
                 "Python process that `reknit run` starts, and not in a child process or with "
                 "--no-python."
             )
-        self.hooks = OrderedHooks("ring", compress=False)
-        if self._agent is not None:
+
+        if self._agent is None:
+            self.hooks = OrderedHooks("ring", compress=False)
+        else:
             self.hooks = _process_hooks()
         self.hooks.register(ddp_models(items))
 
@@ -219,11 +226,11 @@ class _Runner:
         if not self.open_loops:
             # The script may have wrapped layers since it declared their model.
             self.items.reject_fsdp1()
-        return self._counting(
-            self._run_unchanged(iterable)
-            if self._agent is None
-            else self._run_saving(iterable, replay=replay, resizable=resizable)
-        )
+        if self.saves:
+            loop = self._run_saving(iterable, replay=replay, resizable=resizable)
+        else:
+            loop = self._run_unchanged(iterable)
+        return self._count_as_open(loop)
 
     @property
     def saves(self) -> bool:
@@ -241,7 +248,7 @@ class _Runner:
         while self.trainer_names:
             self.items.values.pop(self.trainer_names.pop(), None)
 
-    def _counting(self, loop: Iterator[T]) -> Iterator[T]:
+    def _count_as_open(self, loop: Iterator[T]) -> Iterator[T]:
         self.open_loops += 1
         try:
             yield from loop
@@ -264,8 +271,8 @@ class _Runner:
     def _run_unchanged(self, iterable: Iterable[T]) -> Iterator[T]:
         for item in iterable:
             yield item
-            if not self._checked and not self.items.has_unreduced_gradients():
-                self._checked = True
+            if not self._has_checked_serialization and not self.items.has_unreduced_gradients():
+                self._has_checked_serialization = True
                 # The script should fail in the same way under every launcher.
                 capture(self.items, self.items.values)
 
@@ -308,7 +315,7 @@ def items_for_ring(state: State) -> Items:
             f"reknit.join expects a reknit.State, not a {type(state).__name__}",
             hint="write reknit.join(reknit.State(model=model, optimizer=optimizer))",
         )
-    runner = state._runner  # noqa: SLF001 - A public attribute would take a name away from the items.
+    runner = state._runner  # noqa: SLF001
     if options := runner.options.changed():
         raise UsageError(
             f"these options of State have no meaning in ring mode: {', '.join(options)}",
@@ -346,7 +353,7 @@ class TrainerHandle:
                 ),
             )
         self._state = State() if state is None else state
-        self._runner = self._state._runner  # noqa: SLF001 - A public attribute would take a name away from the items.
+        self._runner = self._state._runner  # noqa: SLF001
         self._caller = caller
         if self._runner.in_ring_mode:
             raise UsageError(f"{caller} is not available in ring mode", hint="remove --ring")
@@ -386,12 +393,13 @@ class TrainerHandle:
         return self._runner.trainer_loops(self.resizable)
 
     def declare(self, **items: Any) -> None:
-        """Add or replace objects of the framework, which may happen after :meth:`start` but before the first step.
+        """Add or replace objects of the framework. This is possible until the first step.
 
         Raises:
             UsageError: If the script has declared one of the names itself.
         """
-        if taken := (items.keys() - self._runner.trainer_names) & self._runner.items.values.keys():
+        script_names = self._runner.items.values.keys() - self._runner.trainer_names
+        if taken := items.keys() & script_names:
             raise UsageError(
                 f"{self._caller} declares {', '.join(sorted(taken))} itself",
                 hint="remove these items from the State, or rename them if they are other objects",

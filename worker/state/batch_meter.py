@@ -25,7 +25,9 @@ class Update(NamedTuple):
     @property
     def samples(self) -> int | None:
         """The global batch size, if the loader shows it."""
-        return self.samples_per_iteration and self.iterations * self.samples_per_iteration
+        if self.samples_per_iteration is None:
+            return None
+        return self.iterations * self.samples_per_iteration
 
     def iterations_like(self, other: Update) -> float:
         """Return how many iterations of ``other`` contain as many samples as this update."""
@@ -53,20 +55,30 @@ class ShortUpdate:
 
 @dataclasses.dataclass(slots=True)
 class _Comparison:
+    """Compares the first updates after a resize with the usual update before it."""
+
     before: Update
     declared_size: int | None
-    # None is at the edge of an epoch.
+    # None stands for an update at the start or end of an epoch, whose length may be irregular.
     updates: list[Update | None] = dataclasses.field(default_factory=list)
     has_resumed_saving: bool = False
 
     def longer_lengths(self) -> range:
-        """Return the accumulations that would show the first update to be short, and for which saving is suspended."""
-        if self.has_resumed_saving or not self.updates or (first := self.updates[0]) is None:
+        """Return the accumulation lengths that would show that the first update was too short.
+
+        Saving is suspended until the current accumulation has exceeded all of them.
+        """
+        if self.has_resumed_saving or not self.updates:
             return range(0)
+        first = self.updates[0]
+        if first is None:
+            return range(0)
+
         before = self.before
         equivalent = before.iterations_like(first)
         if first.iterations == equivalent:
             return range(0)
+
         # The script may keep its accumulation, or derive it with a division that rounds at either
         # size.
         exclusive_limit = before._replace(iterations=before.iterations + 1).iterations_like(first)
@@ -85,21 +97,24 @@ class _Comparison:
             # unknown length.
             if first.iterations < equivalent and len(self.updates) > 1:
                 return first._replace(iterations=int(equivalent))
+
         latest = self.updates[-1]
-        return latest if self.updates[-2:] == [latest, latest] else None
+        is_repeated = self.updates[-2:] == [latest, latest]
+        return latest if is_repeated else None
 
     def findings(self, steady: Update) -> list[ChangedBatch | ShortUpdate]:
-        found: list[ChangedBatch | ShortUpdate] = []
-        if (
-            self.before.samples is not None
-            and steady.samples is not None
-            and self.before.samples != steady.samples
-        ):
-            found.append(ChangedBatch(self.before.samples, steady.samples))
-        if (first := self.updates[0]) is not None and first.iterations < steady.iterations:
+        """Return what the resize has changed, given the usual update at the new size."""
+        findings: list[ChangedBatch | ShortUpdate] = []
+        before = self.before.samples
+        after = steady.samples
+        if before is not None and after is not None and before != after:
+            findings.append(ChangedBatch(before, after))
+
+        first = self.updates[0]
+        if first is not None and first.iterations < steady.iterations:
             can_discard = steady.iterations in self.longer_lengths()
-            found.append(ShortUpdate(first.iterations, steady.iterations, can_discard))
-        return found
+            findings.append(ShortUpdate(first.iterations, steady.iterations, can_discard))
+        return findings
 
 
 class BatchMeter:
@@ -115,34 +130,37 @@ class BatchMeter:
 
     @property
     def would_step_early(self) -> bool:
-        """Whether an optimizer step in the current iteration would end a shorter accumulation than usual."""
+        """Whether an optimizer step in this iteration would end an unusually short accumulation."""
+        if self._is_partial:
+            return False
         usual = self.usual_update
-        if usual is None or usual.world_size != self._world_size or self._is_partial:
+        if usual is None or usual.world_size != self._world_size:
             return False
         return self._iterations + 1 < usual.iterations
 
     @property
     def usual_update(self) -> Update | None:
         """The size of nearly all optimizer steps, or ``None`` if it is unknown or varies."""
-        if (
-            self._latest is None
-            or self._counts[self._latest] < _REGULAR_SHARE * self._counts.total()
-        ):
+        if self._latest is None:
+            return None
+        if self._counts[self._latest] < _REGULAR_SHARE * self._counts.total():
             return None
         return self._latest
 
     @property
     def expected_iterations(self) -> int:
-        """An estimate of the length of the current accumulation, which is not too short after a resize."""
-        if (latest := self._latest) is None:
+        """An upper estimate of the length of the current accumulation, also after a resize."""
+        latest = self._latest
+        if latest is None:
             return 1
         return max(latest.iterations, latest.iterations * latest.world_size // self._world_size)
 
     @property
     def is_unconfirmed(self) -> bool:
-        """Whether the weights must not be saved yet, because they may contain a :class:`ShortUpdate`."""
-        lengths = () if self._comparison is None else self._comparison.longer_lengths()
-        return self._iterations < max(lengths, default=0)
+        """Whether the weights may contain a :class:`ShortUpdate`, and must not be saved yet."""
+        if self._comparison is None:
+            return False
+        return self._iterations < max(self._comparison.longer_lengths(), default=0)
 
     def resume(self, saved: Update, *, is_resized: bool, declared_size: int | None) -> None:
         """Continue with the saved :attr:`usual_update`.
@@ -179,26 +197,34 @@ class BatchMeter:
         self._iterations += 1
         self._is_partial |= is_irregular
         if not has_stepped:
-            if (
-                self._comparison is not None
-                and self._comparison.longer_lengths()
-                and not self.is_unconfirmed
-            ):
-                self._comparison.has_resumed_saving = True
+            self._resume_saving_if_confirmed()
             return []
-        update = None if self._is_partial else Update(self._iterations, samples, self._world_size)
-        self._iterations = 0
-        self._is_partial = False
-        if update is not None:
+
+        update = None
+        if not self._is_partial:
+            update = Update(self._iterations, samples, self._world_size)
             self._counts[update] += 1
             self._latest = update
+        self._iterations = 0
+        self._is_partial = False
         return self._compare(update)
 
+    def _resume_saving_if_confirmed(self) -> None:
+        if self._comparison is None or self.is_unconfirmed:
+            return
+        if self._comparison.longer_lengths():
+            self._comparison.has_resumed_saving = True
+
     def _compare(self, update: Update | None) -> list[ChangedBatch | ShortUpdate]:
-        if (comparison := self._comparison) is None:
+        comparison = self._comparison
+        if comparison is None:
             return []
+
         comparison.updates.append(update)
         steady = comparison.steady_update()
-        if steady is not None or len(comparison.updates) > _COMPARED_UPDATES:
+        if steady is not None:
             self._comparison = None
-        return [] if steady is None else comparison.findings(steady)
+            return comparison.findings(steady)
+        if len(comparison.updates) > _COMPARED_UPDATES:
+            self._comparison = None
+        return []

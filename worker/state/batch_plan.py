@@ -16,7 +16,7 @@ from .global_batch import GlobalBatch
 
 
 class BatchPlan(msgspec.Struct, frozen=True):
-    """The batch settings that a script gives its Trainer, and the world size to which they apply."""
+    """The batch settings of a script's Trainer, and the world size to which they apply."""
 
     world_size: int
     micro_batch_size: int
@@ -35,7 +35,7 @@ class BatchPlan(msgspec.Struct, frozen=True):
         return self.samples_per_batch * self.accumulation_steps
 
     def has_batch(self, batch: GlobalBatch) -> bool:
-        """Return whether these settings give each rank the same number of samples in a step as ``batch`` does."""
+        """Return whether each rank gets as many samples per step as it does with ``batch``."""
         has_same_replicas = self.model_parallel_size == batch.model_parallel_size
         return has_same_replicas and self.global_batch_size == batch.global_batch_size
 
@@ -59,24 +59,32 @@ def usable_sizes(
     constraints: Constraints,
     declared: GlobalBatch | None = None,
 ) -> UsableSizes:
-    """Return the world sizes at which each step has the samples of ``plan``, given the script's current settings.
+    """Return the world sizes at which each step has the samples of ``plan``.
 
-    If those settings give the batch that the script has ``declared``, the script adapts itself to
-    all of its sizes.
+    Args:
+        plan: The settings whose global batch must be kept.
+        script: The script's current settings.
+        constraints: The Trainer's other restrictions.
+        declared: The batch that the script has declared. If its current settings give this batch,
+            the script adapts itself to all world sizes that divide it.
     """
     if constraints.fixed_size is not None:
         return UsableSizes((plan.world_size,), constraints.fixed_size)
+
     sizes = {plan.world_size}
     is_adapted = script.global_batch_size == plan.global_batch_size
     if is_adapted:
         sizes.add(script.world_size)
     if constraints.fixed_accumulation is not None:
         return UsableSizes(tuple(sorted(sizes)), constraints.fixed_accumulation)
+
     # A script that divides its batch size by the world size may have rounded the result.
-    layout = plan if plan.global_batch_size % script.micro_batch_size else script
+    is_rounded = plan.global_batch_size % script.micro_batch_size != 0
+    layout = plan if is_rounded else script
     batch = GlobalBatch(plan.global_batch_size, layout.micro_batch_size, layout.model_parallel_size)
     if is_adapted and declared is not None and script.has_batch(declared):
         batch = declared
+
     derivable = batch.world_sizes()
     reason = batch.reason
     samples = constraints.epoch_samples
@@ -88,7 +96,9 @@ def usable_sizes(
             f", and likewise the last {samples % plan.global_batch_size} samples of an epoch that "
             "drop_last or a limit has shortened"
         )
-    if declared is None and plan.accumulation_steps == 1 and plan.micro_batch_size > 1:
+
+    needs_smaller_batches = plan.accumulation_steps == 1 and plan.micro_batch_size > 1
+    if declared is None and needs_smaller_batches:
         reason += f"; to use more ranks, set the batch size per device to {_declaration(plan)}"
     return UsableSizes(tuple(sorted(sizes.union(derivable))), reason)
 
@@ -102,7 +112,9 @@ def _declaration(plan: BatchPlan) -> str:
 
 
 def accumulation_steps(plan: BatchPlan, script: BatchPlan) -> int:
-    """Return the accumulation that keeps the global batch of ``plan`` at the script's world size, which is usable.
+    """Return the accumulation that keeps the global batch of ``plan`` at the script's world size.
+
+    That world size must be one of :func:`usable_sizes`.
 
     Raises:
         UsageError: If the script's settings give that global batch neither at this size nor at that
@@ -124,5 +136,5 @@ def accumulation_steps(plan: BatchPlan, script: BatchPlan) -> int:
 
 
 def ends_interval(interval: int, *, before: int, after: int) -> bool:
-    """Return whether a count reaches a multiple of ``interval`` when it rises from ``before`` to ``after``."""
+    """Return whether a multiple of ``interval`` is above ``before`` and at most ``after``."""
     return after // interval > before // interval

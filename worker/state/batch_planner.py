@@ -1,4 +1,4 @@
-"""Keeps the global batch of each Trainer in a script, and reports the world sizes that permit it."""
+"""Keeps the global batch of each Trainer in a script, and reports the usable world sizes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from .snapshots.parts import Part
 class BatchPlanner:
     """The batch plans of the trainings of one process.
 
-    A Trainer calls the methods in their order, on all ranks.
+    For each training, all ranks call :meth:`prepare`, :meth:`choose` and :meth:`apply` in order.
 
     Args:
         group: The ranks.
@@ -34,7 +34,7 @@ class BatchPlanner:
         self._group = group
         self._find_header = find_header
         self._training = 1
-        # Known once the script has not adapted a Trainer to a resize.
+        # The size for which the script is written. It is known once reknit has adapted a Trainer.
         self._script_world_size: int | None = None
         self.plans: dict[int, BatchPlan] = {}
         self.saved: BatchPlan | None = None
@@ -42,16 +42,30 @@ class BatchPlanner:
     def prepare(self, training: int, *, has_saved_state: bool) -> None:
         """Read the saved plan of the next training. This is collective."""
         self._training = training
-        header = self._find_header(training) if has_saved_state else None
-        self.saved = None if header is None else header.batch_plans.get(training)
+        self.saved = None
+        if not has_saved_state:
+            return
+        header = self._find_header(training)
+        if header is not None:
+            self.saved = header.batch_plans.get(training)
 
     def choose(self, script: BatchPlan, declared_world_size: int | None = None) -> BatchPlan:
-        """Return the plan of the training, given the script's settings and the world size that it names, if any."""
+        """Return the plan of the training.
+
+        Args:
+            script: The script's current settings.
+            declared_world_size: The world size for which they are meant, if the script names it.
+        """
         if self.saved is not None:
-            return script if self.saved.world_size == script.world_size else self.saved
+            is_resized = self.saved.world_size != script.world_size
+            return self.saved if is_resized else script
         if declared_batch() is not None:  # The script has called `reknit.accumulation_steps`.
             return script
-        return script.at(declared_world_size or self._script_world_size or script.world_size)
+        if declared_world_size:
+            return script.at(declared_world_size)
+        if self._script_world_size is not None:
+            return script.at(self._script_world_size)
+        return script
 
     def apply(self, plan: BatchPlan, script: BatchPlan, constraints: Constraints) -> int:
         """Report the usable sizes, and return the accumulation.
@@ -62,6 +76,7 @@ class BatchPlanner:
         usable_sizes.report(f"trainer-{self._training}", usable, world_size=script.world_size)
         steps = batch_plan.accumulation_steps(plan, script)
         self.plans[self._training] = plan
+
         is_new = self.saved is None or self.saved.global_batch_size != plan.global_batch_size
         if steps != script.accumulation_steps:
             self._script_world_size = plan.world_size

@@ -54,56 +54,60 @@ class BatchWatcher:
     def state_dict(self) -> dict[str, Any]:
         """Return the measurements with which a later attempt compares its own."""
         update = self.meter.usual_update
-        return {
-            "update": None if update is None else list(update),
-            "steps_at_epoch_end": self._steps_at_epoch_end,
-        }
+        fields = None if update is None else list(update)
+        return {"update": fields, "steps_at_epoch_end": self._steps_at_epoch_end}
 
     def resume(self, saved: SavedState, measured: Mapping[str, Any]) -> None:
-        """Continue from a saved state, which contains the result of :meth:`state_dict` as ``measured``."""
+        """Continue from a saved state. ``measured`` is the saved result of :meth:`state_dict`."""
         self._saved_world_size = saved.world_size
         self._steps_at_epoch_end = measured.get("steps_at_epoch_end", False)
-        if (update := measured.get("update")) is not None:
-            batch = declared_batch()
-            declared_size = None if batch is None else batch.global_batch_size
-            self.meter.resume(
-                Update(*update), is_resized=saved.resized, declared_size=declared_size
-            )
+        update = measured.get("update")
+        if update is None:
+            return
+
+        batch = declared_batch()
+        declared_size = None if batch is None else batch.global_batch_size
+        self.meter.resume(Update(*update), is_resized=saved.resized, declared_size=declared_size)
 
     def expected_iterations(self) -> int:
         """Return the declared or measured length of an accumulation, whichever is longer."""
         batch = declared_batch()
         declared = None if batch is None else batch.accumulation_steps(self._group.size)
-        return max(declared or 1, self.meter.expected_iterations)
+        if declared is None:
+            return self.meter.expected_iterations
+        return max(declared, self.meter.expected_iterations)
 
     def loop_starts(self, step: int, *, is_inside_epoch: bool) -> None:
-        """Record that a loop is about to yield its first item in this process, after ``step`` steps."""
+        """Record that a loop is about to yield its first item in this process, after ``step``."""
         self._is_resumed_epoch = is_inside_epoch
         is_accumulating = self._optimizer_steps.is_accumulating(self._items, step)
         is_resized = self._saved_world_size != self._group.size
         usual = self.meter.usual_update
-        if is_accumulating and is_resized and usual is not None and usual.iterations > 1:
+        usually_accumulates = usual is not None and usual.iterations > 1
+        if is_accumulating and is_resized and usually_accumulates:
             self._group.report_once(_SPANS_EPOCHS)
         self.meter.loop_starts(is_accumulating=is_accumulating)
 
     def iteration_completed(
         self, step: int, samples: int | None, *, is_last: bool, is_skipped: bool
     ) -> None:
-        """See :meth:`BatchMeter.iteration_completed`.
+        """Count an iteration, and report what a resize has changed.
 
-        After a wrong update, this method ends the attempt.
+        If an incomplete accumulation can still be discarded, this method ends the attempt.
         """
         if step == self._step:
             return  # The script continues after a stop, so steps are no longer counted.
+
         self._step = step
         self._optimizer_steps.observe(self._items, step)
         has_stepped = self._optimizer_steps.update_step == step
         if is_last and not is_skipped:
             self._check_epoch_end(step, has_stepped=has_stepped)
-        is_irregular = is_last or is_skipped
-        for finding in self.meter.iteration_completed(
-            samples, has_stepped=has_stepped, is_irregular=is_irregular
-        ):
+
+        findings = self.meter.iteration_completed(
+            samples, has_stepped=has_stepped, is_irregular=is_last or is_skipped
+        )
+        for finding in findings:
             self._report(finding)
 
     def _report(self, finding: ChangedBatch | ShortUpdate) -> None:

@@ -29,6 +29,11 @@ def _decode(record: bytes) -> _Record:
     return msgpack_codec.decode(record, _Record)
 
 
+def _source_digests() -> dict[bytes, str]:
+    digests = script_snapshot.digests(script_snapshot.read_loaded_sources())
+    return {os.fsencode(path): digest for path, digest in digests.items()}
+
+
 class ScriptChanges:
     """Compares the source files and the declared hyperparameters with those of a saved state.
 
@@ -41,20 +46,15 @@ class ScriptChanges:
         self._is_enabled = rank == 0
         self._report = report
         self._note_change = note_change
-        texts = script_snapshot.read_loaded_sources() if self._is_enabled else {}
-        self._sources = {
-            os.fsencode(path): digest for path, digest in script_snapshot.digests(texts).items()
-        }
+        self._sources = _source_digests() if self._is_enabled else {}
         # For each restored optimizer, the saved values and the ones that the script has declared.
         self._pending: dict[str, tuple[Hyperparameters, Hyperparameters]] = {}
 
     def record(self, items: Items) -> bytes | None:
         """Return the value to save for a later comparison."""
-        return (
-            msgpack_codec.encode(_Record(self._sources, items.hyperparameters))
-            if self._is_enabled
-            else None
-        )
+        if not self._is_enabled:
+            return None
+        return msgpack_codec.encode(_Record(self._sources, items.hyperparameters))
 
     def compare_sources(self, record: bytes | None) -> None:
         """Report the edited files.
@@ -64,11 +64,12 @@ class ScriptChanges:
         if record is None:
             return
         saved = _decode(record).sources
-        if edited := [
+        edited = [
             os.fsdecode(path)
             for path, digest in self._sources.items()
             if saved.get(path, digest) != digest
-        ]:
+        ]
+        if edited:
             self._report(
                 f"warning: the code in {format_names(edited, _LISTED_FILES)} has changed since "
                 "the state was saved; training continues with the new code"
@@ -85,7 +86,10 @@ class ScriptChanges:
                 items.hyperparameters[name] = saved
 
     def step_completed(self, items: Items) -> None:
-        """After the first resumed step, report each changed hyperparameter and whether the script has applied it."""
+        """Report each changed hyperparameter, and whether the script has applied it.
+
+        Only the first step after a restore reports anything.
+        """
         while self._pending:
             name, (saved, declared) = self._pending.popitem()
             if items.hyperparameters.get(name) is not saved:

@@ -21,7 +21,7 @@ from torch.utils.data import DataLoader
 
 
 class DeferredSigterm:
-    """A SIGTERM handler that only records the signal, and the previous handler to which it is delivered later.
+    """Records a SIGTERM, and delivers it to the previous handler later.
 
     Args:
         is_urgent: Returns whether the agent has sent the signal after a failure, so that saving is
@@ -39,7 +39,7 @@ class DeferredSigterm:
 
     @property
     def replaces_default(self) -> bool:
-        """Whether SIGTERM would end this process at once if it were not deferred."""
+        """Whether SIGTERM would end this process immediately if it were not deferred."""
         return self._is_installed() and self._previous == signal.SIG_DFL
 
     def start(self) -> None:
@@ -51,7 +51,7 @@ class DeferredSigterm:
             signal.signal(signal.SIGTERM, self._handle)
 
     def stop(self) -> bool:
-        """Stop deferring SIGTERM, and return whether a signal was pending, which the caller must deliver."""
+        """Stop deferring SIGTERM, and return whether the caller must deliver a pending signal."""
         self._deferring.value = False
         self._uninstall()
         was_pending = self.is_pending
@@ -74,7 +74,7 @@ class DeferredSigterm:
 
     @contextmanager
     def protecting_workers(self, loader: object) -> Iterator[None]:
-        """Make the worker processes that a ``DataLoader`` starts in this context ignore a deferred SIGTERM.
+        """Make the ``DataLoader`` workers that start in this context ignore a deferred SIGTERM.
 
         The loader would otherwise raise an exception in the rank before it has saved.
         """
@@ -109,7 +109,7 @@ class DeferredSigterm:
 
 
 class _WorkerInit:
-    """A ``worker_init_fn`` that replaces torch's SIGTERM handler, and then calls the loader's own function."""
+    """A ``worker_init_fn`` that replaces torch's SIGTERM handler, and calls the original one."""
 
     def __init__(self, original: Callable[[int], None] | None, deferring: ctypes.c_bool) -> None:
         self._original = original

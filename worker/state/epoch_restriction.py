@@ -15,9 +15,9 @@ from .schedule import Measurements, ResizeWindow, allows_deferred_resize
 
 _SOURCE = "data position"
 _REASON = (
-    "the position in its data cannot be transferred to another world size until the epoch ends (pass resizable=True "
-    'to state.loop() or attach() if the loader\'s state_dict() is valid at any size, or resizable="approximate" to '
-    "accept repeated or missed samples)"
+    "the position in its data cannot be transferred to another world size until the epoch ends "
+    "(pass resizable=True to state.loop() or attach() if the loader's state_dict() is valid at any "
+    'size, or resizable="approximate" to accept repeated or missed samples)'
 )
 
 
@@ -45,11 +45,8 @@ class EpochRestriction:
 
         If the current size differs, this method does not return.
         """
-        usable_sizes.report(
-            _SOURCE,
-            UsableSizes((world_size,), _REASON, temporary=True),
-            world_size=self._group.size,
-        )
+        sizes = UsableSizes((world_size,), _REASON, temporary=True)
+        usable_sizes.report(_SOURCE, sizes, world_size=self._group.size)
         self.is_active = True
 
     def advance(self, measured: Measurements) -> Measurements:
@@ -64,6 +61,7 @@ class EpochRestriction:
                 agent_channel.send(self._agent, agent_channel.ResizeAllowed())
                 self._inbox.wait_for_stop()
             return dataclasses.replace(measured, stop_requested=True)
+
         if measured.resize_window != ResizeWindow.ALWAYS:
             self.require(self._group.size)
             if measured.resize_deferred:

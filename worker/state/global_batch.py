@@ -40,12 +40,12 @@ class GlobalBatch:
         return self.global_batch_size // self.micro_batch_size
 
     def world_sizes(self) -> tuple[int, ...]:
-        """Return the world sizes at which all ranks get the same number of micro-batches, in ascending order."""
+        """Return the world sizes that divide the micro-batches equally, in ascending order."""
         divisors = UsableSizes.divisors_of(self.micro_batches, self.reason).sizes
         return tuple(divisor * self.model_parallel_size for divisor in divisors)
 
     def accumulation_steps(self, world_size: int) -> int | None:
-        """Return the number of micro-batches per rank and optimizer step, or ``None`` if the size is not usable."""
+        """Return the micro-batches per rank and optimizer step, or None at an unusable size."""
         if world_size not in self.world_sizes():
             return None
         return self.micro_batches * self.model_parallel_size // world_size
@@ -53,11 +53,9 @@ class GlobalBatch:
     @property
     def reason(self) -> str:
         """A clause that explains :meth:`world_sizes` to the user."""
-        holders = (
-            "ranks"
-            if self.model_parallel_size == 1
-            else f"groups of {self.model_parallel_size} ranks"
-        )
+        holders = "ranks"
+        if self.model_parallel_size > 1:
+            holders = f"groups of {self.model_parallel_size} ranks"
         return (
             f"the {holders} must share a global batch of {self.global_batch_size} samples "
             f"equally, in micro-batches of {self.micro_batch_size}"

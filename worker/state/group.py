@@ -28,7 +28,7 @@ _MIN_TIMEOUT = datetime.timedelta(minutes=30)
 
 
 class Group:
-    """A separate gloo process group for reknit's own collectives, so that they never interleave with the script's.
+    """A separate gloo process group, so that reknit's collectives never mix with the script's.
 
     Values are sent as msgpack, not pickle, and the argument ``kind`` is their type.
 
@@ -45,7 +45,7 @@ class Group:
             self._create()
 
     def renew(self) -> None:
-        """Create the group again if the script has destroyed all process groups, and has initialized a new one."""
+        """Create the group again if the script has destroyed and reinitialized its groups."""
         if _rank_and_size() != (self.rank, self.size):
             raise UsageError(
                 "the rank or the world size of the default process group has changed between two "
@@ -59,63 +59,76 @@ class Group:
                 self._create()
 
     def _create(self) -> None:
-        if (timeout := default_group_timeout()) is None:
+        timeout = default_group_timeout()
+        if timeout is None:
             self.report(f"warning: {GROUP_TIMEOUT.name} failed, so {GROUP_TIMEOUT.without_it}")
-        timeout = max(timeout or _MIN_TIMEOUT, _MIN_TIMEOUT)
-        self._group = dist.new_group(backend="gloo", timeout=timeout)
+            timeout = _MIN_TIMEOUT
+        self._group = dist.new_group(backend="gloo", timeout=max(timeout, _MIN_TIMEOUT))
 
     def maximum(self, values: Sequence[float]) -> list[float]:
         """Return the elementwise maximum over all ranks."""
-        return self._reduce(
-            torch.tensor(values, dtype=torch.float64, device="cpu"), dist.ReduceOp.MAX
-        ).tolist()
+        tensor = torch.tensor(values, dtype=torch.float64, device="cpu")
+        return self._reduce(tensor, dist.ReduceOp.MAX).tolist()
+
+    def minimum(self, value: float) -> float:
+        """Return the minimum of one number over all ranks."""
+        (negated,) = self.maximum([-value])
+        return -negated
 
     def total(self, value: int) -> int:
         """Return the sum of a 64-bit integer over all ranks."""
-        return int(
-            self._reduce(torch.tensor([value], dtype=torch.int64, device="cpu"), dist.ReduceOp.SUM)
-        )
+        tensor = torch.tensor([value], dtype=torch.int64, device="cpu")
+        return int(self._reduce(tensor, dist.ReduceOp.SUM))
 
     def xor(self, values: Sequence[int]) -> list[int]:
         """Return the elementwise exclusive or of signed 64-bit integers over all ranks."""
-        return self._reduce(
-            torch.tensor(values, dtype=torch.int64, device="cpu"), dist.ReduceOp.BXOR
-        ).tolist()
+        tensor = torch.tensor(values, dtype=torch.int64, device="cpu")
+        return self._reduce(tensor, dist.ReduceOp.BXOR).tolist()
 
     def broadcast(self, value: object, kind: Any, *, source: int) -> Any:
         """Return the ``value`` of the rank ``source``."""
         if self.size == 1:
             return value
-        (message,) = self._padded([value if self.rank == source else None])
+        sent = value if self.rank == source else None
+        (message,) = self._padded([sent])
         self._wait(dist.broadcast(message, source, group=self._group, async_op=True))
         return msgpack_codec.decode(_unpadded(message), kind)
 
     def first(self, value: object | None, kind: Any) -> Any:
-        """Return the ``value`` of the lowest rank on which it is not None, or None if there is no such rank."""
+        """Return the ``value`` of the lowest rank on which it is not None, if there is one."""
         candidate = self.size if value is None else self.rank
-        source = -int(self.maximum([-candidate])[0])
-        return None if source == self.size else self.broadcast(value, kind, source=source)
+        source = int(self.minimum(candidate))
+        if source == self.size:
+            return None
+        return self.broadcast(value, kind, source=source)
+
+    def is_true_on_any(self, condition: bool) -> bool:
+        """Return whether a condition holds on at least one rank."""
+        (highest,) = self.maximum([condition])
+        return bool(highest)
 
     def is_true_on_all(self, condition: bool) -> bool:
         """Return whether a condition holds on all ranks."""
-        return not self.maximum([not condition])[0]
+        return not self.is_true_on_any(not condition)
 
     def are_equal_on_all(self, digests: Sequence[int | None]) -> bool:
         """Return whether each digest is equal on all ranks that have it."""
+        # With each value and its negation, one all-reduce gives both the maximum and the minimum.
         values: list[float] = []
         for digest in digests:
-            values += [
-                -math.inf if digest is None else sign * (digest % _EXACT_INTEGERS)
-                for sign in (1, -1)
-            ]
+            if digest is None:
+                values += [-math.inf, -math.inf]
+            else:
+                value = digest % _EXACT_INTEGERS
+                values += [value, -value]
+
         maxima = self.maximum(values)
-        return all(
-            highest <= -negated for highest, negated in zip(maxima[::2], maxima[1::2], strict=True)
-        )
+        extremes = zip(maxima[::2], maxima[1::2], strict=True)
+        return all(highest <= -negated_lowest for highest, negated_lowest in extremes)
 
     def barrier(self) -> None:
         """Wait until all ranks have arrived. The ranks may exit afterward."""
-        # A rank that exits first can break the collective for the others.
+        # A rank that exits first can break the collective for the other ranks.
         with suppress(RuntimeError):
             self.maximum([0.0])
 
@@ -126,25 +139,32 @@ class Group:
         """
         if self.size == 1:
             return [value]
+
         # gloo's own all-gather would pad each message to the largest one.
-        ours = _as_tensor(msgpack_codec.encode(value))
+        message = _as_tensor(msgpack_codec.encode(value))
         sizes = torch.zeros(self.size, dtype=torch.int32, device="cpu")
-        sizes[self.rank] = len(ours)
-        bounds = [0, *itertools.accumulate(self._reduce(sizes, dist.ReduceOp.SUM).tolist())]
+        sizes[self.rank] = len(message)
+        self._reduce(sizes, dist.ReduceOp.SUM)
+        bounds = list(itertools.accumulate(sizes.tolist(), initial=0))
+
         joined = torch.zeros(bounds[-1], dtype=torch.uint8, device="cpu")
-        joined[bounds[self.rank] : bounds[self.rank + 1]] = ours
+        joined[bounds[self.rank] : bounds[self.rank + 1]] = message
         data = self._reduce(joined, dist.ReduceOp.SUM).numpy().data
         return [
             msgpack_codec.decode(data[start:end], kind) for start, end in itertools.pairwise(bounds)
         ]
 
     def gather(self, value: object) -> list[bytes]:
-        """Return each rank's ``value`` on rank 0, still encoded as msgpack, and an empty list on the other ranks."""
+        """Return each rank's ``value`` as msgpack on rank 0, and an empty list on other ranks."""
         if self.size == 1:
             return [msgpack_codec.encode(value)]
-        (ours,) = self._padded([value])
-        gathered = [torch.empty_like(ours) for _ in range(self.size)] if self.rank == 0 else []
-        self._wait(dist.gather(ours, gathered or None, 0, group=self._group, async_op=True))
+
+        (sent,) = self._padded([value])
+        if self.rank != 0:
+            self._wait(dist.gather(sent, dst=0, group=self._group, async_op=True))
+            return []
+        gathered = [torch.empty_like(sent) for _ in range(self.size)]
+        self._wait(dist.gather(sent, gathered, dst=0, group=self._group, async_op=True))
         return [_unpadded(message) for message in gathered]
 
     def scatter(self, values: Sequence[object], kind: Any) -> Any:
@@ -154,20 +174,21 @@ class Group:
         """
         if self.size == 1:
             return values[0]
-        messages = self._padded(values if self.rank == 0 else [None])
-        ours = torch.empty_like(messages[0])
-        self._wait(
-            dist.scatter(
-                ours, messages if self.rank == 0 else None, 0, group=self._group, async_op=True
-            )
-        )
-        return msgpack_codec.decode(_unpadded(ours), kind)
+
+        if self.rank == 0:
+            messages = self._padded(values)
+            received = torch.empty_like(messages[0])
+        else:
+            messages = None
+            (received,) = self._padded([None])
+        self._wait(dist.scatter(received, messages, src=0, group=self._group, async_op=True))
+        return msgpack_codec.decode(_unpadded(received), kind)
 
     def _padded(self, values: Sequence[object]) -> list[torch.Tensor]:
         """Encode values as messages that have the same length on all ranks. This is collective."""
         encoded = [msgpack_codec.encode(value) for value in values]
-        longest = int(self.maximum([max(map(len, encoded))])[0])
-        return [_as_tensor(_LENGTH.pack(len(data)) + data.ljust(longest)) for data in encoded]
+        (longest,) = self.maximum([max(len(data) for data in encoded)])
+        return [_as_tensor(_LENGTH.pack(len(data)) + data.ljust(int(longest))) for data in encoded]
 
     def _reduce(self, tensor: torch.Tensor, operation: Any) -> torch.Tensor:
         if self.size > 1:
@@ -180,9 +201,10 @@ class Group:
 
     def rotate(self, size: int) -> None:
         """Send ``size`` bytes to the next rank while receiving as many from the previous one."""
-        out, into = (torch.zeros(size, dtype=torch.uint8, device="cpu") for _ in range(2))
-        receiving = dist.irecv(into, (self.rank - 1) % self.size, group=self._group)
-        dist.send(out, (self.rank + 1) % self.size, group=self._group)
+        outgoing = torch.zeros(size, dtype=torch.uint8, device="cpu")
+        incoming = torch.zeros_like(outgoing)
+        receiving = dist.irecv(incoming, (self.rank - 1) % self.size, group=self._group)
+        dist.send(outgoing, (self.rank + 1) % self.size, group=self._group)
         assert receiving is not None
         receiving.wait()
 

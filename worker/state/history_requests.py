@@ -11,7 +11,7 @@ import socket
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import msgspec
 
@@ -85,8 +85,10 @@ class HistoryRequests:
             UsageError: If the request of `reknit run` is refused. A running job continues unchanged
                 instead.
         """
-        ours = self._current_history() if self._group.rank == 0 else None
-        self._history = self._group.broadcast(ours, History, source=0)
+        if self._group.rank == 0:
+            self._history = self._current_history()
+        self._history = self._group.broadcast(self._history, History, source=0)
+
         for request in self._history.pending:
             outcome = self._decide(request)
             self._publish(outcome)
@@ -97,7 +99,7 @@ class HistoryRequests:
         return self._attached.with_history(self._history)
 
     def _current_history(self) -> History:
-        """Add the changes that an earlier attempt has recorded, but that may be missing from the event log."""
+        """Return the history, including recorded changes that are missing from the event log."""
         changes = []
         if self._history.pending:
             changes = self._retrying(self._read_changes)
@@ -105,6 +107,7 @@ class HistoryRequests:
             # A resume from memory must survive an outage.
             with suppress(CheckpointError, StoreUnreachable):
                 changes = call_within(self._read_changes, self._context.checkpoint_dir)
+
         changes = history.of_lineage(changes, self._runs)
         for change in changes:
             if change.event.request in self._history.pending:
@@ -112,13 +115,11 @@ class HistoryRequests:
         return history.with_records(self._history, self._context.run, changes)
 
     def _decide(self, request: HistoryRequest) -> HistoryChanged | HistoryChangeRefused:
-        is_first = self._group.rank == 0
         try:
-            change: RecordedChange = self._agree(
-                lambda: self._plan(request) if is_first else None, RecordedChange
-            )
-            self._agree(lambda: self._verify(change.event.target), None)
-            self._agree(lambda: self._record(change) if is_first else None, None)
+            plan = self._run_on_rank_zero(lambda: self._plan(request))
+            change: RecordedChange = self._group.broadcast(plan, RecordedChange, source=0)
+            self._run_or_refuse(lambda: self._verify(change.event.target))
+            self._run_on_rank_zero(lambda: self._record(change))
         except _Refused as error:
             reason = f"refused {history.format_flags(request)}: {error}"
             if request.is_from_submission:
@@ -130,8 +131,14 @@ class HistoryRequests:
         self._group.report(history.describe_change(change.event))
         return change.event
 
-    def _agree(self, work: Callable[[], object], kind: Any) -> Any:
-        """Return the result of rank 0, unless a rank objects.
+    def _run_on_rank_zero(self, work: Callable[[], T]) -> T | None:
+        """Call ``work`` on rank 0, and raise ``_Refused`` on all ranks if it fails."""
+        if self._group.rank == 0:
+            return self._run_or_refuse(work)
+        return self._run_or_refuse(lambda: None)
+
+    def _run_or_refuse(self, work: Callable[[], T]) -> T | None:
+        """Call ``work``, and raise ``_Refused`` on all ranks if it fails on any rank.
 
         After an outage, the next attempt decides instead.
         """
@@ -142,43 +149,49 @@ class HistoryRequests:
         except StoreUnreachable:
             raise
         except (CheckpointError, StateError, UsageError) as error:
-            problem = f"{error}; {error.hint}" if error.hint else str(error)
+            problem = str(error)
+            if error.hint:
+                problem += f"; {error.hint}"
         except OSError as error:
             problem = str(error)
+
         if problem := self._group.first(problem, str):
             raise _Refused(problem)
-        return None if kind is None else self._group.broadcast(result, kind | None, source=0)
+        return result
 
     def _plan(self, request: HistoryRequest) -> RecordedChange:
         context = self._context
         if request.skip_steps and self._is_trainer:
             raise UsageError("only state.loop() can skip steps, but this script uses a Trainer")
+
         listed = self._retrying(lambda: list_checkpoints(context.checkpoint_dir, context.job))
         usable = candidates(
             listed, run=context.run, resume=context.resume, after=context.resume_run
         )
-        target = (
-            None if request.rollback_to is None else rollback_target(usable, request.rollback_to)
-        )
-        saved_step = next(
-            (item.manifest.step for item in usable if item.manifest and item.manifest.finite), 0
-        )
-        latest_step = max([saved_step, *self._snapshot_steps()])
+        target = None
+        target_number = None
+        if request.rollback_to is not None:
+            manifest = rollback_target(usable, request.rollback_to)
+            target = self._describe(manifest)
+            target_number = manifest.number
+
+        latest_step = max(self._snapshot_steps(), default=0)
+        for item in usable:  # The latest checkpoint is first.
+            if item.manifest is not None and item.manifest.finite:
+                latest_step = max(latest_step, item.manifest.step)
+                break
+
         event = HistoryChanged(
             run=context.run,
             generation=self._attached.generation,
             request=request,
             skipped_steps=history.skipped_after(request, self._history.skipped_steps, latest_step),
             previous_step=latest_step,
-            target=None if target is None else self._describe(target),
+            target=target,
         )
         manifests = [item.manifest for item in listed if item.manifest is not None]
         runs = {earlier for run in self._runs for earlier in ancestry(manifests, run)}
-        return RecordedChange(
-            event=event,
-            runs=tuple(sorted(runs)),
-            target_number=None if target is None else target.number,
-        )
+        return RecordedChange(event=event, runs=tuple(sorted(runs)), target_number=target_number)
 
     def _describe(self, target: Manifest) -> CheckpointCommitted:
         path = str(self._directory / target.directory)
@@ -194,7 +207,7 @@ class HistoryRequests:
         return steps
 
     def _verify(self, target: CheckpointCommitted | None) -> None:
-        """Check this rank's share of the files, because a rollback to a damaged checkpoint would lose the run."""
+        """Check this rank's share of the files, because a damaged target would lose the run."""
         if target is None:
             return
         path = self._directory / directory_name(target.step, target.checkpoint)

@@ -1,4 +1,4 @@
-"""Implements ``--init-from``, which initializes a new run of either mode from a weights file or a checkpoint.
+"""Implements ``--init-from``, which starts a run of either mode from weights or a checkpoint.
 
 The weights are loaded into the trained models. A reknit checkpoint also provides the state that
 optimizers keep for each parameter, such as Adam's moments and step counts. Learning rates,
@@ -9,8 +9,8 @@ created them.
 from __future__ import annotations
 
 import collections
-from collections.abc import Callable, Iterable, Mapping
-from typing import Any
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any, NamedTuple
 
 import torch
 from torch import nn
@@ -30,10 +30,20 @@ from .declared.items import Items
 from .tensors import dtensors
 from .tensors.dtensors import is_dtensor, local
 
+
+class _Pair(NamedTuple):
+    """A live tensor, and the tensor whose values it receives."""
+
+    target: torch.Tensor
+    source: torch.Tensor
+
+
 Tensors = Mapping[str, torch.Tensor]
-_Pairs = dict[int, tuple[torch.Tensor, torch.Tensor]]
-"""Live tensors and their sources, by the ID of the live tensor."""
+_Pairs = dict[int, _Pair]  # By the ID of the target.
+
 _MAX_LISTED = 20
+_SEARCH_DEPTH = 3  # The levels of attributes that are searched for copies of the weights.
+_PROBED_ELEMENTS = 16
 _LOAD_IN_SCRIPT_HINT = (
     "load the weights in the script before it copies the model: model.load_state_dict(…)"
 )
@@ -42,7 +52,7 @@ _LOAD_IN_SCRIPT_HINT = (
 def initialize(
     items: Items, path: str, digest: str, is_true_on_all: Callable[[bool], bool] = bool
 ) -> str:
-    """Load the initial state into the items of a ``State``, and return a description of what was loaded.
+    """Load the initial state into the items of a ``State``, and describe what was loaded.
 
     A declared copy of a trained model, such as a moving average or a teacher, receives the same
     weights.
@@ -64,8 +74,8 @@ def initialize(
             "master weights",
             hint="load the weights in the script before it calls deepspeed.initialize()",
         )
-    found = weight_files(path)
-    if found.digest() != digest:
+    files = weight_files(path)
+    if files.digest() != digest:
         raise CheckpointError(
             f"{path} contains different weights than it did when the run was submitted",
             hint=(
@@ -74,23 +84,30 @@ def initialize(
             ),
         )
     _reject_copies_outside_modules(items)
-    source = _Source(found)
+
+    source = _Source(files)
     tensors = {name: _tensors(module) for name, module in items.modules().items()}
     models = {
         name: module for name, module in items.modules().items() if _trained_parameters(module)
     }
     loaded, pairs = _match_models(models, tensors, source, path)
+
+    originals = [tensors[name] for name in loaded]
     copies = []
-    for name, own in tensors.items():
-        if name not in loaded and (
-            originals := _match_copy(own, [tensors[one] for one in loaded], is_true_on_all)
-        ):
+    for name, candidate in tensors.items():
+        if name in loaded:
+            continue
+        copied = _match_copy(candidate, originals, is_true_on_all)
+        if copied:
             copies.append(name)
-            pairs |= {id(copy): (copy, pairs[id(original)][1]) for copy, original in originals}
+        pairs |= {id(copy): _Pair(copy, pairs[id(original)].source) for copy, original in copied}
     source.copy(pairs.values())
+
     notes = [f"initialized {', '.join(loaded)} from {path}"]
-    notes += [f"also initialized the copies {', '.join(copies)}"] if copies else []
-    if kept := [name for name in models if name not in loaded and name not in copies]:
+    if copies:
+        notes.append(f"also initialized the copies {', '.join(copies)}")
+    kept = [name for name in models if name not in loaded + copies]
+    if kept:
         notes.append(f"did not change {', '.join(kept)}, for which the file has no weights")
     if source.checkpoint is not None:
         for name, item in items.values.items():
@@ -106,34 +123,36 @@ class _Source:
     For a reknit checkpoint, their tensors are placeholders.
     """
 
-    def __init__(self, found: WeightFiles) -> None:
-        self.checkpoint = LazyCheckpoint(found.path) if found.form == "reknit" else None
-        if self.checkpoint is None:
-            self.groups = read_weights(found)
+    def __init__(self, files: WeightFiles) -> None:
+        self.checkpoint: LazyCheckpoint | None = None
+        if files.form != "reknit":
+            self.groups = read_weights(files)
             return
+
+        self.checkpoint = LazyCheckpoint(files.path)
         if not self.checkpoint.has_all_parameters:
             raise UsageError(
-                f"the parameters in {found.path} differ between ranks and are not DTensors",
+                f"the parameters in {files.path} differ between ranks and are not DTensors",
                 hint=(
                     "such a checkpoint can only be resumed, with --resume and the same number of "
                     "ranks"
                 ),
             )
-        modules = [
-            name
+        state_dicts = {
+            name: self.checkpoint.state_dict(name)
             for name, (kind, *_) in self.checkpoint.description.items.items()
             if kind == "module"
-        ]
-        self.groups = dict(
-            find_groups({name: self.checkpoint.state_dict(name) for name in modules})
-        )
+        }
+        self.groups = dict(find_groups(state_dicts))
         if not self.groups:
-            raise UsageError(f"{found.path} contains no module with weights")
+            raise UsageError(f"{files.path} contains no module with weights")
 
     def read(self, tensor: torch.Tensor) -> torch.Tensor:
-        return tensor if self.checkpoint is None else self.checkpoint.read(tensor)
+        if self.checkpoint is None:
+            return tensor
+        return self.checkpoint.read(tensor)
 
-    def copy(self, pairs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> None:
+    def copy(self, pairs: Iterable[_Pair]) -> None:
         if self.checkpoint is not None:
             self.checkpoint.copy(pairs)
             return
@@ -151,68 +170,74 @@ def _tensors(module: nn.Module) -> dict[str, torch.Tensor]:
 
 
 def _trained_parameters(module: nn.Module) -> dict[str, nn.Parameter]:
-    """Return the parameters that require a gradient, except those of an ``AveragedModel``, which are never trained."""
-    averaged = {
-        id(one)
-        for part in module.modules()
-        if isinstance(part, AveragedModel)
-        for one in part.parameters()
-    }
+    """Return the parameters that require a gradient, except those of an ``AveragedModel``."""
+    averaged: set[int] = set()
+    for submodule in module.modules():
+        if isinstance(submodule, AveragedModel):
+            averaged.update(map(id, submodule.parameters()))
     return {
-        name: one
-        for name, one in module.named_parameters()
-        if one.requires_grad and id(one) not in averaged
+        name: parameter
+        for name, parameter in module.named_parameters()
+        if parameter.requires_grad and id(parameter) not in averaged
     }
 
 
 def _match_models(
     models: Mapping[str, nn.Module], tensors: Mapping[str, Tensors], source: _Source, path: str
 ) -> tuple[list[str], _Pairs]:
-    """Return the names of the models for which the source has weights, and the source of each of their tensors."""
-    main = "model" if "model" in models else next(iter(models)) if len(models) == 1 else ""
+    """Return the names of the models that the source has weights for, and their paired tensors."""
     loaded: list[str] = []
     pairs: _Pairs = {}
     for name, model in models.items():
-        numbers = {key: id(tensor) for key, tensor in tensors[name].items()}
         _check_writable(name, model, tensors[name])
-        matches = {group: match(saved, numbers) for group, saved in source.groups.items()}
-        without_averages = {
-            group: item for group, item in matches.items() if COUNT not in source.groups[group]
-        }
-        if any(item.whole for item in without_averages.values()):
-            # Prefer the model's own weights to a moving average in the same file.
-            matches = without_averages
-        if (group := _find_state_dict(path, name, matches, is_main_model=name == main)) is not None:
-            values = {
-                key: source.groups[group][theirs] for key, theirs in matches[group].taken.items()
-            }
-            pairs |= _pair(name, tensors[name], values, source)
-            loaded.append(name)
-    if not loaded:
-        raise UsageError(
-            f"cannot assign the weights in {path} to a model, because several are trained: "
-            f"{', '.join(models)}"
-            if models
-            else "--init-from needs a trainable module in the State",
-            hint="save the weights in one file under the names in the State: torch.save({'name': model.state_dict(), "
-            "…}, path)",
-        )
-    return loaded, pairs
+        matches = _match_groups(tensors[name], source.groups)
+        is_main_model = name == "model" or len(models) == 1
+        group = _find_state_dict(path, name, matches, is_main_model=is_main_model)
+        if group is None:
+            continue
+        saved = source.groups[group]
+        values = {key: saved[saved_key] for key, saved_key in matches[group].taken.items()}
+        pairs |= _pair(name, tensors[name], values, source)
+        loaded.append(name)
+    if loaded:
+        return loaded, pairs
+
+    hint = (
+        "save the weights in one file under the names in the State: "
+        "torch.save({'name': model.state_dict(), …}, path)"
+    )
+    if not models:
+        raise UsageError("--init-from needs a trainable module in the State", hint=hint)
+    raise UsageError(
+        f"cannot assign the weights in {path} to a model, because several are trained: "
+        f"{', '.join(models)}",
+        hint=hint,
+    )
+
+
+def _match_groups(tensors: Tensors, groups: Mapping[str, Tensors]) -> dict[str, Match]:
+    """Return how well each state dict in a file matches the tensors of a model."""
+    tensor_ids = {key: id(tensor) for key, tensor in tensors.items()}
+    matches = {group: match(saved, tensor_ids) for group, saved in groups.items()}
+
+    # Prefer the model's own weights to a moving average in the same file.
+    without_averages = {group: matches[group] for group in groups if COUNT not in groups[group]}
+    if any(candidate.whole for candidate in without_averages.values()):
+        return without_averages
+    return matches
 
 
 def _check_writable(name: str, model: nn.Module, tensors: Tensors) -> None:
-    """Raise ``UsageError`` if writing to the tensors of a model's state dict would not change the model."""
-    registered = dict(model.named_parameters(remove_duplicate=False)) | dict(
-        model.named_buffers(remove_duplicate=False)
-    )
+    """Raise ``UsageError`` if writing to a model's state dict would not change the model."""
+    registered = dict(model.named_buffers(remove_duplicate=False))
+    registered.update(model.named_parameters(remove_duplicate=False))
     returned = set(map(id, tensors.values()))
     copied = {key for key, item in tensors.items() if registered.get(key, item) is not item}
-    if copied := copied | {
-        key for key, item in _trained_parameters(model).items() if id(item) not in returned
-    }:
+    omitted = {key for key, item in _trained_parameters(model).items() if id(item) not in returned}
+    if unwritable := copied | omitted:
         raise UsageError(
             f"state_dict() of {name} omits or copies these tensors: "
-            f"{format_names(sorted(copied), _MAX_LISTED)}",
+            f"{format_names(sorted(unwritable), _MAX_LISTED)}",
             hint=_LOAD_IN_SCRIPT_HINT,
         )
 
@@ -220,18 +245,17 @@ def _check_writable(name: str, model: nn.Module, tensors: Tensors) -> None:
 def _find_state_dict(
     path: str, name: str, matches: Mapping[str, Match], *, is_main_model: bool
 ) -> str | None:
-    """Return the name of the state dict in a weights file that matches a model, or None if there is none.
+    """Return the name of the state dict in a weights file that matches a model, if there is one.
 
     Raises:
         UsageError: If several groups match, or if the model's group does not match its parameters.
     """
-    own = [item for item in matches if item.rpartition(".")[2] == name]
+    same_name = [matches[group] for group in matches if group.rpartition(".")[2] == name]
+    if same_name and not any(candidate.whole for candidate in same_name):
+        raise _mismatch_error(path, name, same_name)
+
     try:
-        group = (
-            None
-            if own and not any(matches[item].whole for item in own)
-            else choose(matches, name, alone=is_main_model)
-        )
+        group = choose(matches, name, alone=is_main_model)
     except LookupError as error:
         raise UsageError(
             f"{path} contains several sets of weights that match {name}: "
@@ -241,18 +265,25 @@ def _find_state_dict(
                 "file"
             ),
         ) from error
-    if group is not None or not (is_main_model or own):
+
+    if group is not None:
         return group
-    nearest = min(
-        (matches[item] for item in own or matches),
-        key=lambda item: len(item.missing) + len(item.unexpected),
-    )
-    details = [
-        f"{what}: {format_names(names, _MAX_LISTED)}"
-        for what, names in (("missing", nearest.missing), ("unexpected", nearest.unexpected))
-        if names
-    ]
-    raise UsageError(
+    if same_name:
+        raise _mismatch_error(path, name, same_name)
+    if is_main_model:
+        raise _mismatch_error(path, name, matches.values())
+    return None
+
+
+def _mismatch_error(path: str, name: str, candidates: Iterable[Match]) -> UsageError:
+    """Return an error that lists how the most similar state dict differs from a model."""
+    nearest = min(candidates, key=lambda item: len(item.missing) + len(item.unexpected))
+    details = []
+    if nearest.missing:
+        details.append(f"missing: {format_names(nearest.missing, _MAX_LISTED)}")
+    if nearest.unexpected:
+        details.append(f"unexpected: {format_names(nearest.unexpected, _MAX_LISTED)}")
+    return UsageError(
         f"the weights in {path} do not match {name}; {'; '.join(details)}",
         hint=(
             "to load only some of the weights, do so in the script: model.load_state_dict(…, "
@@ -273,10 +304,11 @@ def _pair(name: str, tensors: Tensors, values: Tensors, source: _Source) -> _Pai
         raise UsageError(
             f"the weights do not match {name}: {format_names(mismatches, _MAX_LISTED)}"
         )
+
     pairs: _Pairs = {}
     for key, value in values.items():
-        _, known = pairs.setdefault(id(tensors[key]), (tensors[key], value))
-        if known is not value and not torch.equal(source.read(known), source.read(value)):
+        first = pairs.setdefault(id(tensors[key]), _Pair(tensors[key], value)).source
+        if first is not value and not torch.equal(source.read(first), source.read(value)):
             raise StateError(
                 f"{name}.{key} is tied to a different parameter in the model, but has separate "
                 "weights in the file"
@@ -285,15 +317,15 @@ def _pair(name: str, tensors: Tensors, values: Tensors, source: _Source) -> _Pai
 
 
 def _match_copy(
-    own: Tensors, models: Iterable[Tensors], is_true_on_all: Callable[[bool], bool]
-) -> list[tuple[torch.Tensor, torch.Tensor]]:
-    """Pair each tensor in ``own`` with its original if ``own`` is a copy of one of ``models``, or return []."""
+    tensors: Tensors, models: Iterable[Tensors], is_true_on_all: Callable[[bool], bool]
+) -> list[_Pair]:
+    """Pair each tensor with its original, or return [] unless they are a copy of a model."""
     for model in models:
-        found = match(model, {key: id(tensor) for key, tensor in own.items()})
-        pairs = [(own[key], model[source]) for key, source in found.taken.items()]
-        if is_true_on_all(
-            found.whole and bool(pairs) and all(_same_values(a, b) for a, b in pairs)
-        ):
+        matched = match(model, {key: id(tensor) for key, tensor in tensors.items()})
+        pairs = [_Pair(tensors[key], model[source]) for key, source in matched.taken.items()]
+        has_same_names = matched.whole and bool(pairs)
+        is_copy = has_same_names and all(_same_values(*pair) for pair in pairs)
+        if is_true_on_all(is_copy):
             return pairs
     return []
 
@@ -305,11 +337,11 @@ def _load_optimizer(
     groups: Mapping[str, Tensors],
     pairs: _Pairs,
 ) -> str:
-    """Load the saved state of each parameter that has received weights, and return a description of the result."""
+    """Load the saved state of each parameter that has received weights, and describe the result."""
     kind = optimizers.kind_of(optimizer)
     if not kind.startswith("torch.optim."):
-        # Others may keep state in their parameter groups, where it cannot be told from the new
-        # run's options.
+        # Other optimizers may keep state in their parameter groups, where it cannot be
+        # distinguished from the new run's options.
         return f"{name} starts without state, because it is not an optimizer of torch.optim"
     candidates = [
         other for other, saved in checkpoint.description.optimizers.items() if saved.kind == kind
@@ -319,20 +351,27 @@ def _load_optimizer(
             f"{name} starts without state, because the checkpoint records no "
             f"{type(optimizer).__name__}"
         )
+
+    if name in candidates:
+        candidates = [name]
     saved: dict[int, Mapping[str, Any]] = {}
-    for other in [name] if name in candidates else candidates:
-        saved |= _states_by_weight(checkpoint, other, groups)
+    for candidate in candidates:
+        saved |= _states_by_weight(checkpoint, candidate, groups)
+
     state_dict = optimizer.state_dict()
     parameters = list(optimizers.numbered_parameters(optimizer, state_dict))
-    copies: list[tuple[torch.Tensor, torch.Tensor]] = []
-    states = {
-        number: {
-            key: _allocate(f"{name}.{key}", value, parameter, copies)
-            for key, value in state.items()
-        }
-        for number, parameter in parameters
-        if id(parameter) in pairs and (state := saved.get(id(pairs[id(parameter)][1])))
-    }
+    copies: list[_Pair] = []
+    states = {}
+    for number, parameter in parameters:
+        pair = pairs.get(id(parameter))
+        if pair is None:
+            continue
+        if state := saved.get(id(pair.source)):
+            states[number] = {
+                key: _allocate(f"{name}.{key}", value, parameter, copies)
+                for key, value in state.items()
+            }
+
     checkpoint.copy(copies)
     optimizer.load_state_dict({**state_dict, "state": state_dict["state"] | states})
     return f"loaded the state of {name} for {len(states)} of {len(parameters)} parameters"
@@ -341,11 +380,11 @@ def _load_optimizer(
 def _states_by_weight(
     checkpoint: LazyCheckpoint, name: str, groups: Mapping[str, Tensors]
 ) -> dict[int, Any]:
-    """Return a saved optimizer's state for each parameter, by the ID of that parameter's placeholder."""
+    """Return a saved optimizer's state for each parameter, by the ID of its placeholder."""
     weights = {
-        strip_wrappers(f"{root}.{key}"): one
+        strip_wrappers(f"{root}.{key}"): placeholder
         for root, group in groups.items()
-        for key, one in group.items()
+        for key, placeholder in group.items()
     }
     state_dict = checkpoint.state_dict(name)
     numbers = [number for group in state_dict["param_groups"] for number in group["params"]]
@@ -361,10 +400,8 @@ def _states_by_weight(
     }
 
 
-def _allocate(
-    path: str, value: Any, parameter: torch.Tensor, copies: list[tuple[torch.Tensor, torch.Tensor]]
-) -> Any:
-    """Replace each placeholder in a parameter's optimizer state with a new tensor, and add both to ``copies``."""
+def _allocate(path: str, value: Any, parameter: torch.Tensor, copies: list[_Pair]) -> Any:
+    """Replace each placeholder in an optimizer state with a tensor, and add both to ``copies``."""
     if isinstance(value, list):
         return [_allocate(path, element, parameter, copies) for element in value]
     if not isinstance(value, torch.Tensor):
@@ -379,54 +416,85 @@ def _allocate(
         )
     else:
         tensor = torch.empty_like(value, device="cpu")
-    copies.append((tensor, value))
+    copies.append(_Pair(tensor, value))
     return tensor
 
 
 def _reject_copies_outside_modules(items: Items) -> None:
-    """Raise ``UsageError`` if an item other than a module, such as an optimizer with master weights, has a copy."""
-    weights = collections.defaultdict(list)
-    declared = {
-        id(parameter) for module in items.modules().values() for parameter in module.parameters()
-    }
+    """Raise ``UsageError`` if an item other than a module has a copy, such as master weights."""
+    declared = set()
+    weights_by_shape = collections.defaultdict(list)
     for root, module in items.modules().items():
         for name, parameter in module.named_parameters(root):
+            declared.add(id(parameter))
             # A constant tensor, such as a zero bias, can equal other state without being its
             # source.
-            if (shard := local(parameter)).numel() > 1 and (shard != shard.reshape(-1)[0]).any():
-                weights[parameter.shape].append((name, parameter))
+            if not _is_constant(local(parameter)):
+                weights_by_shape[parameter.shape].append((name, parameter))
+
+    for path, tensor in _tensors_outside_modules(items):
+        if id(tensor) in declared:
+            continue
+        for name, parameter in weights_by_shape.get(tensor.shape, ()):
+            if _is_copy(local(tensor), local(parameter)):
+                raise UsageError(
+                    f"--init-from would not update {path}, which is a copy of {name}",
+                    hint=_LOAD_IN_SCRIPT_HINT,
+                )
+
+
+def _tensors_outside_modules(items: Items) -> Iterator[tuple[str, torch.Tensor]]:
+    """Yield the tensors that items other than modules hold, with their paths."""
+
+    def is_container(value: object) -> bool:
+        return not isinstance(value, nn.Module | torch.Tensor)
+
     # The attributes are searched, because `state_dict()` may have side effects before the first
     # step.
-    others = {name: item for name, item in items.values.items() if not isinstance(item, nn.Module)}
-    for root, path, held in walk(
-        others, 3, lambda one: not isinstance(one, nn.Module | torch.Tensor)
-    ):
-        for value in held.parameters() if isinstance(held, nn.Module) else [held]:
-            if not isinstance(value, torch.Tensor) or id(value) in declared:
-                continue
-            for name, parameter in weights.get(value.shape, ()):
-                if _is_copy(local(value), local(parameter)):
-                    message = (
-                        f"--init-from would not update {root}.{path}, which is a copy of {name}"
-                    )
-                    raise UsageError(message, hint=_LOAD_IN_SCRIPT_HINT)
+    roots = {name: item for name, item in items.values.items() if not isinstance(item, nn.Module)}
+    for root, path, value in walk(roots, _SEARCH_DEPTH, is_container):
+        if isinstance(value, nn.Module):
+            for parameter in value.parameters():
+                yield f"{root}.{path}", parameter
+        elif isinstance(value, torch.Tensor):
+            yield f"{root}.{path}", value
+
+
+def _is_constant(tensor: torch.Tensor) -> bool:
+    if tensor.numel() <= 1:
+        return True
+    return not (tensor != tensor.reshape(-1)[0]).any()
 
 
 def _is_copy(value: torch.Tensor, original: torch.Tensor) -> bool:
     return _same_values(value, original) and identity(value) != identity(original)
 
 
-def _same_values(a: torch.Tensor, b: torch.Tensor) -> bool:
-    """Return whether two tensors have the same values, possibly in different precisions or on different devices."""
-    a = local(a)
-    b = local(b)
-    kinds = [(t.shape, t.layout, t.is_meta, t.is_floating_point(), t.is_complex()) for t in (a, b)]
-    if kinds[0] != kinds[1] or a.is_meta or a.layout != torch.strided:
+def _same_values(left: torch.Tensor, right: torch.Tensor) -> bool:
+    """Return whether two tensors have the same values, in any precision and on any device."""
+    left = local(left)
+    right = local(right)
+    if not _are_comparable(left, right):
         return False
+
     # Most tensors differ in their first elements, which avoids a large conversion.
-    for count in (16, a.numel()):
-        x = a.detach().reshape(-1)[:count]
-        y = b.detach().reshape(-1)[:count]
-        if not (torch.equal(x, y.to(x)) or torch.equal(x.to(y), y)):
+    for count in (_PROBED_ELEMENTS, left.numel()):
+        left_values = left.detach().reshape(-1)[:count]
+        right_values = right.detach().reshape(-1)[:count]
+        if not (_rounds_to(right_values, left_values) or _rounds_to(left_values, right_values)):
             return False
     return True
+
+
+def _are_comparable(left: torch.Tensor, right: torch.Tensor) -> bool:
+    if any(tensor.is_meta or tensor.layout != torch.strided for tensor in (left, right)):
+        return False
+    return (
+        left.shape == right.shape
+        and left.is_floating_point() == right.is_floating_point()
+        and left.is_complex() == right.is_complex()
+    )
+
+
+def _rounds_to(tensor: torch.Tensor, result: torch.Tensor) -> bool:
+    return torch.equal(tensor.to(result), result)

@@ -16,12 +16,12 @@ from reknit.worker.process.metrics import recorder
 
 from .group import Group, report
 
-_PATIENCE = 60.0  # Seconds for which a rank waits for the others before it explains why it waits.
+_PATIENCE = 60.0  # Seconds for which a rank waits in a collective before it prints a warning.
 _HINT = "log it on all ranks, or after the inner state.loop() has ended, where one rank is enough"
 
 
 class KeepBest:
-    """Follows the metric of ``--keep-best`` from ``reknit.log`` to the checkpoint of the evaluated state.
+    """Passes the metric of ``--keep-best`` from ``reknit.log`` to the matching checkpoint.
 
     Args:
         goal: The value of ``--keep-best``, which may be empty.
@@ -29,7 +29,8 @@ class KeepBest:
     """
 
     def __init__(self, goal: str, group: Group) -> None:
-        self.metric = recorder.goal = metric_of(goal)
+        self.metric = metric_of(goal)
+        recorder.goal = self.metric
         self._group = group
         self._was_logged = False
 
@@ -46,7 +47,9 @@ class KeepBest:
         value = self._group.first(recorder.evaluation, float)
         recorder.evaluation = None
         self._was_logged = True
-        return {self.metric: value} if math.isfinite(value) else {}
+        if not math.isfinite(value):
+            return {}
+        return {self.metric: value}
 
     def discard(self) -> None:
         """Discard a pending value, because the weights are about to change."""

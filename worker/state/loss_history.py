@@ -19,8 +19,9 @@ MAX_SPIKES = 3
 _OUTLIER_DEVIATIONS = 6
 _NORMAL_DEVIATIONS = 2  # A loss between the two limits may be the beginning of a spike.
 _OUTLIERS_PER_SPIKE = 5  # The default of LLM Foundry's `KillLossSpike`.
-# Two outliers of this size suffice, because five entries of a sparse log can take hours.
+# Fewer outliers of this size suffice, because five entries of a sparse log can take hours.
 _EXTREME_MARGINS = 10
+_EXTREME_OUTLIERS_PER_SPIKE = 2
 _MIN_VALUES = 4
 _WARMUP_STEPS = 50
 # A fraction of `LossHistory.scale`. The deviation of a converged loss is almost zero.
@@ -51,7 +52,7 @@ class LossHistory(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def start_training(history: LossHistory, step: int) -> LossHistory:
-    """Return the history for a further training, whose losses are not comparable with the earlier ones."""
+    """Return the history for a further training, whose losses have an unrelated level."""
     return LossHistory(first_step=step, spikes=history.spikes)
 
 
@@ -59,7 +60,9 @@ def observe(history: LossHistory, loss: Loss) -> LossHistory:
     """Return the history after a loss. Only the first finite loss of each step counts."""
     if loss.step == history.latest_step or not math.isfinite(loss.value):
         return history
-    loss = Loss(loss.step, max(-_MAX_MAGNITUDE, min(loss.value, _MAX_MAGNITUDE)))
+
+    clamped = max(-_MAX_MAGNITUDE, min(loss.value, _MAX_MAGNITUDE))
+    loss = Loss(loss.step, clamped)
     history = replace(history, latest_step=loss.step, outliers=(*history.outliers, loss))
     window = history.window
     if len(window) < _MIN_VALUES or loss.step - history.first_step < _WARMUP_STEPS:
@@ -75,35 +78,41 @@ def observe(history: LossHistory, loss: Loss) -> LossHistory:
     if loss.value <= mean + margin:
         return _extend_window(_mark_recoveries(history, mean))
 
-    extreme_count = sum(
-        outlier.value > mean + _EXTREME_MARGINS * margin for outlier in history.outliers
-    )
-    if len(history.outliers) < _OUTLIERS_PER_SPIKE and extreme_count < 2:
+    if not _form_spike(history.outliers, extreme_level=mean + _EXTREME_MARGINS * margin):
         return history
     if not _is_in_spike(history):
         history = _add_spike(history, recovery_level=mean + _RECOVERY_TOLERANCE * smallest_margin)
     return _extend_window(replace(history, since_spike=0))
 
 
+def _form_spike(outliers: tuple[Loss, ...], *, extreme_level: float) -> bool:
+    extreme = [outlier for outlier in outliers if outlier.value > extreme_level]
+    return len(outliers) >= _OUTLIERS_PER_SPIKE or len(extreme) >= _EXTREME_OUTLIERS_PER_SPIKE
+
+
 def _is_in_spike(history: LossHistory) -> bool:
-    """Return whether further outliers belong to the latest spike, as they do while a loss diverges."""
+    """Return whether further outliers belong to the latest spike, as when a loss diverges."""
     is_recent = history.since_spike is not None and history.since_spike < WINDOW
     return is_recent and not history.spikes[-1].has_recovered
 
 
 def _extend_window(history: LossHistory) -> LossHistory:
-    """Move the pending losses into the window, so that the limit adapts to heavy tails and to a new level."""
+    """Move the pending losses into the window, so that the limit adapts to their distribution."""
     values = [loss.value for loss in history.outliers]
     window = (*history.window, *values)[-WINDOW:]
-    since_spike = None if history.since_spike is None else history.since_spike + len(values)
+    since_spike = history.since_spike
+    if since_spike is not None:
+        since_spike += len(values)
     return replace(history, window=window, outliers=(), since_spike=since_spike)
 
 
 def _mark_recoveries(history: LossHistory, mean: float) -> LossHistory:
     spikes = []
     for spike in history.spikes:
-        recovers = spike.step > history.first_step and mean <= spike.recovery_level
-        spikes.append(replace(spike, has_recovered=True) if recovers else spike)
+        if spike.step > history.first_step and mean <= spike.recovery_level:
+            spikes.append(replace(spike, has_recovered=True))
+        else:
+            spikes.append(spike)
     return replace(history, spikes=tuple(spikes))
 
 
@@ -120,5 +129,7 @@ def _add_spike(history: LossHistory, *, recovery_level: float) -> LossHistory:
     if len(earlier) == MAX_SPIKES:
         # The oldest spikes without a recovery matter most, because all later states are affected by
         # them.
-        earlier.remove(next((one for one in earlier if one.has_recovered), earlier[-1]))
+        recovered = [candidate for candidate in earlier if candidate.has_recovered]
+        dropped = recovered[0] if recovered else earlier[-1]
+        earlier.remove(dropped)
     return replace(history, spikes=(*earlier, spike))

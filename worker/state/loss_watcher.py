@@ -55,11 +55,13 @@ class LossWatcher:
 
     @property
     def priority(self) -> int:
-        """A number that is highest on the lowest rank that has logged a loss, or on rank 0 if no rank has."""
-        return self._size - self._rank if self._has_logged else -self._rank
+        """A number that is highest on the lowest rank that has logged a loss, or else on rank 0."""
+        if self._has_logged:
+            return self._size - self._rank
+        return -self._rank
 
     def select(self, highest_priority: float) -> None:
-        """Determine whether this rank reports, given the maximum of :attr:`priority` over all ranks."""
+        """Determine whether this rank reports, given the highest :attr:`priority` of any rank."""
         self._is_selected = highest_priority == self.priority
         self._report_changes()
 
@@ -75,15 +77,14 @@ class LossWatcher:
 
     def restore(self, saved: LossHistory | None) -> None:
         """Continue with the history that a snapshot or checkpoint contains."""
-        self._history = saved or LossHistory()
+        self._history = LossHistory() if saved is None else saved
 
     def history_to_save(self) -> LossHistory | None:
         """Return the history for this rank's part of a snapshot, if any."""
         if not self._is_selected:
             return None
-        return replace(
-            self._history, spikes=tuple(map(self._with_found_checkpoint, self._history.spikes))
-        )
+        spikes = tuple(self._with_found_checkpoint(spike) for spike in self._history.spikes)
+        return replace(self._history, spikes=spikes)
 
     def flush(self) -> None:
         """Wait briefly until the agent has the latest report."""
@@ -110,10 +111,9 @@ class LossWatcher:
         self._found_checkpoints = {
             spike.step: spike.good_step for spike in located if spike.has_checkpoint
         }
+        event = LossSpikesChanged(self._run, located)
         with suppress(OSError):
-            agent_channel.send(
-                self._agent, agent_channel.SpikesChanged(LossSpikesChanged(self._run, located))
-            )
+            agent_channel.send(self._agent, agent_channel.SpikesChanged(event))
 
     def _locate(self, spike: LossSpike) -> LossSpike:
         try:

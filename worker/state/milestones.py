@@ -1,4 +1,4 @@
-"""Reports when the phases of a restart end, so that `reknit report` can tell where the time went."""
+"""Reports when each phase of a restart ends, so that ``reknit report`` can show its duration."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from reknit.worker.process import agent_channel, step_counter
 
 
 class Milestones:
-    """Sends the milestones of one attempt to the agent, starting with the end of the script's setup.
+    """Sends the milestones of one attempt to the agent. The first is the end of the setup.
 
     Args:
         agent: The socket to the agent, or None on the ranks that do not report.
@@ -31,13 +31,13 @@ class Milestones:
         self.workload: Workload | None = None
         """The workload, which the loops set before they count the first step."""
         self._restored_step: int | None = None
-        self._send("setup", 0)
+        self._send("setup", step=0)
 
     def restored(self, step: int) -> None:
         """Report that training continues after a step. Only the first call has an effect."""
         if self._restored_step is None:
             self._restored_step = step
-            self._send("restore", step, max(0, self.reached - step))
+            self._send("restore", step, repeated_steps=max(0, self.reached - step))
 
     def step_completed(self, step: int) -> None:
         """Report the first step and the last repeated step."""

@@ -7,10 +7,9 @@ from collections.abc import Callable
 
 from reknit._utils.errors import UsageError
 
+# This allows three repetitions of a tenfold cross-validation, but not a checkpoint for each of
+# hundreds of epochs.
 DEFAULT_MAX_TRAININGS = 32
-"""This allows three repetitions of a tenfold cross-validation, but not a checkpoint for each of
-hundreds of epochs.
-"""
 # The header of a snapshot has a fixed size, and names a checkpoint for each training.
 _HIGHEST_MAX_TRAININGS = 500
 
@@ -30,10 +29,10 @@ class Options:
     def __post_init__(self) -> None:
         """Check the numbers."""
         steps = self.snapshot_every
-        if steps is not None and (type(steps) is not int or steps < 1):
+        if steps is not None and not _is_positive_integer(steps):
             raise UsageError(f"snapshot_every must be a positive number of steps, not {steps!r}")
         limit = self.max_trainings
-        if type(limit) is not int or not 1 <= limit <= _HIGHEST_MAX_TRAININGS:
+        if not _is_positive_integer(limit) or limit > _HIGHEST_MAX_TRAININGS:
             raise UsageError(
                 f"max_trainings must be between 1 and {_HIGHEST_MAX_TRAININGS}, not {limit!r}"
             )
@@ -43,3 +42,7 @@ class Options:
         defaults = Options()
         names = (field.name for field in dataclasses.fields(self))
         return [name for name in names if getattr(self, name) != getattr(defaults, name)]
+
+
+def _is_positive_integer(value: object) -> bool:
+    return type(value) is int and value > 0

@@ -1,4 +1,4 @@
-"""Keeps the schedule of a scheduler that Accelerate has prepared, if a resize keeps the global batch.
+"""Converts the schedulers that Accelerate has prepared, after a resize that keeps the batch.
 
 Such a scheduler advances once per process in each optimizer step. See docs/design/resizing.md.
 """
@@ -32,8 +32,10 @@ _UNVERIFIED = (
 
 
 def report_sizes(items: Items, saved: SavedState | None, group: Group) -> None:
-    """Restrict the job to its size if the script has declared its global batch, and a scheduler cannot be converted."""
-    if declared_batch() is not None and not all(map(_is_convertible, _schedulers(items))):
+    """Restrict a job with a declared global batch to its size if a scheduler is not convertible."""
+    if declared_batch() is None:
+        return
+    if not all(_is_convertible(scheduler) for scheduler in _schedulers(items)):
         world_size = group.size if saved is None else saved.world_size
         restorable_sizes.require(world_size, _DEPENDS_ON_SIZE, group, source="scheduler")
 
@@ -44,25 +46,26 @@ def resize(items: Items, saved: SavedState, group: Group, *, has_same_iterations
     ``has_same_iterations`` is true if an iteration has as many samples across all ranks as before
     the resize.
     """
-    if not _schedulers(items):
+    schedulers = _schedulers(items)
+    if not schedulers:
         return
-    keeps_batch = (
-        has_same_iterations or declared_batch() is not None or _has_other_accumulation(items, saved)
-    )
-    if not keeps_batch:
+    if not has_same_iterations and not _adapts_accumulation(items, saved):
         # The batch follows the world size, so the schedulers still advance in proportion to the
         # samples.
         return
-    if not all(convert(one, saved.world_size, group.size) for one in _schedulers(items)):
+
+    if not all(convert(scheduler, saved.world_size, group.size) for scheduler in schedulers):
         restorable_sizes.require(saved.world_size, _DEPENDS_ON_SIZE, group, source="scheduler")
-    if any(
-        one.last_epoch and _has_same_rates(one, one.last_epoch - 1) for one in _schedulers(items)
-    ):
+    if any(_has_constant_rates(scheduler) for scheduler in schedulers):
         group.report_once(_UNVERIFIED)
 
 
 def convert(scheduler: Any, old_size: int, new_size: int) -> bool:
-    """Move a scheduler to the position that a run at the new size would have, if it has the same rates there."""
+    """Move a scheduler to the position that a run at the new size would have.
+
+    Returns:
+        False, without moving the scheduler, if its learning rates could differ at that position.
+    """
     if not _is_convertible(scheduler):
         return False
     position = scheduler.last_epoch * new_size // old_size
@@ -73,7 +76,10 @@ def convert(scheduler: Any, old_size: int, new_size: int) -> bool:
 
 
 def _is_convertible(scheduler: Any) -> bool:
-    """Return false if the saved state may include lengths for the old size, such as a callable object's attributes."""
+    """Return whether the saved state certainly includes no lengths for the old world size.
+
+    ``LambdaLR`` saves the attributes of callable objects, but nothing for functions.
+    """
     return isinstance(scheduler, LambdaLR) and not any(scheduler.state_dict()["lr_lambdas"])
 
 
@@ -85,20 +91,31 @@ def _has_same_rates(scheduler: Any, position: int) -> bool:
     return all(map(math.isclose, rates, scheduler.get_last_lr()))
 
 
-def _has_other_accumulation(items: Items, saved: SavedState) -> bool:
+def _has_constant_rates(scheduler: Any) -> bool:
+    return scheduler.last_epoch != 0 and _has_same_rates(scheduler, scheduler.last_epoch - 1)
+
+
+def _adapts_accumulation(items: Items, saved: SavedState) -> bool:
+    """Return whether the script derives its accumulation from the world size."""
+    if declared_batch() is not None:
+        return True
+
     restorer = Restorer(items, saved)
-    coded = saved.description.items
-    return any(
-        restorer.decode(coded[name][1])["accumulation_steps"] != item.gradient_accumulation_steps
-        for name, item in items.values.items()
-        if is_accelerator(item) and name in coded
-    )
+    for name, item in items.values.items():
+        if is_accelerator(item) and name in saved.description.items:
+            _kind, encoded, *_ = saved.description.items[name]
+            if restorer.decode(encoded)["accumulation_steps"] != item.gradient_accumulation_steps:
+                return True
+    return False
 
 
 def _schedulers(items: Items) -> list[Any]:
-    return [
-        prepared.scheduler
-        for accelerator in filter(is_accelerator, items.values.values())
-        for prepared in _accelerate_compat.prepared_schedulers(accelerator)
-        if prepared.step_with_optimizer and not prepared.split_batches
-    ]
+    """Return the schedulers that advance once per process in each optimizer step."""
+    schedulers = []
+    for accelerator in filter(is_accelerator, items.values.values()):
+        schedulers += [
+            prepared.scheduler
+            for prepared in _accelerate_compat.prepared_schedulers(accelerator)
+            if prepared.step_with_optimizer and not prepared.split_batches
+        ]
+    return schedulers

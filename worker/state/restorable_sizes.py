@@ -31,7 +31,7 @@ def require(world_size: int, reason: str, group: Group, *, source: str = "resume
 
 
 def report_saved(saved: SavedState, items: Items, group: Group) -> None:
-    """Report the restrictions of the state that is about to be restored, and end an attempt that violates them."""
+    """Report the restrictions of a state to restore, and end an attempt that violates them."""
     _report_partitions(items, saved.world_size, group, is_reshardable=saved.is_reshardable)
     if not saved.header.inside_accumulation:
         return

@@ -59,12 +59,15 @@ def restore_order(
     valid = [part for part in snapshots if not _is_abandoned(_position(part), restored)]
     if all(is_superseded(part, checkpoint) for part in valid):
         return []
-    usable = [
-        part for part in valid if part.snapshot == preferred or not is_superseded(part, checkpoint)
-    ]
-    return sorted(
-        usable, key=lambda part: (part.snapshot == preferred, part.snapshot), reverse=True
-    )
+
+    latest_first = sorted(valid, key=lambda part: part.snapshot, reverse=True)
+    order: list[Part] = []
+    for part in latest_first:
+        if part.snapshot == preferred:
+            order.insert(0, part)
+        elif not is_superseded(part, checkpoint):
+            order.append(part)
+    return order
 
 
 def _position(snapshot: Part) -> Position:
@@ -73,8 +76,6 @@ def _position(snapshot: Part) -> Position:
 
 def _is_abandoned(state: Position, restored: Position | None) -> bool:
     """Return whether the run has since returned to an earlier step."""
-    return (
-        restored is not None
-        and state.generation < restored.generation
-        and state.step > restored.step
-    )
+    if restored is None:
+        return False
+    return state.generation < restored.generation and state.step > restored.step

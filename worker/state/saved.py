@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import bisect
-import collections
 import functools
 import itertools
 import os
@@ -35,7 +34,7 @@ _CACHE_BYTES = 128 * 1024 * 1024
 
 
 class Source(Protocol):
-    """The interface for reading each rank's saved data from an in-memory snapshot or a checkpoint."""
+    """Reads each rank's saved data from an in-memory snapshot or a checkpoint."""
 
     parts: Sequence[Part]  # In rank order.
     copies: int  # The number of copies of each part that are worth trying.
@@ -54,7 +53,7 @@ class Source(Protocol):
 
 
 class SavedState:
-    """Reads one rank's state from a snapshot or checkpoint, which may have been saved at a different world size.
+    """Reads one rank's state from a snapshot or checkpoint of any world size.
 
     :meth:`verify` finds damage before any object is changed, but keeps only a bounded amount of
     data. The remaining tensors are read and verified again whenever they are loaded. If the world
@@ -85,11 +84,10 @@ class SavedState:
         self.is_reshardable = is_reshardable(source.parts)
         # A loader's worker processes would otherwise keep the tensors in memory after this rank has
         # freed them.
-        close = weakref.WeakMethod(self.close)
-        os.register_at_fork(after_in_child=lambda: (method := close()) and method())
+        os.register_at_fork(after_in_child=functools.partial(_close_if_alive, weakref.ref(self)))
 
     def check_world_size(self) -> None:
-        """Raise ``StateError`` if the world size has changed and the state cannot be redistributed."""
+        """Raise ``StateError`` if the state cannot be resharded for a changed world size."""
         if self.resized and not self.is_reshardable:
             raise StateError(
                 f"a state saved with {self.world_size} ranks cannot be loaded with world size "
@@ -113,13 +111,14 @@ class SavedState:
         needed = []
         blocks: dict[tuple[str, tuple[int, ...]], Block | None] = {}
         for stored in self.description.tensors:
-            if not (self.resized and stored.sharded_like):
+            if not self._needs_resharding(stored):
                 needed.append(stored)
                 continue
             layout = stored.sharded_like, stored.global_shape
             if layout not in blocks:
                 blocks[layout] = own_block(stored)
-            if self.is_reshardable and (block := blocks[layout]) is not None:
+            block = blocks[layout]
+            if self.is_reshardable and block is not None:
                 needed += self._find_shards(stored, block)
         return [stored for stored in needed if stored.size]
 
@@ -137,11 +136,9 @@ class SavedState:
 
         def own_block(stored: StoredTensor) -> Block | None:
             template = templates().get(stored.sharded_like)
-            return (
-                None
-                if template is None
-                else dtensors.own_block(dtensors.placeholder(stored, template))
-            )
+            if template is None:
+                return None
+            return dtensors.own_block(dtensors.placeholder(stored, template))
 
         needed = self.needed_tensors(own_block)
         # Keeping the smallest tensors saves the most requests.
@@ -160,7 +157,7 @@ class SavedState:
         pool = ThreadPoolExecutor(_READ_THREADS, "reknit-read")
         try:
             in_stored_order = sorted(needed, key=lambda stored: (stored.segment, stored.offset))
-            collections.deque(pool.map(check, in_stored_order), maxlen=0)
+            list(pool.map(check, in_stored_order))  # Reading the results raises the first error.
         finally:
             pool.shutdown(cancel_futures=True)
         return sum(stored.size for stored in needed)
@@ -188,16 +185,18 @@ class SavedState:
         shards = self._find_shards(stored, wanted)
         if sum(Block.of(shard).intersect(wanted).numel for shard in shards) != wanted.numel:
             raise StateError(f"the saved shards of {stored.path} do not cover this rank's shard")
+        copy_piece = functools.partial(dtensors.copy_overlap, dtensors.local(target), wanted)
         for shard in shards:
-            self._stream(
-                shard, functools.partial(dtensors.copy_overlap, dtensors.local(target), wanted)
-            )
+            self._stream(shard, copy_piece)
 
     def close(self) -> None:
         """Close the snapshot or checkpoint that was being read, and free the tensors."""
         self._cache.clear()
         self._shard_tables.clear()
         self._source.close()
+
+    def _needs_resharding(self, stored: StoredTensor) -> bool:
+        return self.resized and bool(stored.sharded_like)
 
     def _find_shards(self, stored: StoredTensor, wanted: Block) -> list[StoredTensor]:
         """Return the saved shards of a tensor that overlap a block.
@@ -207,23 +206,26 @@ class SavedState:
         """
         if not wanted.numel:
             return []
-        if not (self.resized and stored.sharded_like):
+        if not self._needs_resharding(stored):
             return [stored]
+
         grid = self.description.grids[stored.sharded_like]
-        found: dict[Block, StoredTensor] = {}
+        likely_ranks = expected_holders(grid, stored.global_shape, wanted)
+        shards: dict[Block, StoredTensor] = {}
         missing = wanted.numel
-        for rank in itertools.chain(
-            expected_holders(grid, stored.global_shape, wanted), range(self.world_size)
-        ):
+        for rank in itertools.chain(likely_ranks, range(self.world_size)):
             shard = self._shard_table(rank).get(stored.path)
-            if shard is None or (block := Block.of(shard)) in found:
+            if shard is None:
+                continue
+            block = Block.of(shard)
+            if block in shards:
                 continue
             if overlap := block.intersect(wanted).numel:
-                found[block] = shard
+                shards[block] = shard
                 missing -= overlap
             if missing <= 0:
                 break
-        return list(found.values())
+        return list(shards.values())
 
     def _shard_table(self, rank: int) -> dict[str, StoredTensor]:
         if rank not in self._shard_tables:
@@ -263,15 +265,22 @@ class SavedState:
         slices = self._segments[segment]
         first = bisect.bisect_right(slices, offset, key=lambda entry: entry[1].start) - 1
         pieces = []
-        for rank, one in slices[first:]:
-            start = max(offset, one.start)
-            end = min(offset + size, one.start + one.size)
+        for rank, stored_slice in slices[first:]:
+            start = max(offset, stored_slice.start)
+            end = min(offset + size, stored_slice.start + stored_slice.size)
             if start >= end:
                 break
-            pieces.append(
-                self._source.read(rank, one.offset + start - one.start, end - start, copy)
-            )
-        return pieces[0] if len(pieces) == 1 else np.concatenate(pieces)
+            offset_in_part = stored_slice.offset + start - stored_slice.start
+            pieces.append(self._source.read(rank, offset_in_part, end - start, copy))
+        if len(pieces) == 1:
+            return pieces[0]
+        return np.concatenate(pieces)
+
+
+def _close_if_alive(reference: weakref.ref[SavedState]) -> None:
+    saved = reference()
+    if saved is not None:
+        saved.close()
 
 
 def has_checksum(stored: StoredTensor, data: Buffer) -> bool:
@@ -301,9 +310,8 @@ def read_shard_table(source: Source, rank: int) -> dict[str, StoredTensor]:
     """
     part = source.parts[rank]
     offset = part.description_offset + part.description_size
-    return shard_table.decode(
-        _read_metadata(source, rank, offset, part.shard_table_size, part.shard_table_digest)
-    )
+    data = _read_metadata(source, rank, offset, part.shard_table_size, part.shard_table_digest)
+    return shard_table.decode(data)
 
 
 def _read_metadata(source: Source, rank: int, offset: int, size: int, digest: int) -> memoryview:
@@ -318,13 +326,14 @@ def _read_metadata(source: Source, rank: int, offset: int, size: int, digest: in
 def first_intact(
     source: Source, name: str, read: Callable[[int], T], is_intact: Callable[[T], bool]
 ) -> T:
-    """Return the first copy of some data that is intact, and raise ``CheckpointError`` if there is none."""
-    problem = ""
+    """Return the first intact copy of some data, or raise ``CheckpointError`` if there is none."""
+    problems = []
     for copy in range(source.copies):
         try:
-            if is_intact(data := read(copy)):
+            data = read(copy)
+            if is_intact(data):
                 return data
-            problem = problem or f"the saved copy of {name} is damaged"
+            problems.append(f"the saved copy of {name} is damaged")
         except CheckpointError as error:
-            problem = problem or str(error)
-    raise CheckpointError(problem)
+            problems.append(str(error))
+    raise CheckpointError(problems[0])

@@ -38,6 +38,7 @@ from .verification.checkpoint_record import gather_traces
 
 # With `--preload off`, a node may have to import torch first.
 _RENDEZVOUS_TIMEOUT = datetime.timedelta(seconds=60)
+_ATTEMPT_ID_BITS = 20  # The ID distinguishes several attempts to save the same snapshot.
 
 
 def save_with_group(request: GroupSave, agent: socket.socket) -> None:
@@ -46,12 +47,13 @@ def save_with_group(request: GroupSave, agent: socket.socket) -> None:
     size = len(group.nodes)
     os.environ.update(WORLD_SIZE=str(size), LOCAL_RANK="0", LOCAL_WORLD_SIZE="1")
     if size > 1:
+        listen_fd = None if request.listener is None else request.listener.detach()
         store = dist.TCPStore(  # type: ignore[attr-defined]
             *split(group.store),
             is_master=request.listener is not None,
             timeout=_RENDEZVOUS_TIMEOUT,
             wait_for_workers=False,
-            master_listen_fd=None if request.listener is None else request.listener.detach(),
+            master_listen_fd=listen_fd,
         )
         rank = group.nodes.index(request.context.node)
         dist.init_process_group(
@@ -79,9 +81,7 @@ def _save_latest_snapshot(
     group = Group()
     # Some agents may not have received a rollback yet.
     histories = group.all_gather(attached.history, History)
-    attached = attached.with_history(
-        max(histories, key=lambda one: one.rollback.generation if one.rollback else 0)
-    )
+    attached = attached.with_history(max(histories, key=_rollback_generation))
     memory = ReplicatedSnapshots(group, agent, attached, context)
     checkpoints = Checkpoints(
         group,
@@ -91,6 +91,7 @@ def _save_latest_snapshot(
         announced=attached.latest_checkpoint,
         local_ranks=context.nproc,
     )
+
     headers = [copies[0].part for copies in complete_snapshots(memory.copies).values()]
     if memory.has_only_abandoned_copies:
         return
@@ -99,36 +100,28 @@ def _save_latest_snapshot(
             "some of its parts are only on nodes that have left or are unresponsive"
         )
     latest = max(headers, key=lambda part: part.snapshot)
+    if _is_already_saved(latest, checkpoints, group, attached, after_failure=after_failure):
+        return
+
     # The code after a loop may use the variables of its last iteration, so the next run must repeat
     # that iteration.
     headers.sort(key=lambda part: (not part.loop_ended, part.snapshot), reverse=True)
-    # Unless that is necessary, a checkpoint of the same step suffices.
-    repeats_last_step = latest.loop_ended and after_failure
-    outdated = (
-        latest if repeats_last_step else msgspec.structs.replace(latest, step=latest.step - 1)
-    )
-    # The listing may be stale, and the previous snapshot must not be committed on top of the job's
-    # result.
-    is_announced = attached.latest_checkpoint == (latest.generation, latest.step)
-    has_result = latest.loop_ended and not after_failure and is_announced
-    if is_superseded(outdated, checkpoints.latest_position()) or group.maximum([has_result])[0]:
-        return
     part, written = _read_first_intact(headers, memory, group, context.node)
-    local = [
-        copy
+    local_digests = {
+        copy.part.rank: memory.read_digests(copy)
         for copy in complete_snapshots(memory.copies)[part.snapshot]
         if copy.node == context.node
-    ]
-    traces = gather_traces(
-        group, {copy.part.rank: memory.read_digests(copy) for copy in local}, part.world_size
-    )
-    attempt = group.broadcast(secrets.randbits(20), int, source=0)
-    evaluation = (
-        None if part.evaluation is None else {metric_of(context.keep_best): part.evaluation}
-    )
+    }
+    traces = gather_traces(group, local_digests, part.world_size)
+
+    attempt = group.broadcast(secrets.randbits(_ATTEMPT_ID_BITS), int, source=0)
+    evaluation = None
+    if part.evaluation is not None:
+        evaluation = {metric_of(context.keep_best): part.evaluation}
     checkpoints.start(written, saver=attempt, after_failure=after_failure, evaluation=evaluation)
     if not checkpoints.is_written_within(None):
         raise CheckpointError(f"{context.checkpoint_dir} is unresponsive")
+
     is_unchanged = group.is_true_on_all(memory.is_unchanged(part.snapshot))
     if is_superseded(latest, checkpoints.latest_position()):
         # The ranks have saved a later step in the meantime, and a resume uses the last commit.
@@ -137,7 +130,8 @@ def _save_latest_snapshot(
         raise CheckpointError(f"the ranks have overwritten the snapshot of step {part.step}")
     if not checkpoints.finish():
         raise CheckpointError(f"the checkpoint of step {part.step} was not written")
-    reached = max(copy.last_step for copy in memory.copies if copy.part.snapshot >= part.snapshot)
+
+    reached = memory.last_step_since(part.snapshot)
     group.report(
         f"saved the snapshot of step {part.step} as a checkpoint; training had reached step "
         f"{reached}"
@@ -147,23 +141,53 @@ def _save_latest_snapshot(
     group.barrier()
 
 
+def _rollback_generation(history: History) -> int:
+    return 0 if history.rollback is None else history.rollback.generation
+
+
+def _is_already_saved(
+    latest: Part,
+    checkpoints: Checkpoints,
+    group: Group,
+    attached: agent_channel.Attached,
+    *,
+    after_failure: bool,
+) -> bool:
+    """Return whether a checkpoint makes it unnecessary to save a snapshot. This is collective."""
+    # A checkpoint of the same step suffices, unless the next run must repeat that step.
+    repeats_last_step = latest.loop_ended and after_failure
+    outdated = latest
+    if not repeats_last_step:
+        outdated = msgspec.structs.replace(latest, step=latest.step - 1)
+    if is_superseded(outdated, checkpoints.latest_position()):
+        return True
+
+    # The listing may be stale, and the previous snapshot must not be committed on top of the job's
+    # result.
+    is_result = latest.loop_ended and not after_failure
+    is_announced = attached.latest_checkpoint == (latest.generation, latest.step)
+    return group.is_true_on_any(is_result and is_announced)
+
+
 def _read_first_intact(
     headers: list[Part], memory: ReplicatedSnapshots, group: Group, node: str
 ) -> tuple[Part, list[WrittenPart]]:
-    """Return a header of the first snapshot that is intact on all nodes, and the parts that this node writes."""
+    """Return a header of the first intact snapshot, and the parts of it that this node writes."""
     for part in headers:
         source = memory.source(part.snapshot)
         writers = assign_writers(
             copy for copy in memory.copies if copy.part.snapshot == part.snapshot
         )
-        ours = [one for one in source.parts if writers[one.rank] == node]
+        assigned = [header for header in source.parts if writers[header.rank] == node]
         problem = None
         try:
             with ThreadPoolExecutor() as threads:
-                written = list(threads.map(functools.partial(_read_intact, source), ours))
+                written = list(threads.map(functools.partial(_read_intact, source), assigned))
         except CheckpointError as error:
             problem = str(error)
-        if not (problem := group.first(problem, str)):
+
+        problem = group.first(problem, str)
+        if problem is None:
             return part, written
         group.report(f"warning: skipped the snapshot of step {part.step}: {problem}")
     raise CheckpointError("all snapshots are damaged")
@@ -177,13 +201,14 @@ def _read_intact(source: Source, part: Part) -> WrittenPart:
     description = read_description(source, part.rank)
 
     def is_intact(data: Buffer) -> bool:
-        return all(
-            has_checksum(stored, data[piece.offset : piece.offset + piece.size])
-            for piece in pieces_of(description.tensors, part.slices)
-            if piece.size == (stored := description.tensors[piece.tensor]).size
-        )
+        for piece in pieces_of(description.tensors, part.slices):
+            stored = description.tensors[piece.tensor]
+            if piece.size != stored.size:
+                continue
+            if not has_checksum(stored, data[piece.offset : piece.offset + piece.size]):
+                return False
+        return True
 
     read = functools.partial(source.read, part.rank, 0, part.size)
-    return WrittenPart(
-        part, description, first_intact(source, f"the part of rank {part.rank}", read, is_intact)
-    )
+    data = first_intact(source, f"the part of rank {part.rank}", read, is_intact)
+    return WrittenPart(part, description, data)

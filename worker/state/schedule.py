@@ -12,27 +12,29 @@ import enum
 import math
 from collections.abc import Sequence
 
-from reknit.checkpoint.policy import CheckpointSchedule, passed_multiple, snapshot_interval
+from reknit._utils.errors import UsageError
+from reknit.checkpoint.policy import (
+    CheckpointSchedule,
+    metric_cost,
+    passed_multiple,
+    snapshot_interval,
+)
 
-_DIGEST_SHARE = 0.003
+_DIGEST_SHARE = 0.003  # The fraction of the training time that digests may take.
+_MIN_STEP_SECONDS = 1e-9  # Prevents a division by zero before the first measurement.
 _COORDINATION_SECONDS = 1.0  # Bounds the time until the ranks notice a request to stop.
 _MAX_COORDINATION_INTERVAL = 200
 STALL_TIMEOUT = 5.0
 """Seconds for which training waits for storage that completes no file."""
 OUTAGE_TIMEOUT = 300.0
-"""Seconds for which workers that cannot continue without a checkpoint wait for storage that makes
-no progress.
-"""
+"""Seconds for which workers that need a checkpoint wait for storage that makes no progress."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Intervals:
-    """The configured intervals between snapshots and between checkpoints.
+    """The configured intervals between snapshots and between checkpoints."""
 
-    Zero means that an interval is not set.
-    """
-
-    snapshot_steps: int = 0
+    snapshot_steps: int | None = None  # By default, the interval follows the cost of a snapshot.
     checkpoints: CheckpointSchedule = dataclasses.field(default_factory=CheckpointSchedule)
     in_memory: bool = True  # Whether snapshots are taken between checkpoints.
 
@@ -72,14 +74,14 @@ class Measurements:
     mismatch: float = 0.0  # A repeated step has given a different result.
     # Only a stop or an evaluation may cause a snapshot, as in a test or a replay.
     keeps_snapshot: float = 0.0
-    # A rank has logged such a loss, so the state is checked before the next snapshot.
+    # A rank has logged a non-finite loss, so the state is checked before the next snapshot.
     non_finite_loss: float = 0.0
     loss_priority: float = 0.0  # See `LossWatcher.priority`.
     evaluated: float = 0.0  # A rank has logged the metric of `--keep-best` for the current state.
-    not_evaluated: float = 0.0  # A rank has not.
+    not_evaluated: float = 0.0  # A rank has not logged that metric.
     # The agents are writing the latest snapshot, because a stop could not wait for a step.
     saver_running: float = 0.0
-    saver_succeeded: float = 0.0  # They have done so.
+    saver_succeeded: float = 0.0  # The agents have written that snapshot.
     has_accelerator: float = 0.0
     accumulating: float = 0.0  # A rank has gradients that its optimizer has not applied yet.
     # These gradients are not finite, and the next optimizer step may apply them.
@@ -93,6 +95,29 @@ class Measurements:
     may_resize: float = 0.0
     # The state is not saved, because a resize has broken, or would break, its update.
     incomplete_update: float = 0.0
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether the agent has requested a stop, or a rank has received SIGTERM."""
+        return bool(self.stop_requested or self.signaled)
+
+    @property
+    def is_resumable(self) -> bool:
+        """Whether the script could resume from a snapshot of this point."""
+        return not (self.postpone or self.incomplete_update)
+
+    def check_steps_are_equal(self) -> None:
+        """Raise ``UsageError`` unless all ranks have completed the same number of steps."""
+        lowest_step = -self.negated_step
+        if self.step != lowest_step:
+            raise UsageError(
+                f"the ranks have completed between {lowest_step:.0f} and {self.step:.0f} "
+                "iterations of state.loop(), but all ranks must run the same iterations",
+                hint=(
+                    "give each rank the same number of batches, and do not wrap loops that only "
+                    "some ranks run"
+                ),
+            )
 
 
 @dataclasses.dataclass(slots=True)
@@ -108,13 +133,13 @@ class StepTimer:
     seconds: float = 0.0
 
     def measure(self, now: float, *, completed: int) -> float:
-        """Return the seconds per step, or the previous estimate if the measurement does not contain a step yet."""
+        """Return the seconds per step, or the previous estimate if no step has completed."""
         if completed > self.start_step:
             self.seconds = (now - self.start_time) / (completed - self.start_step)
         return self.seconds
 
     def restart(self, now: float, *, launched: int, completed: int) -> None:
-        """Start the next measurement, unless the device is still running the first step of the current one."""
+        """Start the next measurement, unless the device still runs the first step of this one."""
         if completed > self.start_step or completed == launched:
             self.start_step = launched
             self.start_time = now
@@ -122,7 +147,7 @@ class StepTimer:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Plan:
-    """The ranks' joint decision after a step: whether to take a snapshot, write a checkpoint or stop."""
+    """The ranks' joint decision whether to take a snapshot, write a checkpoint or stop."""
 
     snapshot: bool
     checkpoint: bool
@@ -157,14 +182,17 @@ def keeps_waiting(wait: Wait, *, age: float, idle: float, has_stalled: bool) -> 
         return idle < OUTAGE_TIMEOUT
     if has_stalled:
         return False
-    return (age if wait is Wait.BRIEFLY else idle) < STALL_TIMEOUT
+    if wait is Wait.BRIEFLY:
+        return age < STALL_TIMEOUT
+    return idle < STALL_TIMEOUT
 
 
 def allows_deferred_resize(measured: Measurements) -> bool:
-    """Return whether a resize is waiting, and the ranks can now save a state that is valid at any world size."""
+    """Return whether a resize is waiting, and the ranks can save a state for any world size."""
+    if not measured.resize_deferred:
+        return False
     is_transferable = measured.resize_window != ResizeWindow.LATER and not measured.accumulating
-    can_save = not (measured.postpone or measured.incomplete_update)
-    return bool(measured.resize_deferred) and is_transferable and can_save
+    return is_transferable and measured.is_resumable
 
 
 def superseded(values: Sequence[float | None], goal: str) -> list[int]:
@@ -178,23 +206,24 @@ def superseded(values: Sequence[float | None], goal: str) -> list[int]:
             with the oldest.
         goal: The value of ``--keep-best``.
     """
-    sign = -1 if goal.startswith("max:") else 1
-    ranked = [
-        (sign * value, position) for position, value in enumerate(values) if value is not None
-    ]
-    best = min(ranked)[1] if ranked else None
+    costs = {
+        position: metric_cost(goal, value)
+        for position, value in enumerate(values)
+        if value is not None
+    }
+    best = min(costs, key=lambda position: costs[position], default=None)
     return [position for position in range(1, len(values)) if position != best]
 
 
 def plan(
     intervals: Intervals, measured: Measurements, *, snapshot_step: int, checkpoint_step: int
 ) -> Plan:
-    """Decide whether the ranks take a snapshot, write a checkpoint or stop now, and when they next communicate.
+    """Decide whether the ranks save or stop now, and when they next communicate.
 
     ``snapshot_step`` and ``checkpoint_step`` are the steps of the latest snapshot and checkpoint.
     """
     step = int(measured.step)
-    step_seconds = max(measured.step_seconds, 1e-9)
+    step_seconds = max(measured.step_seconds, _MIN_STEP_SECONDS)
     digest_interval = max(1, math.ceil(measured.digest_seconds / (step_seconds * _DIGEST_SHARE)))
     if measured.postpone:
         return Plan(
@@ -204,36 +233,64 @@ def plan(
             next_coordination=step + 1,
             digest_interval=digest_interval,
         )
-    is_due = intervals.checkpoints.is_due(
-        step,
-        checkpoint_step,
+
+    is_unusable = measured.suspect_gradients or measured.incomplete_update
+    if measured.is_stopping:
+        snapshot = not is_unusable  # Otherwise, the previous state remains the latest one.
+        checkpoint = snapshot and not _is_left_to_agents(intervals, measured)
+    elif measured.evaluated:
+        snapshot = True
+        checkpoint = True
+    elif measured.keeps_snapshot or is_unusable:
+        snapshot = False
+        checkpoint = False
+    else:
+        checkpoint = _is_checkpoint_due(intervals, measured, checkpoint_step)
+        snapshot = checkpoint or _is_snapshot_due(intervals, measured, snapshot_step)
+
+    return Plan(
+        snapshot=snapshot,
+        checkpoint=checkpoint,
+        stop=measured.is_stopping,
+        next_coordination=step + _steps_until_coordination(intervals, step, step_seconds),
+        digest_interval=digest_interval,
+    )
+
+
+def _is_left_to_agents(intervals: Intervals, measured: Measurements) -> bool:
+    """Return whether the agents write the checkpoint of a stop.
+
+    Two checkpoints would delay each other, so agents that are already saving continue with the new
+    snapshot if there is time.
+    """
+    if not measured.saver_running:
+        return False
+    return intervals.in_memory and not measured.evaluated
+
+
+def _is_checkpoint_due(intervals: Intervals, measured: Measurements, previous_step: int) -> bool:
+    if measured.writing:
+        return False
+    return intervals.checkpoints.is_due(
+        int(measured.step),
+        previous_step,
         measured.since_checkpoint,
         requested_step=int(measured.requested_step),
     )
-    checkpoint = is_due and not measured.writing
+
+
+def _is_snapshot_due(intervals: Intervals, measured: Measurements, previous_step: int) -> bool:
     if not intervals.in_memory:
-        snapshot = False
-    elif intervals.snapshot_steps:
-        snapshot = (
-            passed_multiple(step, snapshot_step, intervals.snapshot_steps)
-            or not measured.snapshot_seconds
-        )
-    else:
-        snapshot = measured.since_snapshot >= snapshot_interval(measured.snapshot_seconds)
-    gap = min(max(1, int(_COORDINATION_SECONDS / step_seconds)), _MAX_COORDINATION_INTERVAL)
+        return False
+    if not intervals.snapshot_steps:
+        return measured.since_snapshot >= snapshot_interval(measured.snapshot_seconds)
+    is_first = not measured.snapshot_seconds
+    return is_first or passed_multiple(int(measured.step), previous_step, intervals.snapshot_steps)
+
+
+def _steps_until_coordination(intervals: Intervals, step: int, step_seconds: float) -> int:
+    steps = max(1, int(_COORDINATION_SECONDS / step_seconds))
     for interval in (intervals.snapshot_steps, intervals.checkpoints.every_steps):
         if interval:
-            gap = min(gap, interval - step % interval)
-    stop = bool(measured.stop_requested or measured.signaled)
-    is_unusable = measured.suspect_gradients or measured.incomplete_update
-    if measured.keeps_snapshot or is_unusable:
-        snapshot = checkpoint = False
-    checkpoint = checkpoint or bool(measured.evaluated)
-    if stop:
-        agents_can_save = intervals.in_memory and not measured.evaluated
-        snapshot = not is_unusable  # Otherwise, the previous state remains the latest one.
-        # Two checkpoints would delay each other. The agents save the new snapshot next, if there is
-        # time.
-        is_left_to_agents = measured.saver_running and agents_can_save
-        checkpoint = snapshot and not is_left_to_agents
-    return Plan(snapshot or checkpoint, checkpoint, stop, step + gap, digest_interval)
+            steps = min(steps, interval - step % interval)
+    return min(steps, _MAX_COORDINATION_INTERVAL)

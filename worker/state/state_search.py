@@ -39,12 +39,12 @@ class FromCheckpoint(NamedTuple):
 
 
 class FromFinishedTraining(NamedTuple):
-    """The final state of a training that is skipped, because the saved run has started a later one."""
+    """The final state of a training that is skipped, because a later one had already started."""
 
     saved: SavedState
 
 
-Found = FromSnapshot | FromCheckpoint | FromFinishedTraining
+FoundState = FromSnapshot | FromCheckpoint | FromFinishedTraining
 
 
 class StateSearch:
@@ -71,95 +71,109 @@ class StateSearch:
         self._memory = memory
         self._checkpoints = checkpoints
         self._trainings = trainings
-        self._announced_checkpoint = announced
+        self._announced_step: int | None = None
+        if announced is not None:
+            _, self._announced_step = announced
 
     def has_candidates(self) -> bool:
-        """Return whether the run has a snapshot or a checkpoint, without reading or verifying it."""
+        """Return whether the run has a snapshot or a checkpoint, without reading it."""
         if complete_snapshots(self._memory.copies) or self._context.resume_run:
             return True
-        return self._checkpoints.latest_position() is not None or self._is_saved(1)
+        return self._checkpoints.latest_position() is not None or self._is_saved(step=1)
 
     def find_header(self, training: int) -> Part | None:
-        """Return rank 0's header of the latest snapshot that has reached a training, or of the latest checkpoint."""
-        complete = complete_snapshots(self._memory.copies)
-        if complete and (header := complete[max(complete)][0].part).training >= training:
-            return header
-        found = self._checkpoints.open_latest(lambda source: source.parts[0])
-        return None if found is None else found[1]
+        """Return rank 0's header of the latest saved state.
 
-    def find(self, items: Items, *, fixed_interval: bool, is_rollback: bool) -> Found | None:
+        A snapshot counts only if it has reached the training with the given number.
+        """
+        complete = complete_snapshots(self._memory.copies)
+        if complete:
+            latest_copies = complete[max(complete)]
+            if latest_copies[0].part.training >= training:
+                return latest_copies[0].part
+
+        opened = self._checkpoints.open_latest(lambda source: source.parts[0])
+        if opened is None:
+            return None
+        _, header = opened
+        return header
+
+    def find(self, items: Items, *, fixed_interval: bool, is_rollback: bool) -> FoundState | None:
         """Return the state of the current training, if it has one.
 
         The options are those of :func:`choose`.
         """
         read = functools.partial(self._read, items)
-        found = self._find_snapshot(read, fixed_interval=fixed_interval, is_rollback=is_rollback)
-        return found or self._find_checkpoint(read)
+        snapshot = self._find_snapshot(read, fixed_interval=fixed_interval, is_rollback=is_rollback)
+        if snapshot is not None:
+            return snapshot
+        return self._find_checkpoint(read)
 
-    def _find_checkpoint(self, read: _Read) -> Found | None:
-        found = self._checkpoints.open_latest(read)
-        if found is None and self._announced_checkpoint is not None:
+    def _find_checkpoint(self, read: _Read) -> FoundState | None:
+        opened = self._checkpoints.open_latest(read)
+        if opened is None:
+            if self._announced_step is None:
+                return None
             # The mount point of a file system that is not mounted looks like an empty directory.
             raise CheckpointError(
-                f"this run has saved step {self._announced_checkpoint[1]}, but "
+                f"this run has saved step {self._announced_step}, but "
                 f"{self._context.checkpoint_dir} does not contain any of its checkpoints",
                 hint=(
                     "check that the directory is mounted on all nodes, or add --resume never to "
                     "start at step 0"
                 ),
             )
-        if found is None:
-            return None
-        manifest, saved = found
+
+        manifest, saved = opened
         if saved.header.training > self._trainings.number:
             return FromFinishedTraining(self._trainings.skip(saved.header, read))
-        return (
-            FromCheckpoint(saved, manifest.directory)
-            if saved.header.training == self._trainings.number
-            else None
-        )
+        if saved.header.training < self._trainings.number:
+            return None
+        return FromCheckpoint(saved, manifest.directory)
 
     def _find_snapshot(
         self, read: _Read, *, fixed_interval: bool, is_rollback: bool
-    ) -> Found | None:
+    ) -> FoundState | None:
         """Read the first intact snapshot that takes precedence over the checkpoints."""
-        if not (complete := complete_snapshots(self._memory.copies)):
+        complete = complete_snapshots(self._memory.copies)
+        if not complete:
             return None
+
         preferred = choose(
             complete, self._group.size, fixed_interval=fixed_interval, is_rollback=is_rollback
         )
         headers = [copies[0].part for copies in complete.values()]
-        for part in restore_order(
-            headers, self._checkpoints.latest_position(), preferred=preferred
-        ):
+        checkpoint = self._checkpoints.latest_position()
+        for part in restore_order(headers, checkpoint, preferred=preferred):
             if part.training > self._trainings.number:
                 try:
                     return FromFinishedTraining(self._trainings.skip(part, read))
                 except CheckpointError as error:
                     # The ranks may have failed before they could commit it.
-                    self._group.report(
-                        f"warning: skipped the snapshot of step {part.step}: {error}"
-                    )
+                    self._report_skipped(part, str(error))
             if part.training != self._trainings.number:
                 continue
-            if (
-                part.is_result
-                and part.planned
-                and part.previous in complete
-                and not self._is_saved(part.step)
-            ):
+            if part.previous in complete and self._is_unsaved_result(part):
                 # A Trainer that resumed after its last step would not write the final checkpoint
                 # again.
                 continue
-            if (found := self._from_memory(complete[part.snapshot], read)) is not None:
-                return found
+            snapshot = self._from_memory(complete[part.snapshot], read)
+            if snapshot is not None:
+                return snapshot
         return None
 
+    def _report_skipped(self, part: Part, problem: str) -> None:
+        self._group.report(f"warning: skipped the snapshot of step {part.step}: {problem}")
+
+    def _is_unsaved_result(self, part: Part) -> bool:
+        return part.is_result and part.planned and not self._is_saved(part.step)
+
     def _is_saved(self, step: int) -> bool:
-        """Return whether the checkpoint directory or the event log has a checkpoint with at least this step."""
-        listed, _ = self._checkpoints.latest_step_and_age()
-        _, announced = self._announced_checkpoint or (0, 0)
-        return self._group.maximum([max(listed, announced)])[0] >= step
+        """Return whether the storage or the event log has a checkpoint of at least this step."""
+        latest, _ = self._checkpoints.latest_step_and_age()
+        if self._announced_step is not None:
+            latest = max(latest, self._announced_step)
+        return self._group.is_true_on_any(latest >= step)
 
     def _read(self, items: Items, source: Source) -> SavedState:
         try:
@@ -173,7 +187,7 @@ class StateSearch:
         return saved
 
     def _from_memory(self, copies: list[Copy], read: _Read) -> FromSnapshot | None:
-        """Read a snapshot, or return ``None`` on all ranks if any rank finds no intact copy of what it needs."""
+        """Read a snapshot, or return ``None`` on all ranks if any rank finds no intact copy."""
         part = copies[0].part
         saved = None
         problem = None
@@ -182,7 +196,7 @@ class StateSearch:
         except CheckpointError as error:
             problem = str(error)
         if problem := self._group.first(problem, str):
-            self._group.report(f"warning: skipped the snapshot of step {part.step}: {problem}")
+            self._report_skipped(part, problem)
             if saved is not None:
                 saved.close()
             return None

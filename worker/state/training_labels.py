@@ -14,7 +14,7 @@ _MAX_LABELS = 16  # The header of a snapshot has a fixed size.
 
 
 class TrainingLabels:
-    """The *labels* of the current training: the numbers and strings that have kept their values since its start."""
+    """The *labels* of a training: the numbers and strings that are unchanged since its start."""
 
     def __init__(self) -> None:
         self._digests: dict[str, int] = {}
@@ -22,7 +22,7 @@ class TrainingLabels:
         self._unstable: set[str] = set()
 
     def start(self, values: Mapping[str, object]) -> None:
-        """Record the values with which the script starts a training, before any of them is restored."""
+        """Record the values with which the script starts a training, before they are restored."""
         self._digests = _digests(values)
 
     def discard_changed(self, values: Mapping[str, object]) -> None:
@@ -40,7 +40,7 @@ class TrainingLabels:
         return dict(itertools.islice(stable, _MAX_LABELS))
 
     def compare(self, *, expected: Mapping[str, int], later: Mapping[str, int]) -> str | None:
-        """Return the name of a label that has its value of a ``later`` training instead of the ``expected`` one.
+        """Return a label that has its value of a ``later`` training instead of the expected one.
 
         Any other difference proves nothing, because a script need not be seeded. Such a value is no
         longer saved.
@@ -49,7 +49,10 @@ class TrainingLabels:
             name for name, digest in self._digests.items() if expected.get(name, digest) != digest
         ]
         self._unstable.update(differing)
-        return next((name for name in differing if later.get(name) == self._digests[name]), None)
+        for name in differing:
+            if later.get(name) == self._digests[name]:
+                return name
+        return None
 
 
 def _digests(values: Mapping[str, object]) -> dict[str, int]:

@@ -41,7 +41,7 @@ class RankState(NamedTuple):
 
 
 def fits_in_memory(size: int) -> bool:
-    """Return whether each rank of this node could allocate another ``size`` bytes of host memory."""
+    """Return whether each rank of this node could allocate ``size`` more bytes of host memory."""
     return size * int(os.environ["LOCAL_WORLD_SIZE"]) <= memory_budget(0)
 
 
@@ -53,6 +53,7 @@ def copy_to_host(state: RankState) -> RankState:
     size = sum(tensor.nbytes for tensor in state.captured.tensors)
     if not fits_in_memory(size):
         raise MemoryError(f"a copy needs {size >> 20} MiB of host memory for each rank")
+
     copies = []
     for tensor in state.captured.tensors:
         copy = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu")
@@ -60,9 +61,8 @@ def copy_to_host(state: RankState) -> RankState:
             whole = staging.Piece(tensor=0, start=0, size=tensor.nbytes, offset=0)
             staging.copy([tensor], [whole], copy.view(-1).view(torch.uint8).numpy())
         copies.append(copy)
-    return RankState(
-        dataclasses.replace(state.captured, tensors=copies, indices={}), state.position
-    )
+    captured = dataclasses.replace(state.captured, tensors=copies, indices={})
+    return RankState(captured, state.position)
 
 
 def label_candidates(items: Items) -> dict[str, object]:
@@ -98,10 +98,11 @@ class Trainings:
         return len(self.earlier) + 1
 
     def hold(self, copy: Callable[[], RankState]) -> None:
-        """Keep the final state of a training that has ended without a checkpoint, in case another one follows."""
+        """Keep the final state of a training without a checkpoint, in case a training follows."""
         try:
             self._held = copy()
-        except Exception as error:  # noqa: BLE001 - The script may be failing, and its own error must be reported.
+        except Exception as error:  # noqa: BLE001
+            # The script may be failing, and its own error must be reported.
             self._copy_error = (
                 f"rank {self._group.rank} failed to copy it: {type(error).__name__}: {error}"
             )
@@ -117,7 +118,10 @@ class Trainings:
             return None
         if self._group.is_true_on_all(held is not None):
             return held
-        cause = self._group.first(self._copy_error, str) or "it has ended with an exception"
+
+        cause = self._group.first(self._copy_error, str)
+        if cause is None:
+            cause = "it has ended with an exception"
         self._group.report(
             f"warning: the final state of training {self.number} was not saved, so the following "
             f"trainings cannot resume after a failure: {cause}"
@@ -166,6 +170,7 @@ class Trainings:
                 saved = read(CheckpointSource(path))
             except CheckpointError as error:
                 problem = str(error)
+
         if problem := self._group.first(problem, str):
             if saved is not None:
                 saved.close()
@@ -177,6 +182,7 @@ class Trainings:
                     "rm` to repeat their steps, or start a new run with --resume never"
                 ),
             )
+
         assert saved is not None
         self._check_labels(saved.header, later)
         self.final_checkpoint = directory

@@ -48,7 +48,7 @@ from reknit.config.child_process_env import RunContext
 from reknit.events import CheckpointCommitted, CheckpointFailed
 from reknit.worker.state import schedule
 
-from .pending import PendingCheckpoint, Stage
+from .pending import DirectoryProgress, PendingCheckpoint, Stage
 from .writer import MAX_OBJECT_BYTES, MAX_THREADS, Writer, map_concurrently
 
 _MIN_POLL_INTERVAL = 0.01
@@ -60,6 +60,7 @@ _BLOCKED_TIMEOUT = 60.0
 _UPLOAD_TIMEOUT = 3600.0
 _PROGRESS_INTERVAL = 30.0  # Seconds between two listings of the other writers' files.
 _REPORT_READERS = 16  # Hundreds of consecutive requests to an object store would take many seconds.
+_LISTED_WRITERS = 4
 _log = log.get("checkpoint")
 
 
@@ -143,7 +144,7 @@ class Committer:
             self._changed.notify_all()
 
     def expect_no_more_reports(self, pending: PendingCheckpoint) -> None:
-        """Make a checkpoint fail unless its reports exist by now, because its writers have finished or are lost."""
+        """Make a checkpoint fail unless its reports exist, because no writer is still working."""
         with self._changed:
             pending.expects_reports = False
             self._changed.notify_all()
@@ -161,10 +162,11 @@ class Committer:
     def cancel_superseded(self, queue: Sequence[PendingCheckpoint]) -> list[PendingCheckpoint]:
         """Cancel the checkpoints that a new snapshot replaces, to bound the memory of an outage.
 
-        Return the rest.
+        Returns:
+            The remaining checkpoints.
         """
         goal = self._context.keep_best
-        values = [(pending.evaluation or {}).get(metric_of(goal)) for pending in queue]
+        values = [pending.value_of(metric_of(goal)) for pending in queue]
         superseded = [queue[position] for position in schedule.superseded(values, goal)]
         for pending in superseded:
             self.cancel(pending)
@@ -188,13 +190,16 @@ class Committer:
             self._changed.notify_all()
 
     def discard(self, pending: PendingCheckpoint) -> None:
-        """Give up a checkpoint that can no longer be committed, and free the disk space of this process's files."""
+        """Cancel a checkpoint that can no longer be committed, and remove this process's files."""
         self.cancel(pending)
         if pending.has_ended:
             in_background(lambda: self._remove_own_files(pending))
 
     def check_unshared(self) -> Future[bool]:
-        """Start to check whether this node has a checkpoint directory of its own, as its launcher has then warned."""
+        """Start to check whether this node does not share the run's checkpoint directory.
+
+        In that case, its launcher has already printed a warning.
+        """
         context = self._context
         records = RunRecords(self._root, context.job)
 
@@ -207,27 +212,26 @@ class Committer:
         return in_background(lacks_mark)
 
     def upload_allowance(self) -> float:
-        """Return the seconds without progress that slow or throttled uploads explain, and that are thus no outage."""
+        """Return the seconds without progress that slow or throttled uploads can explain."""
         has_failed = any(pending.error is not None for pending in self.unfinished)
         if self.writer.uploads is None or has_failed:
             return self._upload_pause
         return self._upload_pause + _UPLOAD_TIMEOUT - schedule.OUTAGE_TIMEOUT
 
     def seconds_until_outage(self) -> float:
-        """Return for how much longer a process that needs a checkpoint waits if the storage makes no progress."""
-        return (
-            self.progress_at + self.upload_allowance() + schedule.OUTAGE_TIMEOUT - time.monotonic()
-        )
+        """Return the seconds until the storage counts as unavailable, unless it makes progress."""
+        deadline = self.progress_at + self.upload_allowance() + schedule.OUTAGE_TIMEOUT
+        return deadline - time.monotonic()
 
     def wait_for(self, condition: Callable[[], bool], timeout: float | None) -> bool:
-        """Wait until a condition on the pending checkpoints holds, and return False after the timeout."""
+        """Wait for a condition on the pending checkpoints, and return False after the timeout."""
         with self._changed:
             return self._changed.wait_for(condition, timeout)
 
     # The remaining methods run on a checkpoint's own threads.
 
     def _fail_if_blocked(self, pending: PendingCheckpoint) -> None:
-        """Fail a checkpoint whose operation hangs although the storage works, because later ones wait for it.
+        """Fail a checkpoint that hangs although the storage works, because later ones wait for it.
 
         A blocked thread keeps its snapshot in memory, so this never happens twice in a row.
         """
@@ -243,8 +247,9 @@ class Committer:
                 return
 
     def _stays_busy(self, pending: PendingCheckpoint, since: float | None) -> bool:
-        has_ended = self.wait_for(lambda: pending.has_ended, _BLOCKED_TIMEOUT)
-        return not has_ended and since is not None and pending.busy_since == since
+        if self.wait_for(lambda: pending.has_ended, _BLOCKED_TIMEOUT):
+            return False
+        return since is not None and pending.busy_since == since
 
     def _fail(self, pending: PendingCheckpoint, reason: str) -> None:
         with self._changed:
@@ -269,7 +274,8 @@ class Committer:
                         reason=str(error),
                     )
                 break
-            except Exception as error:  # noqa: BLE001 - Later checkpoints would otherwise wait for this one forever.
+            except Exception as error:  # noqa: BLE001
+                # Later checkpoints would otherwise wait for this one forever.
                 if pending.has_ended:
                     break
                 self._fail(pending, self._describe(pending, error))
@@ -280,17 +286,19 @@ class Committer:
         self._end(pending)
 
     def _save(self, pending: PendingCheckpoint, earlier: Sequence[PendingCheckpoint]) -> None:
-        self._wait(pending, lambda: all(one.stage >= Stage.REPORTED for one in earlier))
+        self._wait(pending, lambda: all(older.stage >= Stage.REPORTED for older in earlier))
         if self.name in pending.writers:
             self._store(pending)
         self._advance(pending, Stage.REPORTED)
+
         path = self._path(pending)
-        if self.name == pending.writers[0]:
-            if others := pending.writers[1:]:
-                self._poll(pending, lambda: list_reports(path).issuperset(others))
-            for one in earlier:  # Each writer reports in order.
-                self.expect_no_more_reports(one)
-            self._wait(pending, lambda: all(one.has_ended for one in earlier))
+        first_writer, *other_writers = pending.writers
+        if self.name == first_writer:
+            if other_writers:
+                self._poll(pending, lambda: list_reports(path).issuperset(other_writers))
+            for older in earlier:  # Each writer reports in order.
+                self.expect_no_more_reports(older)
+            self._wait(pending, lambda: all(older.has_ended for older in earlier))
             self._commit(pending)
         elif pending.awaits_commit:
             pending.is_committed = self._poll(pending, lambda: has_manifest(path))
@@ -303,6 +311,7 @@ class Committer:
         report = self._write(pending)
         if not pending.is_final:
             pending.shares = ()
+
         if (uploads := self.writer.uploads) is not None:
             if pending.commits_locally:
                 self._commit_locally(pending, report)
@@ -312,6 +321,7 @@ class Committer:
                 pending.uploaded.add(name)
                 self._record_progress(pending, f"uploaded {name}")
         self._advance(pending, Stage.STORED)
+
         self._wait(pending, lambda: pending.is_verified)
         write_report(self._path(pending), report)
         self._record_progress(pending, "reported")
@@ -326,16 +336,18 @@ class Committer:
 
         directory = self.writer.root / pending.directory
         pending.files = {
-            number: one for number, one in pending.files.items() if exists(directory / one.file)
+            number: stored
+            for number, stored in pending.files.items()
+            if exists(directory / stored.file)
         }
         shares = list(pending.shares)
         files = {number: data for share in shares for number, data in share.files.items()}
         pending.assigned_files = list(files)
         missing = {number: data for number, data in files.items() if number not in pending.files}
+
         if shares:  # A cancellation removes them.
-            with closing(
-                self.writer.write(pending.directory, missing, pending.synced, on_piece)
-            ) as written:
+            written = self.writer.write(pending.directory, missing, pending.synced, on_piece)
+            with closing(written):
                 for stored in written:
                     pending.files[stored.number] = stored
                     self._record_progress(pending, f"synced {stored.file}")
@@ -343,23 +355,26 @@ class Committer:
         return Report(self.name, tuple(pending.files.values()), finite, pending.fingerprint)
 
     def _commit_locally(self, pending: PendingCheckpoint, report: Report) -> None:
-        """If all writers are on this machine, let the last one make the files usable before they are uploaded."""
+        """Make the files usable before their upload, once all writers on this machine are done."""
         context = self._context
         directory = self.writer.root / pending.directory
         self._wait(pending, lambda: pending.is_verified)
         write_report(directory, report)
         if not list_reports(directory).issuperset(pending.writers):
             return
-        draft = pending.draft(
-            self._read_reports(pending, directory),
-            self.parent,
-            job=context.job,
-            run=context.run,
-            goal=context.keep_best,
-        )
+
+        draft = self._draft(pending, self._read_reports(pending, directory), self.parent)
         if self.parent is None and context.resume:  # Only the store has the parent's manifest.
             draft = msgspec.structs.replace(draft, parent=self.resumed_from or "", verified_steps=0)
         commit_locally(context.checkpoint_dir, draft)
+
+    def _draft(
+        self, pending: PendingCheckpoint, reports: Sequence[Report], parent: Manifest | None
+    ) -> Manifest:
+        context = self._context
+        return pending.draft(
+            reports, parent, job=context.job, run=context.run, goal=context.keep_best
+        )
 
     def _poll(self, pending: PendingCheckpoint, is_complete: Callable[[], bool]) -> bool:
         """Wait for other writers.
@@ -383,26 +398,25 @@ class Committer:
     def _observe_other_writers(self, pending: PendingCheckpoint) -> None:
         for path in tuple(self._recent_paths):
             with suppress(OSError):
-                files = list(path.iterdir())
-                count = sum(not file.name.startswith(".") for file in files)
-                size = sum(file.stat().st_size for file in files if file.name.endswith(TEMP_SUFFIX))
+                current = _measure_progress(path)
                 # Retries that keep failing must not count as progress.
-                most = max((count, size), pending.observed.get(path.name, (0, 0)))
-                pending.observed[path.name] = most
-                self._record_progress(pending, f"found {most} in {path.name}")
+                highest = max(current, pending.observed.get(path.name, current))
+                pending.observed[path.name] = highest
+                self._record_progress(pending, f"found {highest} in {path.name}")
 
     def _read_reports(self, pending: PendingCheckpoint, path: StoragePath) -> list[Report]:
         reports = {}
-        for report in map_concurrently(
-            pending.writers, partial(read_report, path), _REPORT_READERS
-        ):
+        read = partial(read_report, path)
+        for report in map_concurrently(pending.writers, read, _REPORT_READERS):
             if report is not None:
                 reports[report.writer] = report
                 self._record_progress(pending, f"read the report of {report.writer}")
+
         missing = [writer for writer in pending.writers if writer not in reports]
         if missing:
             raise CheckpointError(
-                f"the share of {format_names(missing, 4)} is not visible in {path} on this machine",
+                f"the share of {format_names(missing, _LISTED_WRITERS)} is not visible in {path} "
+                "on this machine",
                 hint=(
                     "unless a writer has failed or left, check that all nodes see the same "
                     "checkpoint directory"
@@ -414,13 +428,8 @@ class Committer:
         context = self._context
         path = self._path(pending)
         reports = self._read_reports(pending, path)
-        draft = pending.draft(
-            reports,
-            self._find_parent(pending),
-            job=context.job,
-            run=context.run,
-            goal=context.keep_best,
-        )
+        draft = self._draft(pending, reports, self._find_parent(pending))
+
         self._advance(pending, Stage.COMMITTING)
         manifest = commit(
             self._root,
@@ -431,6 +440,7 @@ class Committer:
         _withdraw_if_incomplete(path, manifest)
         if pending.has_ended:  # The commit was blocked, and later ones may have overtaken it.
             raise _Cancelled
+
         if self.writer.uploads is not None:
             # The store has the checkpoint, whatever is wrong with the local copy.
             with suppress(OSError):
@@ -459,6 +469,7 @@ class Committer:
             if self.parent is None and context.resume:
                 raise  # Retention needs the link to the resumed run.
             return self.parent  # One unreadable checkpoint must not prevent all commits.
+
         usable = candidates(
             listed, run=context.run, resume=context.resume, after=context.resume_run
         )
@@ -470,10 +481,12 @@ class Committer:
         for manifest in manifests:
             if manifest.run == context.run or manifest.checkpoint == self.resumed_from:
                 return manifest
-        return self.parent or next(iter(manifests), None)
+        if self.parent is not None:
+            return self.parent
+        return manifests[0] if manifests else None
 
     def _remove_own_files(self, pending: PendingCheckpoint) -> None:
-        """Remove files from a directory, which the checkpoint service cannot see if the nodes do not share it."""
+        """Remove this process's files, which the service cannot see in an unshared directory."""
         path = self._path(pending)
         with suppress(OSError):
             if isinstance(path, Path) and not has_manifest(path):
@@ -513,11 +526,11 @@ class Committer:
         with self._changed:
             pending.stage = Stage.ENDED
             pending.shares = ()
-            self.unfinished = tuple(one for one in self.unfinished if one is not pending)
+            self.unfinished = tuple(other for other in self.unfinished if other is not pending)
             self._changed.notify_all()
 
     def _record_progress(self, pending: PendingCheckpoint, operation: str) -> None:
-        """Count an operation only once, so that retries which keep failing cannot extend a wait forever."""
+        """Count each operation once, so that failing retries cannot extend a wait forever."""
         pending.busy_since = time.monotonic()
         if operation not in pending.operations:
             pending.operations.add(operation)
@@ -527,12 +540,17 @@ class Committer:
         if isinstance(error, ReknitError):
             return f"{error}; {error.hint}" if error.hint else str(error)
         if isinstance(error, OSError):
-            return (
-                f"{self.name} cannot write to {self.writer.root / pending.directory}: "
-                f"{error.strerror or error}"
-            )
+            cause = error.strerror or error
+            return f"{self.name} cannot write to {self.writer.root / pending.directory}: {cause}"
         _log.error("failed to save a checkpoint", checkpoint=pending.checkpoint, exc_info=error)
         return f"{self.name}: {error!r}"
+
+
+def _measure_progress(path: StoragePath) -> DirectoryProgress:
+    files = list(path.iterdir())
+    complete = [file for file in files if not file.name.startswith(".")]
+    incomplete = [file for file in files if file.name.endswith(TEMP_SUFFIX)]
+    return DirectoryProgress(len(complete), sum(file.stat().st_size for file in incomplete))
 
 
 def _withdraw_if_incomplete(path: StoragePath, manifest: Manifest) -> None:

@@ -35,17 +35,32 @@ def flat_layout(description: Description, names: Mapping[int, str]) -> Layout:
     for index, stored in enumerate(description.tensors):
         if stored.sharded_like:
             raise StateError(f"{stored.path} is a DTensor, which only restart mode can save")
-        entries.append(
-            Entry(names.get(index, stored.path), stored.dtype, stored.shape, total, stored.size)
+        name = names.get(index, stored.path)
+        entries.append(Entry(name, stored.dtype, stored.shape, total, stored.size))
+        only_shard = (index, ())
+        tensor = SavedTensor(
+            (), (only_shard,), stored.device, stored.declared_index, stored.device_offset
         )
-        tensors.append(
-            SavedTensor(
-                (), ((index, ()),), stored.device, stored.declared_index, stored.device_offset
-            )
-        )
+        tensors.append(tensor)
         total = aligned(total + stored.size)
-    return Layout(
-        entries=tuple(entries), skeleton=encode_skeleton(description, tensors), total=total
+
+    skeleton = encode_skeleton(description, tensors)
+    return Layout(entries=tuple(entries), skeleton=skeleton, total=total)
+
+
+def _stored_tensor(saved: SavedTensor, layout: Layout, *, has_accelerator: bool) -> StoredTensor:
+    entry_index, _ = saved.shards[0]
+    entry = layout.entries[entry_index]
+    device = saved.device if has_accelerator else "cpu"
+    return StoredTensor(
+        entry.path,
+        entry.dtype,
+        entry.shape,
+        device,
+        entry.size,
+        offset=entry.offset,
+        declared_index=saved.declared_index,
+        device_offset=saved.device_offset,
     )
 
 
@@ -78,19 +93,10 @@ class FlatState:
                 f"the buffer has {len(self._data)} bytes, but the state needs {layout.total}"
             )
         self._buffer = np.empty(_PIECE_BYTES, np.uint8).data
-        entries = [layout.entries[saved.shards[0][0]] for saved in skeleton.tensors]
+
         tensors = tuple(
-            StoredTensor(
-                entry.path,
-                entry.dtype,
-                entry.shape,
-                saved.device if has_accelerator else "cpu",
-                entry.size,
-                offset=entry.offset,
-                declared_index=saved.declared_index,
-                device_offset=saved.device_offset,
-            )
-            for saved, entry in zip(skeleton.tensors, entries, strict=True)
+            _stored_tensor(saved, layout, has_accelerator=has_accelerator)
+            for saved in skeleton.tensors
         )
         self.description = Description(
             tensors=tensors, items=skeleton.items, optimizers=skeleton.optimizers
@@ -104,16 +110,13 @@ class FlatState:
         for block in Block.of(stored).split(_PIECE_BYTES // dtype.itemsize):
             size = block.numel * dtype.itemsize
             if block.intersect(wanted).numel:
-                piece = (
-                    torch.frombuffer(self._read(offset, size), dtype=torch.uint8)
-                    .view(dtype)
-                    .view(block.shape)
-                )
+                raw = torch.frombuffer(self._read(offset, size), dtype=torch.uint8)
+                piece = raw.view(dtype).view(block.shape)
                 dtensors.copy_overlap(dtensors.local(target), wanted, piece, block)
             offset += size
 
     def _read(self, offset: int, size: int) -> memoryview:
-        """Return a range of the state until the next call. It is writable, as torch expects."""
+        """Return a byte range that is valid until the next call, and writable, as torch expects."""
         buffer = self._buffer[:size]
         if not isinstance(self._data, memoryview):
             self._data(offset, buffer)

@@ -1,4 +1,4 @@
-"""Reads the items of a checkpoint of either mode, with placeholders for tensors whose data is copied later."""
+"""Reads a checkpoint of either mode, with placeholders for tensors whose data is copied later."""
 
 from __future__ import annotations
 
@@ -18,6 +18,8 @@ from reknit.worker.state.saved import SavedState
 
 from .layout import FlatState
 from .source import CheckpointSource
+
+_ARRAY_TAG = "N"  # Marks a NumPy array in an encoded state.
 
 
 class LazyCheckpoint:
@@ -45,28 +47,30 @@ class LazyCheckpoint:
                 read_skeleton(layout), layout, reader.read, has_accelerator=False
             )
             is_replicated = True
+
         self.description = self._saved.description
         self.has_all_parameters = is_replicated or not self.description.has_shards
         if not self.has_all_parameters:
             # The digests also cover optimizer states, so only the complete index shows whether
             # parameters differ.
-            self.has_all_parameters = read_skeleton(
-                CheckpointReader(path).index.layout
-            ).has_all_parameters
+            skeleton = read_skeleton(CheckpointReader(path).index.layout)
+            self.has_all_parameters = skeleton.has_all_parameters
         self._placeholders: dict[int, torch.Tensor] = {}
         self._stored: dict[int, StoredTensor] = {}  # By the ID of a placeholder.
 
     @parsing("the index of the checkpoint")
     def state_dict(self, name: str) -> Any:
         """Return the state of an item, in which each tensor is a placeholder on the meta device."""
-        coded = self.description.items[name][1]
-        arrays = {
-            leaf[-1] for _, leaf in leaves(coded, "") if isinstance(leaf, list) and leaf[0] == "N"
-        }
-        return decode(
-            coded,
-            lambda i: self.read(self._placeholder(i)) if i in arrays else self._placeholder(i),
-        )
+        _kind, encoded, *_ = self.description.items[name]
+        arrays = {leaf[-1] for _, leaf in leaves(encoded, "") if _is_array(leaf)}
+
+        def tensor_at(index: int) -> torch.Tensor:
+            placeholder = self._placeholder(index)
+            if index in arrays:  # NumPy has no arrays without data.
+                return self.read(placeholder)
+            return placeholder
+
+        return decode(encoded, tensor_at)
 
     def read(self, placeholder: torch.Tensor) -> torch.Tensor:
         """Return the whole tensor that a placeholder stands for."""
@@ -80,16 +84,24 @@ class LazyCheckpoint:
         The tensors are read in their stored order, and each rank reads only what overlaps its
         shards.
         """
-        copies = [(self._stored[id(placeholder)], target) for target, placeholder in pairs]
-        for stored, target in sorted(copies, key=lambda one: (one[0].segment, one[0].offset)):
-            self._saved.read_into(stored, target)
+
+        def location(pair: tuple[torch.Tensor, torch.Tensor]) -> tuple[int, int]:
+            _, placeholder = pair
+            stored = self._stored[id(placeholder)]
+            return stored.segment, stored.offset
+
+        for target, placeholder in sorted(pairs, key=location):
+            self._saved.read_into(self._stored[id(placeholder)], target)
 
     def _placeholder(self, index: int) -> torch.Tensor:
         if index not in self._placeholders:
             stored = self.description.tensors[index]
-            tensor = torch.empty(
-                stored.global_shape or stored.shape, dtype=parse_dtype(stored.dtype), device="meta"
-            )
+            shape = stored.global_shape or stored.shape
+            tensor = torch.empty(shape, dtype=parse_dtype(stored.dtype), device="meta")
             self._placeholders[index] = tensor
             self._stored[id(tensor)] = stored
         return self._placeholders[index]
+
+
+def _is_array(leaf: object) -> bool:
+    return isinstance(leaf, list) and leaf[0] == _ARRAY_TAG

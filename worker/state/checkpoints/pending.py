@@ -21,8 +21,15 @@ class Share(NamedTuple):
     is_finite: Callable[[], bool]
 
 
+class DirectoryProgress(NamedTuple):
+    """How much all writers have stored in the directory of a checkpoint."""
+
+    complete_files: int
+    incomplete_bytes: int
+
+
 class Stage(enum.IntEnum):
-    """How far a process has come with a checkpoint."""
+    """The progress of one process with a checkpoint."""
 
     WRITING = enum.auto()
     STORED = enum.auto()  # Its files are durable, and wait for the verification of the snapshot.
@@ -67,12 +74,10 @@ class PendingCheckpoint:
     # This process's files on a disk.
     files: dict[int, StoredFile] = dataclasses.field(default_factory=dict)
     synced: dict[int, list[bytes]] = dataclasses.field(default_factory=dict)  # See `Writer.write`.
-    observed: dict[str, tuple[int, int]] = dataclasses.field(default_factory=dict)
-    """For each directory, the most progress that was seen: the complete files, and the bytes in
-    incomplete files.
-    """
+    # The most progress that was seen in each directory.
+    observed: dict[str, DirectoryProgress] = dataclasses.field(default_factory=dict)
     uploaded: set[str] = dataclasses.field(default_factory=set)
-    # Those that have counted as progress.
+    # The operations that have counted as progress.
     operations: set[str] = dataclasses.field(default_factory=set)
     # The start of the current storage operation, or None while its thread waits.
     busy_since: float | None = None
@@ -99,12 +104,19 @@ class PendingCheckpoint:
         """Return whether this process has neither reached a stage nor failed."""
         return self.stage < stage and self.error is None
 
+    def value_of(self, metric: str) -> float | None:
+        """Return the value of a metric for the saved state, if it was evaluated."""
+        if self.evaluation is None:
+            return None
+        return self.evaluation.get(metric)
+
     def draft(
         self, reports: Sequence[Report], parent: Manifest | None, *, job: str, run: str, goal: str
     ) -> Manifest:
         """Return the manifest for the reports of all writers.
 
-        Raise `CheckpointError` if their states differ.
+        Raises:
+            CheckpointError: If the states of the writers differ.
         """
         for report in reports:
             if report.fingerprint != self.fingerprint:
@@ -113,6 +125,18 @@ class PendingCheckpoint:
                     "workers",
                     hint="do not store per-worker data in the State",
                 )
+
+        verified_steps = 0 if self.verified_steps is None else self.verified_steps(parent)
+        parent_id = ""  # This is how a manifest stores that it has no parent.
+        regular_ancestor = None
+        best_ancestor = None
+        earlier_runs: set[str] = set()
+        if parent is not None:
+            parent_id = parent.checkpoint
+            regular_ancestor = latest_regular(parent)
+            best_ancestor = best_so_far(goal, parent)
+            earlier_runs = {*parent.earlier_runs, parent.run} - {run}
+
         return draft_manifest(
             [file for report in reports for file in report.files],
             checkpoint=self.checkpoint,
@@ -120,12 +144,12 @@ class PendingCheckpoint:
             run=run,
             step=self.step,
             generation=self.generation,
-            parent="" if parent is None else parent.checkpoint,
+            parent=parent_id,
             workers=self.workers,
             finite=all(report.finite for report in reports),
             terms=self.terms,
             chain=self.chain,
-            verified_steps=0 if self.verified_steps is None else self.verified_steps(parent),
+            verified_steps=verified_steps,
             measured=self.evaluation,
             steps_before_spikes=self.steps_before_spikes,
             normal_loss_step=self.normal_loss_step,
@@ -133,7 +157,7 @@ class PendingCheckpoint:
             after_failure=self.after_failure,
             requires=self.requires,
             ends_training=self.ends_training,
-            regular_ancestor=None if parent is None else latest_regular(parent),
-            best_ancestor=None if parent is None else best_so_far(goal, parent),
-            earlier_runs=() if parent is None else {*parent.earlier_runs, parent.run} - {run},
+            regular_ancestor=regular_ancestor,
+            best_ancestor=best_ancestor,
+            earlier_runs=earlier_runs,
         )

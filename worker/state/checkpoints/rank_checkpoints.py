@@ -20,12 +20,7 @@ from reknit._utils import msgpack_codec
 from reknit._utils.errors import CheckpointError, StoreUnreachable
 from reknit.checkpoint.deadline import list_within
 from reknit.checkpoint.latest import candidates, read_latest_on_all_ranks
-from reknit.checkpoint.manifest import (
-    INDEX_NUMBER,
-    Listed,
-    Manifest,
-    checkpoint_id,
-)
+from reknit.checkpoint.manifest import INDEX_NUMBER, Manifest, checkpoint_id
 from reknit.checkpoint.object_store import storage_path
 from reknit.checkpoint.policy import latest_up_to
 from reknit.checkpoint.storage import StoragePath
@@ -91,9 +86,9 @@ class Checkpoints:
             local_writers=int(os.environ["LOCAL_WORLD_SIZE"]),
             threads=MAX_THREADS * local_ranks,
         )
-        # Those that some rank may be writing, oldest first.
+        # The checkpoints that some rank may be writing, oldest first.
         self._queue: dict[PendingCheckpoint, SnapshotId] = {}
-        # The latest one that all ranks have finished writing.
+        # The latest checkpoint that all ranks have finished writing.
         self._concluded: PendingCheckpoint | None = None
         self._newest: PendingCheckpoint | None = None
         # The checkpoint after a loop, until the script trains again.
@@ -105,7 +100,7 @@ class Checkpoints:
         self._started_at = time.monotonic()  # When the latest checkpoint was started or concluded.
         self._has_stalled = False
         self._has_exceeded_grace = False
-        self._warnings: set[str] = set()  # Those since the latest commit.
+        self._warnings: set[str] = set()  # The warnings since the latest commit.
         self._listed: Manifest | None = None
 
     @property
@@ -125,13 +120,9 @@ class Checkpoints:
 
     @property
     def unsaved_final_bytes(self) -> int:
-        """The memory that this rank holds for final checkpoints that the storage has not accepted yet."""
-        return sum(
-            len(data)
-            for pending in self._final
-            for share in pending.shares
-            for data in share.files.values()
-        )
+        """The memory that this rank holds for final checkpoints that are not stored yet."""
+        shares = [share for pending in self._final for share in pending.shares]
+        return sum(len(data) for share in shares for data in share.files.values())
 
     @property
     def newest_directory(self) -> str:
@@ -139,28 +130,31 @@ class Checkpoints:
         assert self._newest is not None
         return self._newest.directory
 
-    def _latest(self, listed: Sequence[Listed]) -> Manifest | None:
-        """Return the manifest of the latest checkpoint that this run may resume from, and make it the parent."""
+    @property
+    def _oldest(self) -> PendingCheckpoint | None:
+        return next(iter(self._queue), None)
+
+    def _list_resumable(self) -> list[Manifest]:
+        """Return the intact checkpoints that this run may resume from, latest first."""
         context = self._context
+        listed = list_within(context.checkpoint_dir, context.job)
         usable = candidates(
             listed, run=context.run, resume=context.resume, after=context.resume_run
         )
-        manifest = next((item.manifest for item in usable if not item.problem), None)
-        self._committer.parent = manifest
-        return manifest
+        return [item.manifest for item in usable if item.manifest and not item.problem]
 
     def latest_step_and_age(self) -> tuple[int, float]:
-        """Return the step of the checkpoint that :meth:`latest_position` found, and the seconds since its commit.
+        """Return the step and the age in seconds of the checkpoint at :meth:`latest_position`.
 
         Without a checkpoint, the step is 0 and the age is infinite.
         """
-        latest = self._listed
-        ours = (
-            (latest.step, max(0.0, time.time() - latest.created))
-            if latest is not None
-            else (0, math.inf)
-        )
-        step, age = self._group.maximum(ours if self._group.rank == 0 else (0, 0.0))
+        if self._group.rank != 0:  # Only rank 0 lists the checkpoints.
+            local = (0, 0.0)
+        elif self._listed is None:
+            local = (0, math.inf)
+        else:
+            local = (self._listed.step, max(0.0, time.time() - self._listed.created))
+        step, age = self._group.maximum(local)
         return int(step), age
 
     def latest_step_up_to(self, step: int) -> int | None:
@@ -172,20 +166,14 @@ class Checkpoints:
             StoreUnreachable: If the storage is unavailable, or is still writing the only such
                 checkpoint.
         """
-        context = self._context
         awaited = [pending for pending in self._committer.unfinished if pending.step <= step]
         have_ended = self._committer.wait_for(
-            lambda: all(one.has_ended for one in awaited), _COMMIT_TIMEOUT
+            lambda: all(pending.has_ended for pending in awaited), _COMMIT_TIMEOUT
         )
-        listed = list_within(context.checkpoint_dir, context.job)
-        usable = candidates(
-            listed, run=context.run, resume=context.resume, after=context.resume_run
-        )
-        found = latest_up_to(
-            [item.manifest for item in usable if item.manifest and not item.problem], step
-        )
-        if found is not None:
-            return found.step
+        latest = latest_up_to(self._list_resumable(), step)
+        if latest is not None:
+            return latest.step
+
         is_outcome_known = have_ended and self._group.rank == 0  # Only rank 0 waits for the commit.
         if awaited and not is_outcome_known:
             raise StoreUnreachable(f"the checkpoint of step {awaited[0].step} is not committed yet")
@@ -200,17 +188,20 @@ class Checkpoints:
         position = None
         if self._group.rank == 0:
             try:
-                self._listed = self._latest(list_within(context.checkpoint_dir, context.job))
+                manifests = self._list_resumable()
             except StoreUnreachable as error:
                 self._warn(f"the checkpoints are unavailable: {error}")
                 position = self._announced
+            else:
+                self._listed = manifests[0] if manifests else None
+                self._committer.parent = self._listed
             if self._listed is not None and self._listed.run == context.run:
                 position = self._listed.generation, self._listed.step
         agreed: Position | None = self._group.broadcast(position, Position | None, source=0)
         return agreed
 
     def open_latest(self, read: Callable[[Source], T]) -> tuple[Manifest, T] | None:
-        """Return the latest checkpoint that all ranks can read, or ``None`` if there is no checkpoint at all.
+        """Return the latest checkpoint that all ranks can read, or ``None`` if none exists.
 
         Args:
             read: Reads this rank's state from a checkpoint, and raises ``CheckpointError`` if it is
@@ -228,7 +219,7 @@ class Checkpoints:
             except CheckpointError as error:
                 raise CheckpointError(f"{path.name}: {error}") from error
 
-        found, skipped = read_latest_on_all_ranks(
+        opened, skipped = read_latest_on_all_ranks(
             context.checkpoint_dir,
             context.job,
             read_checkpoint,
@@ -239,8 +230,11 @@ class Checkpoints:
         )
         for reason in skipped:
             self._group.report(f"warning: skipped a checkpoint: {reason}")
-        self._committer.parent = found[0] if found is not None else None
-        return found
+        if opened is None:
+            self._committer.parent = None
+        else:
+            self._committer.parent, _ = opened
+        return opened
 
     def start(
         self,
@@ -263,35 +257,40 @@ class Checkpoints:
                 older ones.
             evaluation: The value of the metric of ``--keep-best`` for this state, by name.
         """
-        ours = self._committer.name, [one.part for one in written]
-        gathered = dict(self._group.all_gather(ours, tuple[str, list[Part]]))
+        local = self._committer.name, [written_part.part for written_part in written]
+        gathered = dict(self._group.all_gather(local, tuple[str, list[Part]]))
         parts = sorted(itertools.chain.from_iterable(gathered.values()), key=lambda part: part.rank)
-        generation, number = parts[0].snapshot
-        step = parts[0].step
+        # Rank 0 writes the index and commits, even if it has no part.
+        rank_zero, *other_ranks = gathered
+        writers = [rank_zero] + [name for name in other_ranks if gathered[name]]
+
+        header = parts[0]
+        generation, number = header.snapshot
         pending = PendingCheckpoint(
             checkpoint=checkpoint_id(self._context.run, generation, number, saver),
-            step=step,
+            step=header.step,
             generation=generation,
-            writers=[name for rank, (name, own) in enumerate(gathered.items()) if own or rank == 0],
+            writers=writers,
             shares=self._divide(parts, written),
             has_parts=True,
             is_verified=saver is None,
-            is_final=saver is None and parts[0].is_result,
+            is_final=saver is None and header.is_result,
             workers=len(parts),
             evaluation=evaluation,
             after_failure=after_failure,
-            ends_training=parts[0].is_result,
-            requires=list(filter(None, parts[0].final_checkpoints)),
+            ends_training=header.is_result,
+            requires=[directory for directory in header.final_checkpoints if directory],
         )
         if (losses := loss_history_of(parts)) is not None:
             pending.steps_before_spikes = [spike.good_step for spike in losses.spikes]
-            if losses.last_normal is not None and not parts[0].is_result:
+            if losses.last_normal is not None and not header.is_result:
                 pending.normal_loss_step = losses.last_normal.step
+
         self._started_at = time.monotonic()
         is_still_stalled = self._has_stalled and self.is_writing()
         if not is_still_stalled:
             self._committer.progress_at = self._started_at
-        self._queue[pending] = parts[0].snapshot
+        self._queue[pending] = header.snapshot
         self._newest = pending
         self._committer.start(pending)
 
@@ -301,22 +300,21 @@ class Checkpoints:
         The chunks hold the parts in rank order, and the index holds their headers.
         """
         chunk_bytes = self._committer.writer.chunk_bytes
-        counts = {
-            size: chunk_count(size, chunk_bytes(size)) for size in {part.size for part in parts}
-        }
+        sizes = {part.size for part in parts}
+        counts = {size: chunk_count(size, chunk_bytes(size)) for size in sizes}
         first_numbers = [0, *itertools.accumulate(counts[part.size] for part in parts)]
+
         shares = []
-        for one in written:
-            data = one.data.data[: one.part.size]
+        for written_part in written:
+            part = written_part.part
+            data = written_part.data.data[: part.size]
             size = chunk_bytes(len(data))
-            chunks = [data[at : at + size] for at in range(0, len(data), size)]
-            shares.append(
-                Share(dict(enumerate(chunks, first_numbers[one.part.rank])), one.is_finite)
-            )
+            chunks = [data[start : start + size] for start in range(0, len(data), size)]
+            files = dict(enumerate(chunks, start=first_numbers[part.rank]))
+            shares.append(Share(files, written_part.is_finite))
         if self._group.rank == 0:
-            shares.append(
-                Share({INDEX_NUMBER: memoryview(msgpack_codec.encode(parts))}, lambda: True)
-            )
+            index = memoryview(msgpack_codec.encode(parts))
+            shares.append(Share({INDEX_NUMBER: index}, is_finite=lambda: True))
         return shares
 
     def create_record(self) -> CheckpointRecord:
@@ -332,7 +330,7 @@ class Checkpoints:
         return CheckpointRecord(self._group, path, wait_for_commit)
 
     def drop_superseded(self) -> None:
-        """Cancel the queued checkpoints that a new snapshot replaces, so that an outage takes bounded memory."""
+        """Cancel the queued checkpoints that a new snapshot replaces, to bound their memory."""
         queue = list(self._queue)
         replaceable = [pending for pending in queue[1:] if pending not in self._final]
         remaining = self._committer.cancel_superseded(queue[:1] + replaceable)
@@ -344,34 +342,39 @@ class Checkpoints:
 
         All ranks must call this method.
         """
-        for pending in [pending for pending in reversed(self._queue) if pending not in self._final]:
+        cancellable = [pending for pending in self._queue if pending not in self._final]
+        for pending in reversed(cancellable):
             del self._queue[pending]
             self._committer.cancel(pending)
 
     def is_written_within(self, seconds: float | None) -> bool:
-        """Wait for the files of the pending checkpoints, and return whether all ranks have finished them in time.
+        """Wait for the pending files, and return whether all ranks have written them in time.
 
         With ``None``, the wait lasts until the storage has made no progress for a long time.
         """
 
         def is_written() -> bool:
-            return not any(
-                one.is_before(Stage.REPORTED if one.is_verified else Stage.STORED)
-                for one in self._queue
-            )
+            for pending in self._queue:
+                last_stage = Stage.REPORTED if pending.is_verified else Stage.STORED
+                if pending.is_before(last_stage):
+                    return False
+            return True
 
         if seconds is not None:
             self._committer.wait_for(is_written, seconds)
         else:
-            while not is_written() and (remaining := self._committer.seconds_until_outage()) > 0:
+            while not is_written():
+                remaining = self._committer.seconds_until_outage()
+                if remaining <= 0:
+                    break
                 self._committer.wait_for(is_written, remaining)
         return self._group.is_true_on_all(is_written())
 
     def is_writing(self) -> bool:
-        """Return whether this rank is still writing the oldest pending checkpoint, or committing an earlier one."""
+        """Return whether this rank writes the oldest pending checkpoint or commits an older one."""
         if self._concluded is not None and self._concluded.is_before(Stage.ENDED):
             return True
-        oldest = next(iter(self._queue), None)
+        oldest = self._oldest
         return oldest is not None and oldest.is_before(Stage.REPORTED)
 
     def warn_if_slow(self) -> None:
@@ -379,13 +382,11 @@ class Checkpoints:
 
         Call this only while a rank :meth:`is_writing`.
         """
-        oldest = next(iter(self._queue), None)
+        oldest = self._oldest
+        if oldest is None or self._has_exceeded_grace:
+            return
         grace = self._context.grace
-        if (
-            oldest is not None
-            and not self._has_exceeded_grace
-            and time.monotonic() - oldest.start_time > grace
-        ):
+        if time.monotonic() - oldest.start_time > grace:
             self._has_exceeded_grace = True
             self._group.report(
                 f"warning: the checkpoint of step {oldest.step} is taking longer than --grace "
@@ -406,11 +407,11 @@ class Checkpoints:
         self._started_at = time.monotonic()
         self._committer.progress_at = self._started_at
         self._has_stalled = False
+
         # Only rank 0 knows whether a commit has failed. The service would keep the files until
         # another one succeeds.
-        is_abandoned = (
-            self._group.rank == 0 and previous is not None and previous.has_ended_uncommitted
-        )
+        is_uncommitted = previous is not None and previous.has_ended_uncommitted
+        is_abandoned = self._group.rank == 0 and is_uncommitted
         has_failed, discards_previous = self._group.maximum(
             [pending.error is not None, is_abandoned]
         )
@@ -420,6 +421,7 @@ class Checkpoints:
             pending.is_final = pending in self._final
             self._committer.expect_no_more_reports(pending)
             return
+
         error = self._group.first(pending.error, str)
         if not pending.is_committed:  # A retry may have succeeded.
             self._committer.record_error(pending, error)
@@ -427,34 +429,39 @@ class Checkpoints:
             self._committer.cancel(pending)
 
     def wait(self, wait: Wait) -> bool:
-        """Wait until all checkpoints have been committed or have failed, and return False if that takes too long."""
+        """Wait until all checkpoints have ended, and return False if that takes too long."""
         while self._newest is not None:
-            pause = self._committer.upload_allowance() if wait is Wait.THROUGH_OUTAGE else 0.0
-            now = time.monotonic()
-            ours = (
-                self.is_writing(),
-                now - self._started_at,
-                self._committer.progress_at + pause - now,
-            )
-            is_writing, age, negated_idle = self._group.maximum(ours)
+            is_writing, age, idle = self._compare_progress(wait)
             if is_writing:
                 self.warn_if_slow()
-            if not is_writing and not self._queue:
-                break
-            if not is_writing:
+                if not schedule.keeps_waiting(
+                    wait, age=age, idle=idle, has_stalled=self._has_stalled
+                ):
+                    self._abandon_wait(wait)
+                    return False
+            elif self._queue:
                 self.conclude_oldest()
-            elif not schedule.keeps_waiting(
-                wait, age=age, idle=-negated_idle, has_stalled=self._has_stalled
-            ):
-                self._has_stalled |= wait is not Wait.BRIEFLY
-                self._warn(
-                    f"checkpoints are delayed, because {self._context.checkpoint_dir} is slow or "
-                    "unresponsive"
-                )
-                return False
+            else:
+                break
             self._committer.wait_for(lambda: not self.is_writing(), _POLL_INTERVAL)
         self._has_stalled = False
         return True
+
+    def _compare_progress(self, wait: Wait) -> tuple[bool, float, float]:
+        """Return whether any rank is writing, and the age and idle time for ``keeps_waiting``."""
+        now = time.monotonic()
+        idle = now - self._committer.progress_at
+        if wait is Wait.THROUGH_OUTAGE:
+            idle -= self._committer.upload_allowance()
+        local = [self.is_writing(), now - self._started_at, -idle]
+        is_writing, age, negated_idle = self._group.maximum(local)
+        return bool(is_writing), age, -negated_idle
+
+    def _abandon_wait(self, wait: Wait) -> None:
+        if wait is not Wait.BRIEFLY:
+            self._has_stalled = True
+        directory = self._context.checkpoint_dir
+        self._warn(f"checkpoints are delayed, because {directory} is slow or unresponsive")
 
     def finish(self) -> bool:
         """Wait for all checkpoints, and return whether the latest one was committed."""
@@ -462,10 +469,10 @@ class Checkpoints:
             return False
         self._committer.mark_verified(self._newest)
         self.wait(Wait.THROUGH_OUTAGE)
-        return bool(self._group.maximum([self._newest.is_committed])[0])
+        return self._group.is_true_on_any(self._newest.is_committed)
 
     def finish_result(self) -> bool:
-        """Wait for the latest checkpoint, which is the job's result unless :meth:`continue_training` follows.
+        """Wait for the latest checkpoint, which is the job's result unless training continues.
 
         If the checkpoint stalls or fails, the ranks return to the script and keep trying in the
         background. Returns False in that case.
@@ -474,7 +481,7 @@ class Checkpoints:
         self._result = result
         self._final[result] = self._queue[result]
         self.wait(Wait.UNTIL_STALLED)
-        if self._group.maximum([result.is_committed])[0] or self._is_unshared(result):
+        if self._group.is_true_on_any(result.is_committed) or self._is_unshared(result):
             del self._final[result]
             if result not in self._queue:
                 self._committer.cancel(result)
@@ -488,7 +495,7 @@ class Checkpoints:
         return False
 
     def _is_unshared(self, result: PendingCheckpoint) -> bool:
-        """Return whether only the lack of a shared directory prevents the commit, which no retry would change."""
+        """Return whether only an unshared directory prevents the commit, so retries are futile."""
         spans_nodes = self._group.size > int(os.environ["LOCAL_WORLD_SIZE"])
         has_saved_before = self._committer.parent is not None or self._announced is not None
         is_stored = result.stage >= Stage.REPORTED
@@ -497,7 +504,7 @@ class Checkpoints:
         is_unshared = False
         with suppress(TimeoutError):
             is_unshared = self._committer.check_unshared().result(schedule.STALL_TIMEOUT)
-        return bool(self._group.maximum([is_unshared])[0])
+        return self._group.is_true_on_any(is_unshared)
 
     def continue_training(self) -> None:
         """Stop treating the checkpoint at the end of the previous loop as the job's result.
@@ -516,9 +523,8 @@ class Checkpoints:
         committer = self._committer
 
         def has_ended() -> bool:
-            return all(
-                pending is None or pending.has_ended for pending in (self._concluded, self._result)
-            )
+            awaited = (self._concluded, self._result)
+            return all(pending.has_ended for pending in awaited if pending is not None)
 
         committer.progress_at = time.monotonic()
         if exit_code == 0 and self._result is not None and not has_ended():
@@ -536,7 +542,7 @@ class Checkpoints:
             self._group.report(f"warning: {warning}")
 
     def _announce(self, event: CheckpointCommitted | CheckpointFailed) -> None:
-        """Publish an outcome on rank 0, which receives the errors of the other ranks in :meth:`conclude_oldest`."""
+        """Publish an outcome on rank 0, which gets all ranks' errors in :meth:`conclude_oldest`."""
         if self._group.rank != 0:
             return
         cause = None
@@ -560,9 +566,10 @@ class Checkpoints:
             result = self._result
             error = None
             if result is not None and not result.is_committed:
-                where = self._context.checkpoint_dir
-                cause = cause or "the storage is unresponsive"
+                if not cause:
+                    cause = "the storage is unresponsive"
                 error = (
-                    f"the final checkpoint (step {result.step}) was not saved to {where}: {cause}"
+                    f"the final checkpoint (step {result.step}) was not saved to "
+                    f"{self._context.checkpoint_dir}: {cause}"
                 )
             agent_channel.send(self._agent, agent_channel.ResultChanged(error))

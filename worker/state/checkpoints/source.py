@@ -52,10 +52,9 @@ class CheckpointSource:
         has_tensors = offset < self.parts[rank].description_offset
         read = functools.partial(self._data.read_unverified, download=has_tensors)
         start = self._starts[rank] + offset
-        for at in range(0, size, _READ_BYTES):
-            call_with_retries(
-                functools.partial(read, start + at, data.data[at : at + _READ_BYTES]), self._path
-            )
+        for position in range(0, size, _READ_BYTES):
+            target = data.data[position : position + _READ_BYTES]
+            call_with_retries(functools.partial(read, start + position, target), self._path)
         return data
 
     def close(self) -> None:

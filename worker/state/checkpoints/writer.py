@@ -1,6 +1,7 @@
-"""Writes this worker's part of a checkpoint: chunks of the serialized state as safetensors files, and the index.
+"""Writes this worker's files of a checkpoint.
 
-Files for an object store are first written to the local disk and then uploaded.
+The files are the index, and chunks of the serialized state in the safetensors format. Files for an
+object store are first written to the local disk and then uploaded.
 """
 
 from __future__ import annotations
@@ -29,6 +30,9 @@ from reknit.checkpoint.tensor_layout import Index, chunk_span
 from reknit.worker.process.cpu_priority import lower_thread_priority
 from reknit.worker.state.snapshots.buffers import Snapshot
 
+T = TypeVar("T")
+R = TypeVar("R")
+
 MAX_THREADS = 4
 # An upload is held in memory, and is repeated as a whole after an error.
 MAX_OBJECT_BYTES = 64 * 1024 * 1024
@@ -41,6 +45,14 @@ _OBJECTS_PER_WRITER = 4 * MAX_THREADS
 class Writer:
     """Writes checkpoint files to a disk.
 
+    Args:
+        worker: A part of each file name, so that two writers never use the same file.
+        job: The name of the job.
+        checkpoint_dir: The directory or URL that contains the checkpoints of all jobs.
+        keep: The number of local copies to keep of checkpoints in an object store.
+        upload_limit: The maximum upload rate in bytes per second; 0 means no limit.
+        threads: The number of files that are written or uploaded at the same time.
+
     Attributes:
         root: The job's checkpoint directory, or its local cache.
         uploads: Sends files to the object store, if the job uses one.
@@ -48,19 +60,19 @@ class Writer:
 
     def __init__(
         self,
-        worker: str,  # It is part of the file names, so that two writers never use the same file.
+        worker: str,
         *,
         job: str,
-        # The directory or URL that contains the checkpoints of all jobs.
         checkpoint_dir: Path | str,
-        keep: int = 3,  # Number of local copies to keep of checkpoints in an object store.
-        upload_limit: float = 0.0,  # In bytes per second; 0 means no limit.
-        # Number of files that are written or uploaded at the same time.
+        keep: int = 3,
+        upload_limit: float = 0.0,
         threads: int = MAX_THREADS,
     ) -> None:
         address = str(checkpoint_dir)
         self.root = local_directory(checkpoint_dir) / job
-        self.uploads = Uploads(address, job, upload_limit, threads) if is_address(address) else None
+        self.uploads: Uploads | None = None
+        if is_address(address):
+            self.uploads = Uploads(address, job, upload_limit, threads)
         self.min_chunk_bytes = _MIN_CHUNK_BYTES
         self._worker = worker
         self._keep = keep
@@ -146,9 +158,8 @@ def flat_files(
     files = {}
     for number in numbers:
         if number == INDEX_NUMBER:
-            files[number] = memoryview(
-                Index(layout=snapshot.layout, script=snapshot.script).encode()
-            )
+            index = Index(layout=snapshot.layout, script=snapshot.script)
+            files[number] = memoryview(index.encode())
         else:
             first, end = chunk_span(snapshot.layout.total, chunk_bytes, number)
             files[number] = snapshot.memory[first - snapshot.first : end - snapshot.first]
@@ -156,7 +167,7 @@ def flat_files(
 
 
 class Uploads:
-    """Uploads checkpoint files to an object store concurrently, with a limit on their combined rate.
+    """Uploads checkpoint files to an object store concurrently, and limits their combined rate.
 
     Args:
         address: The URL that contains the checkpoints of all jobs.
@@ -186,29 +197,26 @@ class Uploads:
             StoreUnreachable: If an upload fails.
         """
 
-        def one(name: str) -> str:
+        def upload(name: str) -> str | None:
             data = (directory / name).read_bytes()
-            if cancelled(self._wait_for(len(data))):
-                return ""
+            delay = self._reserve_bandwidth(len(data))
+            if cancelled(delay):
+                return None
             (self._job / directory.name / name).write_bytes(data)
             return name
 
-        with contextlib.closing(map_concurrently(tuple(files), one, self._threads)) as sent:
+        with contextlib.closing(map_concurrently(tuple(files), upload, self._threads)) as sent:
             yield from filter(None, sent)
 
-    def _wait_for(self, size: int) -> float:
-        """Reserve bandwidth for a file of ``size`` bytes, and return the seconds to wait before uploading it."""
+    def _reserve_bandwidth(self, size: int) -> float:
+        """Schedule an upload of ``size`` bytes, and return the seconds until it may start."""
         if not self._limit:
             return 0.0
         with self._lock:
             now = time.monotonic()
-            at = max(now, self._free_at)
-            self._free_at = at + size / self._limit
-            return at - now
-
-
-T = TypeVar("T")
-R = TypeVar("R")
+            start_time = max(now, self._free_at)
+            self._free_at = start_time + size / self._limit
+            return start_time - now
 
 
 def map_concurrently(
@@ -216,20 +224,22 @@ def map_concurrently(
 ) -> Generator[R, None, None]:
     """Apply ``work`` to the items on several threads and yield the results as they complete.
 
-    Stop at the first error.
+    The first error is raised, and the items that have not been started are skipped.
     """
-    left = deque(items)
-    done = queue.SimpleQueue[R | BaseException]()
+    remaining = deque(items)
+    results = queue.SimpleQueue[R | BaseException]()
 
     def run() -> None:
         lower_thread_priority()
-        with contextlib.suppress(IndexError):
-            while True:
-                item = left.popleft()
-                try:
-                    done.put(work(item))
-                except BaseException as error:  # noqa: BLE001 - the consuming thread raises it
-                    done.put(error)
+        while True:
+            try:
+                item = remaining.popleft()
+            except IndexError:
+                return
+            try:
+                results.put(work(item))
+            except BaseException as error:  # noqa: BLE001 - The consuming thread raises it.
+                results.put(error)
 
     # A thread pool would be joined at interpreter exit, which could hang forever on an unresponsive
     # disk.
@@ -240,11 +250,11 @@ def map_concurrently(
         thread.start()
     try:
         for _ in items:
-            result = done.get()
+            result = results.get()
             if isinstance(result, BaseException):
                 raise result
             yield result
     finally:
-        left.clear()
+        remaining.clear()
         for thread in threads:
             thread.join()

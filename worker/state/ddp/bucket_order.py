@@ -1,4 +1,4 @@
-"""Saves and restores the order of the parameters in the gradient buckets of ``DistributedDataParallel``.
+"""Saves and restores the order of the parameters in DDP's gradient buckets.
 
 DDP rebuilds its buckets once, in the order in which the gradients became ready in its first
 synchronized backward pass. The order in which an all-reduce adds the ranks' values of an element
@@ -23,11 +23,10 @@ from reknit.worker.state.declared.items import Items
 
 from . import bucket_views
 
+# The saved orders of a model that has not rebuilt its buckets. A static graph is halfway after the
+# first of the two backward passes that it needs, and a new instance cannot return to that point.
 _INITIAL = ""
 _HALFWAY = "halfway"
-"""The orders of a model that has not rebuilt its buckets. A static graph is halfway after the first
-of the two backward passes that it needs, and a new instance cannot be brought to that point.
-"""
 
 
 def ddp_models(items: Items) -> dict[str, DistributedDataParallel]:
@@ -40,9 +39,10 @@ def ddp_models(items: Items) -> dict[str, DistributedDataParallel]:
             for name, child in module.named_children():
                 yield from search(f"{path}.{name}", child)
 
-    return dict(
-        found for name, module in sorted(items.modules().items()) for found in search(name, module)
-    )
+    models: dict[str, DistributedDataParallel] = {}
+    for name, module in sorted(items.modules().items()):
+        models.update(search(name, module))
+    return models
 
 
 class BucketOrders:
@@ -86,22 +86,23 @@ class BucketOrders:
         }
 
     def restore(self, saved: Mapping[str, tuple[str, str]], *, early: bool = False) -> None:
-        """Give each model the buckets that :meth:`read` returned, unless the script now configures it differently.
+        """Give each model its saved buckets, unless the script now configures it differently.
 
         Args:
             saved: The result of :meth:`read`.
             early: Whether another call follows. This one then handles only the models that keep
-                their gradients in their buckets, so that the saved gradients need no memory of
-                their own.
+                their gradients in their buckets, so that the saved gradients need no additional
+                memory.
         """
         for path, (model, order) in self._orders(rebuild=False).items():
             if early and not model.gradient_as_bucket_view:
                 continue
             configuration, wanted = saved.get(path, (None, _INITIAL))
-            if wanted in (_INITIAL, order) or configuration != torch_internals.bucket_configuration(
-                model
-            ):
+            if wanted in (_INITIAL, order):
                 continue
+            if configuration != torch_internals.bucket_configuration(model):
+                continue
+
             if wanted != _HALFWAY and bucket_views.set_order(model, wanted):
                 self._final[model] = wanted
             elif not early:
@@ -111,27 +112,30 @@ class BucketOrders:
                 )
 
     def _orders(self, *, rebuild: bool = True) -> dict[str, tuple[DistributedDataParallel, str]]:
-        if self._is_available:
-            try:
-                models = ddp_models(self._items)
-                return {
-                    path: (model, self._order(model, rebuild=rebuild))
-                    for path, model in models.items()
-                }
-            except (AttributeError, KeyError) as error:
-                self._is_available = False
-                self._report(
-                    f"warning: {BUCKET_ORDER.name} failed ({error!r}), so {BUCKET_ORDER.without_it}"
-                )
-        return {}
+        if not self._is_available:
+            return {}
+        try:
+            return {
+                path: (model, self._order(model, rebuild=rebuild))
+                for path, model in ddp_models(self._items).items()
+            }
+        except (AttributeError, KeyError) as error:
+            self._is_available = False
+            self._report(
+                f"warning: {BUCKET_ORDER.name} failed ({error!r}), so {BUCKET_ORDER.without_it}"
+            )
+            return {}
 
     def _order(self, model: DistributedDataParallel, *, rebuild: bool) -> str:
-        if model not in self._final:
-            if rebuild:
-                # DDP does not reveal the order before it has used it. Its next forward pass would
-                # do the same.
-                bucket_views.rebuild(model)
-            if not (order := torch_internals.bucket_order(model)):
-                return _HALFWAY if torch_internals.has_traced_static_graph(model) else _INITIAL
+        if model in self._final:
+            return self._final[model]
+
+        if rebuild:
+            # DDP does not reveal the order before it has used it. Its next forward pass would also
+            # rebuild the buckets.
+            bucket_views.rebuild(model)
+        order = torch_internals.bucket_order(model)
+        if order:
             self._final[model] = order
-        return self._final[model]
+            return order
+        return _HALFWAY if torch_internals.has_traced_static_graph(model) else _INITIAL

@@ -1,4 +1,4 @@
-"""Rebuilds DDP's buckets without giving up the device memory that ``gradient_as_bucket_view`` saves."""
+"""Rebuilds DDP's buckets while keeping the memory savings of ``gradient_as_bucket_view``."""
 
 from __future__ import annotations
 
@@ -14,8 +14,13 @@ from reknit.worker.state.tensors.dtensors import is_dtensor
 
 
 def set_order(model: DistributedDataParallel, order: str) -> bool:
-    """Call ``set_bucket_order``, and leave views of the new buckets into which the gradients can be restored."""
-    with _requesting_views(one for one in _parameters_with_views(model) if one.grad is None):
+    """Rebuild the buckets in a saved order, and return whether that has succeeded.
+
+    Parameters without a gradient receive views of the new buckets, into which the saved gradients
+    can be restored.
+    """
+    parameters = _parameters_with_views(model)
+    with _requesting_views(parameter for parameter in parameters if parameter.grad is None):
         return torch_internals.set_bucket_order(model, order)
 
 
@@ -23,8 +28,8 @@ def rebuild(model: DistributedDataParallel) -> None:
     """Rebuild the buckets if that is due. This function is collective.
 
     DDP does so in a forward pass, usually after ``zero_grad()``. At the end of a step, the
-    gradients would keep the old buckets allocated beside the new ones, so they are moved to the
-    host meanwhile.
+    gradients would keep the old buckets allocated in addition to the new ones, so they are moved to
+    the host meanwhile.
     """
     offloaded = {
         parameter: _OffloadedView(parameter.grad)
@@ -38,7 +43,7 @@ def rebuild(model: DistributedDataParallel) -> None:
 
 
 class _OffloadedView:
-    """The values and the location of a gradient, without a reference that would keep its bucket allocated."""
+    """The values and the location of a gradient, without a strong reference to its bucket."""
 
     def __init__(self, grad: torch.Tensor) -> None:
         self._values = grad.detach().to("cpu", copy=True)
@@ -73,7 +78,7 @@ def _is_part_of_buffer(grad: torch.Tensor) -> bool:
 
 @contextmanager
 def _requesting_views(parameters: Iterable[torch.Tensor]) -> Iterator[None]:
-    """Discard the gradients of the parameters, and let the enclosed rebuild replace them with views of its buckets."""
+    """Discard the parameters' gradients, so that the enclosed rebuild replaces them with views."""
     # DDP replaces only existing gradients. An expanded scalar serves as one, and needs almost no
     # memory.
     placeholders = {

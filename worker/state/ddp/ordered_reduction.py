@@ -1,8 +1,8 @@
-"""A DDP communication hook that sums gradients in rank order, for reduction servers and for bf16 gradients.
+"""A DDP communication hook that sums in rank order, for reduction servers and bf16 gradients.
 
-The sum is computed with torch's collectives or on reduction servers. Both give the same bits, so
-servers can come and go. The hook is slower than DDP's own all-reduce and rounds differently, so it
-is registered only on request.
+The sum is computed with torch's collectives or on reduction servers. The results are bitwise
+identical, so servers can join and leave at any time. The hook is slower than DDP's own all-reduce
+and rounds differently, so it is registered only on request.
 """
 
 # No `from __future__ import annotations`: DDP checks the hook's annotations by identity.
@@ -57,18 +57,19 @@ class HookState:
     servers: "RankServers | None" = None
     reductions: list[_Reduction] = dataclasses.field(default_factory=list)
     on_servers: list[_OnServers] = dataclasses.field(default_factory=list)
+    # The latest collectives. If a gloo thread held the last reference to one, it would need the GIL
+    # to free its tensors. Waiting for the GIL while the interpreter exits aborts the process.
     finished: list[Any] = dataclasses.field(default_factory=list)
-    """The latest collectives. If a gloo thread held the last reference to one, it would need the
-    GIL to free its tensors, and a thread that waits for the GIL while the interpreter exits aborts
-    the process.
-    """
 
     def may_use_servers(self, method: ReductionMethod) -> bool:
-        """Return whether reduction servers are an option for this model with the given value of ``--reduction``."""
+        """Return whether this model may use reduction servers with a value of ``--reduction``."""
         spans_all_ranks = self.group is dist.group.WORLD and self.group.size() > 1
-        # The automatic choice measures TCP, which says nothing about the interconnect that NCCL may
-        # use.
-        return spans_all_ranks and (method == "servers" or (method == "auto" and self.on_cpu))
+        if not spans_all_ranks:
+            return False
+        if method == "auto":
+            # The automatic choice measures TCP, but NCCL may use a faster interconnect.
+            return self.on_cpu
+        return method == "servers"
 
 
 class OrderedHooks:
@@ -95,7 +96,7 @@ class OrderedHooks:
         return [state for state in self.states.values() if state.may_use_servers(self._method)]
 
     def use(self, servers: "RankServers | None") -> None:
-        """Let the eligible hooks use reduction servers, including those that are registered later."""
+        """Let the eligible hooks use reduction servers, including hooks registered later."""
         self._servers = servers
         for state in self.eligible_for_servers():
             state.servers = servers
@@ -115,10 +116,15 @@ def _install(name: str, model: DistributedDataParallel, *, compress: bool) -> Ho
             "gradients do not support",
             hint=_OPT_OUT,
         )
+
     trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
-    size = sum(p.numel() * _sent_dtype(p.dtype, compress=compress).itemsize for p in trained)
+    gradient_bytes = sum(
+        parameter.numel() * _sent_dtype(parameter.dtype, compress=compress).itemsize
+        for parameter in trained
+    )
+    on_cpu = all(parameter.is_cpu for parameter in trained)
     state = HookState(
-        model.process_group, compress, size, on_cpu=all(parameter.is_cpu for parameter in trained)
+        model.process_group, compress=compress, gradient_bytes=gradient_bytes, on_cpu=on_cpu
     )
     try:
         model.register_comm_hook(state, ordered_all_reduce)
@@ -132,13 +138,16 @@ def _install(name: str, model: DistributedDataParallel, *, compress: bool) -> Ho
 
 
 def _sent_dtype(dtype: torch.dtype, *, compress: bool) -> torch.dtype:
-    return torch.bfloat16 if compress and dtype == torch.float32 else dtype
+    if compress and dtype == torch.float32:
+        return torch.bfloat16
+    return dtype
 
 
 def ordered_all_reduce(
-    state: HookState, bucket: dist.GradBucket
-) -> torch.futures.Future[torch.Tensor]:  # type: ignore[name-defined]
-    """DDP communication hook that averages a gradient bucket, summing the ranks' values in rank order.
+    state: HookState,
+    bucket: dist.GradBucket,  # type: ignore[name-defined]
+) -> torch.futures.Future[torch.Tensor]:
+    """Average a gradient bucket, summing the ranks' values in rank order.
 
     Each call starts the reduction of one bucket and advances that of the previous one, so both
     overlap with the backward pass. All collectives are issued from this function and never from a
@@ -147,17 +156,20 @@ def ordered_all_reduce(
     if bucket.index() == 0:  # An exception may have interrupted the previous backward pass.
         state.reductions.clear()
         state.on_servers.clear()
+
     flat = bucket.buffer().div_(state.group.size())
     result: torch.futures.Future[torch.Tensor] = torch.futures.Future()
-    if flat.is_sparse:  # A sparse gradient has a bucket of its own, so its order does not change.
+    if flat.is_sparse:  # A sparse gradient has a separate bucket, so its order does not change.
         dist.all_reduce(flat, group=state.group)
         result.set_result(flat)
     else:
         values = flat.to(_sent_dtype(flat.dtype, compress=state.compress))
-        if state.servers is not None and (started := state.servers.start(values)) is not None:
+        started = None if state.servers is None else state.servers.start(values)
+        if started is not None:
             state.on_servers.append(_OnServers(flat, started, result))
         else:
             _start_collectives(state, flat, values, result)
+
     if bucket.is_last():
         _finish_on_servers(state)
         _finish_collectives(state)
@@ -167,12 +179,14 @@ def ordered_all_reduce(
 def _finish_on_servers(state: HookState) -> None:
     if state.servers is None or not state.on_servers:
         return
-    state.servers.finish([one.sum for one in state.on_servers])
-    for one in state.on_servers:
-        if one.sum.missing:
-            _start_collectives(state, one.bucket, one.sum.values.to(one.bucket.device), one.result)
+    state.servers.finish([pending.sum for pending in state.on_servers])
+    for pending in state.on_servers:
+        if pending.sum.missing:
+            values = pending.sum.values.to(pending.bucket.device)
+            _start_collectives(state, pending.bucket, values, pending.result)
         else:
-            one.result.set_result(one.bucket.copy_(one.sum.total))
+            pending.bucket.copy_(pending.sum.total)
+            pending.result.set_result(pending.bucket)
     state.on_servers.clear()
 
 
@@ -182,15 +196,17 @@ def _start_collectives(
     values: torch.Tensor,
     result: torch.futures.Future[torch.Tensor],
 ) -> None:
-    """Start to reduce ``values``, which are the bucket in the dtype that is sent, and advance the previous bucket."""
+    """Start to reduce a bucket, and advance the previous one.
+
+    ``values`` contains the bucket in the dtype that is sent.
+    """
     size = state.group.size()
     if state.reductions:
         _sum_and_gather(state.reductions[-1], state.group)
-    padded = (
-        torch.nn.functional.pad(values, (0, -values.numel() % size))
-        if values.numel() % size
-        else values
-    )
+
+    padded = values
+    if remainder := values.numel() % size:
+        padded = torch.nn.functional.pad(values, (0, size - remainder))
     slices = torch.empty_like(padded)
     work = dist.all_to_all_single(slices, padded, group=state.group, async_op=True)
     state.reductions.append(_Reduction(bucket, padded, slices.view(size, -1), work, result))
@@ -218,6 +234,5 @@ def _sum_and_gather(reduction: _Reduction, group: dist.ProcessGroup) -> None:
     for addend in reduction.slices[1:]:
         total += addend
     reduction.slices = total.new_empty(0)
-    reduction.work = dist.all_gather(
-        list(reduction.padded.view(group.size(), -1)), total, group=group, async_op=True
-    )
+    outputs = list(reduction.padded.view(group.size(), -1))
+    reduction.work = dist.all_gather(outputs, total, group=group, async_op=True)

@@ -35,7 +35,7 @@ _DTYPES: dict[torch.dtype, Dtype] = {
 _CHUNK_TIMEOUT = 10.0
 """Seconds to wait for the next sum.
 
-A rank that freezes during its upload would otherwise block the others unseen.
+A rank that freezes during its upload would otherwise block all ranks without being detected.
 """
 
 
@@ -74,14 +74,13 @@ class RankServers:
 
     @property
     def is_outdated(self) -> bool:
-        """Whether this rank's connections to servers have changed, so that the ranks should call `agree`."""
+        """Whether this rank's connections to servers have changed, so that `agree` is due."""
         return self._exchange.is_outdated
 
     def agree(self, failed: frozenset[str] = frozenset()) -> frozenset[str]:
-        """Agree on the servers to use from now on, and return those that have failed for any rank."""
-        return self._exchange.agree(
-            range(self._group.rank, self._group.rank + 1), self._workload, failed
-        )
+        """Agree on the servers to use from now on, and return those that failed for any rank."""
+        slots = range(self._group.rank, self._group.rank + 1)
+        return self._exchange.agree(slots, self._workload, failed)
 
     def start(self, bucket: torch.Tensor) -> ServerSum | None:
         """Start to add a bucket, or return None if the ranks must add it themselves."""
@@ -98,34 +97,48 @@ class RankServers:
 
         Afterward, chunks are missing only if no server is left.
         """
-        # If a rank hangs, the others wait in this collective. There the hang detection and torch's
-        # timeout see them.
+        # If a rank hangs, the remaining ranks wait in this collective, where the hang detection and
+        # torch's timeout apply.
         self._group.maximum([0.0])
         failed = frozenset[str]()
-        while transfers := [(one, one.transfer) for one in sums if one.transfer is not None]:
-            for _, transfer in transfers:
-                for chunk in transfer.chunks:
-                    transfer.wait(chunk, _CHUNK_TIMEOUT)
-            failed = failed.union(*(transfer.failed for _, transfer in transfers))
+        while any(pending.transfer is not None for pending in sums):
+            failed |= _wait_for_transfers(sums)
             if not self._exchange.confirm(failed, self._workload):
                 failed = self.agree(failed)
-            for one, transfer in transfers:
-                one.missing = transfer.chunks_of(failed)
-                one.transfer = None
-                if one.missing and self._exchange.shares:
-                    self._upload(one)
+            for pending in sums:
+                self._retry_failed_chunks(pending, failed)
 
-    def _upload(self, one: ServerSum) -> None:
-        one.transfer = self._exchange.start(
-            one.missing, Blocks(1, self._group.size), _bytes_of(one.total)
-        )
-        values = _bytes_of(one.values)
-        for chunk in one.missing:
-            one.transfer.upload(chunk, [values[chunk.start : chunk.end]])
+    def _retry_failed_chunks(self, pending: ServerSum, failed: frozenset[str]) -> None:
+        if pending.transfer is None:
+            return
+        pending.missing = pending.transfer.chunks_of(failed)
+        pending.transfer = None
+        if pending.missing and self._exchange.shares:
+            self._upload(pending)
+
+    def _upload(self, pending: ServerSum) -> None:
+        blocks = Blocks(1, self._group.size)
+        pending.transfer = self._exchange.start(pending.missing, blocks, _bytes_of(pending.total))
+        values = _bytes_of(pending.values)
+        for chunk in pending.missing:
+            pending.transfer.upload(chunk, [values[chunk.start : chunk.end]])
 
     def _report(self, event: ReductionSelected) -> None:
         with suppress(OSError):
             agent_channel.send(self._agent, agent_channel.ServersSelected(event))
+
+
+def _wait_for_transfers(sums: Sequence[ServerSum]) -> set[str]:
+    """Wait for all chunks in transit, and return the servers that have failed for this rank."""
+    transfers = [pending.transfer for pending in sums if pending.transfer is not None]
+    for transfer in transfers:
+        for chunk in transfer.chunks:
+            transfer.wait(chunk, _CHUNK_TIMEOUT)
+
+    failed: set[str] = set()
+    for transfer in transfers:
+        failed.update(transfer.failed)
+    return failed
 
 
 def _bytes_of(tensor: torch.Tensor) -> Buffer:

@@ -6,7 +6,7 @@ Nothing in this module communicates.
 from __future__ import annotations
 
 import weakref
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import torch
@@ -42,7 +42,7 @@ class FiniteCheck:
         self.tolerated: dict[str, int] = {}
 
     def resume(self, saved: Description) -> None:
-        """Continue with what a saved state tolerated, because a buffer may be finite only at times."""
+        """Keep tolerating what a saved state did, because a buffer may be finite only at times."""
         self._saved = saved
         self.tolerated = dict(saved.tolerated)
 
@@ -51,25 +51,22 @@ class FiniteCheck:
 
         After a resize, they can be in the shard of another rank.
         """
-        found, _ = self._measure(items)
+        measured, _ = self._measure(items)
         if self._saved is not None:
-            self._checked.update(found)
+            self._checked.update(measured)
         if self._saved is None or self._saved.is_finite:
-            self.tolerated |= {
-                name: level
-                for name, level in found.items()
-                if level > self.tolerated.get(name, Level.FINITE)
-            }
+            for name, level in measured.items():
+                if level > self.tolerated.get(name, Level.FINITE):
+                    self.tolerated[name] = level
         self._saved = None
 
     def find_suspect(self, items: Items) -> str | None:
         """Return the name of the first suspect tensor on this rank, if there is one."""
-        found, buffers = self._measure(items)
-        self.tolerated = rules.tolerate_new(
-            self.tolerated, found, found.keys() - self._checked, buffers
-        )
-        self._checked.update(found)
-        return rules.first_suspect(found, self.tolerated, buffers)
+        measured, buffers = self._measure(items)
+        new = measured.keys() - self._checked
+        self.tolerated = rules.tolerate_new(self.tolerated, measured, new, buffers)
+        self._checked.update(measured)
+        return rules.first_suspect(measured, self.tolerated, buffers)
 
     def _parameters(self, path: str, module: nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
         """Yield the parameters that this rank owns.
@@ -83,43 +80,55 @@ class FiniteCheck:
             yield name, self._sharded.get(name, parameter)
 
     def _measure(self, items: Items) -> tuple[dict[str, Level], set[str]]:
-        """Return the level of each tensor, and the names of the buffers that are not statistics of a normalization."""
+        """Return each tensor's level, and the names of all buffers except running statistics."""
         modules = _modules(items)
-        named = [
-            entry for path, module in modules.items() for entry in self._parameters(path, module)
-        ]
+        named: list[tuple[str, torch.Tensor]] = []
+        for path, module in modules.items():
+            named += self._parameters(path, module)
         for name, item in items.values.items():
             named += _optimizer_tensors(name, items.stand_in(item))
+
         buffers: set[str] = set()
         for path, module in modules.items():
             for prefix, layer in module.named_modules(prefix=path):
-                own = dict(layer.named_buffers(prefix, recurse=False))
-                named += own.items()
+                layer_buffers = dict(layer.named_buffers(prefix, recurse=False))
+                named += layer_buffers.items()
                 if not vars(layer).get("track_running_stats"):
-                    buffers.update(own)
-        shards = {}
-        seen = set()
-        for name, tensor in named:
-            is_partitioned = _deepspeed_compat.is_partitioned(tensor)
-            owned = _deepspeed_compat.local_weights(tensor) if is_partitioned else tensor
-            if id(tensor) not in seen and (shard := levels.readable_shard(owned)) is not None:
-                seen.add(id(tensor))
-                shards[name] = shard
-        return dict(zip(shards, levels.measure(list(shards.values())), strict=True)), buffers
+                    buffers.update(layer_buffers)
+
+        shards = _local_shards(named)
+        measured = levels.measure(list(shards.values()))
+        return dict(zip(shards, measured, strict=True)), buffers
+
+
+def _local_shards(named: Iterable[tuple[str, torch.Tensor]]) -> dict[str, torch.Tensor]:
+    """Return this rank's data of each readable tensor, under the first name of that tensor."""
+    shards = {}
+    seen = set()
+    for name, tensor in named:
+        if id(tensor) in seen:
+            continue
+        is_partitioned = _deepspeed_compat.is_partitioned(tensor)
+        owned = _deepspeed_compat.local_weights(tensor) if is_partitioned else tensor
+        shard = levels.readable_shard(owned)
+        if shard is not None:
+            seen.add(id(tensor))
+            shards[name] = shard
+    return shards
 
 
 def _modules(items: Items) -> dict[str, nn.Module]:
-    found = {}
+    modules = {}
     for name, item in items.values.items():
         if isinstance(item, nn.Module):
-            found[name] = item
+            modules[name] = item
         elif isinstance(item, HeldModules):
-            found |= item.modules()
-    return found
+            modules |= item.modules()
+    return modules
 
 
 def _optimizer_tensors(name: str, item: Any) -> Iterator[tuple[str, torch.Tensor]]:
-    """Yield the parameters and the state of an optimizer or of an engine's optimizer, and nothing for other items."""
+    """Yield the parameters and the state of an optimizer or engine, and nothing for other items."""
     if isinstance(item, deepspeed_items.EngineState):
         state = item.optimizer_state()
         parameters = list(state)

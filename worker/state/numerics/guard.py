@@ -124,8 +124,14 @@ class NumericalGuard:
             self._judge_finite(step)
 
     def conclude_replay(self, step: int | None = None) -> None:
-        """Report a transient fault if the replay has passed ``step``, or in any case if the script has ended."""
-        if self.replay is not None and (step is None or step >= self.replay.step):
+        """Report a transient fault if the replay has reached the step of the fault without it.
+
+        Args:
+            step: The latest step that has passed the checks, or None if the script has ended.
+        """
+        if self.replay is None:
+            return
+        if step is None or step >= self.replay.step:
             self._send("transient", self.replay)
             self.replay = None
             self._stop_tracing()
@@ -140,11 +146,9 @@ class NumericalGuard:
         Since that may be harmless, it counts once per snapshot.
         """
         loss = recorder.latest().get("loss")
-        return (
-            loss is not None
-            and not math.isfinite(loss.value)
-            and self._checked_after != self.good_step
-        )
+        if loss is None or math.isfinite(loss.value):
+            return False
+        return self._checked_after != self.good_step
 
     def check(self, step: int) -> None:
         """Check for non-finite values between two snapshots."""
@@ -153,12 +157,12 @@ class NumericalGuard:
         self._suspect = self._finite.find_suspect(self._items)
         self._judge_finite(step)
 
-    def read(self, known: Mapping[Any, int]) -> None:
-        """Read the live tensors for :meth:`judge`, reusing the ``known`` checksums by each tensor's identity."""
+    def read(self, cached_checksums: Mapping[Any, int]) -> None:
+        """Read the live tensors for :meth:`judge`, reusing checksums by each tensor's identity."""
         self._ensure_baseline()
         self._suspect = self._finite.find_suspect(self._items)
         if self._compares_replicas:
-            self._replicas.read(self._items, known)
+            self._replicas.read(self._items, cached_checksums)
 
     def judge(self, step: int) -> None:
         """Decide whether the state that all ranks have read may be saved."""
@@ -167,15 +171,22 @@ class NumericalGuard:
             self._judge_replicas(step)
 
     def judge_alone(self, step: int) -> None:
-        """Report the non-finite values that this rank has read, where the ranks cannot communicate."""
+        """Report the non-finite values that this rank has read, without any collective."""
         self._confirm_reads()
         self.conclude_replay(step - 1)
-        if self._suspect is not None:
-            skip_steps = (step, step) if self._tracer is not None and self.can_skip_steps else None
-            fault = NumericalFault(
-                "non-finite", step, self.good_step, self._suspect, skip_steps=skip_steps
-            )
-            self._report(fault, on_all_ranks=False)
+        if self._suspect is None:
+            return
+        skip_steps = self._steps_to_skip(step)
+        fault = NumericalFault(
+            "non-finite", step, self.good_step, self._suspect, skip_steps=skip_steps
+        )
+        self._report(fault, on_all_ranks=False)
+
+    def _steps_to_skip(self, step: int) -> tuple[int, int] | None:
+        """Return the range to suggest for ``--skip-steps``, if a replay has found the step."""
+        if self._tracer is None or not self.can_skip_steps:
+            return None
+        return step, step
 
     def _ensure_baseline(self) -> None:
         if not self._has_baseline:
@@ -194,29 +205,28 @@ class NumericalGuard:
             self._tracer.step_completed(step, is_state_good=self._is_finite)
         if self._is_finite:
             return
-        self._report(self._with_origin(NumericalFault("non-finite", step, self.good_step, tensor)))
+        fault = NumericalFault("non-finite", step, self.good_step, tensor)
+        self._report(self._with_origin(fault))
 
     def _with_origin(self, fault: NumericalFault) -> NumericalFault:
         if self._tracer is None:
             return fault
         evidence = self._group.all_gather(self._tracer.evidence, rules.Evidence | None)
         step, rank = rules.find_origin(evidence, fault.step)
+        samples = () if rank is None else evidence[rank].samples
         return msgspec.structs.replace(
-            fault,
-            step=step,
-            rank=rank,
-            samples=() if rank is None else evidence[rank].samples,
-            skip_steps=(step, step) if self.can_skip_steps else None,
+            fault, step=step, rank=rank, samples=samples, skip_steps=self._steps_to_skip(step)
         )
 
     def _judge_replicas(self, step: int) -> None:
         self._confirm_reads()
-        if (found := self._replicas.compare()) is not None:
-            self._report(
-                NumericalFault(
-                    "replicas-differ", step, self.good_step, found.tensor, rank=found.rank
-                )
-            )
+        difference = self._replicas.compare()
+        if difference is None:
+            return
+        fault = NumericalFault(
+            "replicas-differ", step, self.good_step, difference.tensor, rank=difference.rank
+        )
+        self._report(fault)
 
     def _report(self, fault: NumericalFault, *, on_all_ranks: bool = True) -> None:
         has_recurred = self.replay is not None and self.replay.kind == fault.kind
@@ -230,13 +240,16 @@ class NumericalGuard:
             self.replay = None
             self._send("recurred", fault)
             return
+
         for stream in (sys.stdout, sys.stderr):
             # The script may have replaced or closed it.
             with suppress(AttributeError, OSError, ValueError):
                 stream.flush()
         if on_all_ranks:
             self._before_rollback()
-        self._send("recurred" if has_recurred else "detected", fault)
+        outcome: FaultOutcome = "recurred" if has_recurred else "detected"
+        self._send(outcome, fault)
+
         # The agent kills this rank. An exception would let the script save the suspect state
         # itself.
         while True:

@@ -20,7 +20,7 @@ _TENSORS_PER_DOWNLOAD = 256  # Each pending result occupies a block of the devic
 
 
 def readable_shard(tensor: torch.Tensor | None) -> torch.Tensor | None:
-    """Return the part of a tensor that this rank holds, or None unless it has dense data in memory."""
+    """Return this rank's part of a tensor, or None unless it has dense data in memory."""
     if tensor is None or torch.nn.parameter.is_lazy(tensor):
         return None
     shard = local(tensor)
@@ -54,25 +54,35 @@ def measure(tensors: Sequence[torch.Tensor]) -> list[Level]:
 
 def worst(tensors: Iterable[torch.Tensor | None]) -> Level:
     """Return the highest level among this rank's parts of some tensors, which may be sparse."""
-    dense = (
-        one.coalesce().values() if one.is_sparse else one for one in tensors if one is not None
-    )
-    return max(
-        measure([shard for shard in map(readable_shard, dense) if shard is not None]),
-        default=Level.FINITE,
-    )
+    shards = []
+    for tensor in tensors:
+        if tensor is None:
+            continue
+        dense = tensor.coalesce().values() if tensor.is_sparse else tensor
+        shard = readable_shard(dense)
+        if shard is not None:
+            shards.append(shard)
+    return max(measure(shards), default=Level.FINITE)
+
+
+def are_finite(tensors: Iterable[torch.Tensor | None]) -> bool:
+    """Return whether this rank's parts of some tensors contain neither NaN nor an infinity."""
+    return worst(tensors) is Level.FINITE
 
 
 def _can_be_non_finite(tensor: torch.Tensor) -> bool:
-    is_inexact = tensor.is_floating_point() or tensor.is_complex()
-    return is_inexact and tensor.numel() > 0 and tensor.dtype != torch.float4_e2m1fn_x2
+    if tensor.numel() == 0 or tensor.dtype == torch.float4_e2m1fn_x2:
+        return False
+    return tensor.is_floating_point() or tensor.is_complex()
 
 
 def _as_real(tensor: torch.Tensor) -> torch.Tensor:
     plain = tensor.detach()
     if not plain.is_complex():
         return plain
-    return torch.view_as_real(plain.conj() if plain.is_conj() else plain)
+    if plain.is_conj():
+        plain = plain.conj()  # `view_as_real` rejects a conjugate view.
+    return torch.view_as_real(plain)
 
 
 def _largest_magnitude(tensor: torch.Tensor) -> torch.Tensor:
@@ -83,9 +93,11 @@ def _largest_magnitude(tensor: torch.Tensor) -> torch.Tensor:
 def _reduce(
     tensors: dict[int, torch.Tensor], reduction: Callable[[torch.Tensor], torch.Tensor]
 ) -> dict[int, float]:
+    """Reduce each tensor to a number, with one synchronization for each device."""
     by_kind = collections.defaultdict(list)
     for index, tensor in tensors.items():
         by_kind[tensor.device, tensor.dtype].append(index)
+
     downloads = Downloads()
     results = []
     for indices in by_kind.values():
@@ -99,11 +111,11 @@ def _reduce(
                 )
             results.append((batch, downloads.start(values)))
     downloads.wait()
-    return {
-        index: value
-        for batch, values in results
-        for index, value in zip(batch, values.tolist(), strict=True)
-    }
+
+    reduced: dict[int, float] = {}
+    for batch, values in results:
+        reduced.update(zip(batch, values.tolist(), strict=True))
+    return reduced
 
 
 def _stack(scalars: list[torch.Tensor]) -> torch.Tensor:

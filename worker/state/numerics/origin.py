@@ -1,4 +1,4 @@
-"""Observes a rank's batches, loss and local gradients during a replay, to find where non-finite values originate."""
+"""Observes the batches, loss and gradients in a replay, to find the origin of non-finite values."""
 
 from __future__ import annotations
 
@@ -13,24 +13,19 @@ from reknit.worker.state.declared.items import Items, nested_tensors
 from reknit.worker.state.tensors.dtensors import is_dtensor
 
 from . import levels
-from .rules import Evidence, Level
+from .rules import Evidence
 
 _MAX_SAMPLES = 1024
 
 
 def has_non_finite_gradients(items: Items) -> bool:
-    """Return whether a gradient that a declared optimizer would apply contains NaN or an infinity on this rank."""
-    optimizers = [item for item in items.values.values() if isinstance(item, torch.optim.Optimizer)]
-    groups = [
-        group
-        for optimizer in optimizers
-        if items.stand_in(optimizer) is optimizer
-        for group in optimizer.param_groups
-    ]
-    return (
-        levels.worst(parameter.grad for group in groups for parameter in group["params"])
-        is not Level.FINITE
-    )
+    """Return whether a declared optimizer would apply a non-finite gradient on this rank."""
+    gradients = []
+    for item in items.values.values():
+        if isinstance(item, torch.optim.Optimizer) and items.stand_in(item) is item:
+            for group in item.param_groups:
+                gradients += [parameter.grad for parameter in group["params"]]
+    return not levels.are_finite(gradients)
 
 
 class OriginTracer:
@@ -39,7 +34,7 @@ class OriginTracer:
     Its hooks only read the gradients, and :meth:`close` removes them.
 
     Attributes:
-        evidence: That of the earliest step whose non-finite values can still reach the weights.
+        evidence: The evidence of the earliest step whose values can still reach the weights.
     """
 
     def __init__(self, items: Items) -> None:
@@ -52,12 +47,15 @@ class OriginTracer:
     def watch(self) -> None:
         """Observe the logged loss, and the gradients before DDP reduces them.
 
-        FSDP2 does not expose its local ones.
+        FSDP2 does not expose its local gradients.
         """
 
         @unserializable_hook  # type: ignore[untyped-decorator]
         def record(gradient: torch.Tensor | None) -> None:
-            if torch.compiler.is_compiling() or (shard := levels.readable_shard(gradient)) is None:
+            if torch.compiler.is_compiling():
+                return
+            shard = levels.readable_shard(gradient)
+            if shard is None:
                 return
             is_captured = shard.is_cuda and torch.cuda.is_current_stream_capturing()
             if shard.is_floating_point() and not is_captured:
@@ -65,16 +63,13 @@ class OriginTracer:
 
         recorder.on_loss = self._record_loss
         for parameter in self._items.parameters():
-            is_observable = (
-                not is_dtensor(parameter) and levels.readable_shard(parameter) is not None
-            )
-            if parameter.requires_grad and is_observable and parameter not in self._hooks:
+            if parameter not in self._hooks and _has_observable_gradient(parameter):
                 self._hooks[parameter] = parameter.register_hook(record)
 
     def record_batch(self, batch: object, samples: Sequence[int]) -> None:
         """Examine one of the batches of the current step."""
         self._samples += samples
-        if levels.worst(tensor for _, tensor in nested_tensors(batch, "batch")) is not Level.FINITE:
+        if not levels.are_finite(tensor for _, tensor in nested_tensors(batch, "batch")):
             self._has_bad_batch = True
             self._bad_samples += samples
 
@@ -83,20 +78,12 @@ class OriginTracer:
 
         It is dropped if a scaler or the script has discarded the non-finite values.
         """
-        local_gradients = (
-            levels.worst(self._gradient_sums) is not Level.FINITE if self._gradient_sums else None
-        )
-        is_accumulated = has_non_finite_gradients(self._items)
-        # A script may mask the missing values in its batches.
-        is_batch_suspect = self._has_bad_batch and (local_gradients is None or not is_state_good)
-        if self.evidence is None and (
-            local_gradients or is_accumulated or is_batch_suspect or self._has_bad_loss
-        ):
-            samples = tuple((self._bad_samples or self._samples)[:_MAX_SAMPLES])
-            self.evidence = Evidence(
-                step, local_gradients, self._has_bad_batch, self._has_bad_loss, samples
+        has_bad_gradients = has_non_finite_gradients(self._items)
+        if self.evidence is None:
+            self.evidence = self._examine(
+                step, is_state_good=is_state_good, has_bad_gradients=has_bad_gradients
             )
-        if is_state_good and not is_accumulated and not self._items.has_unreduced_gradients():
+        if is_state_good and not has_bad_gradients and not self._items.has_unreduced_gradients():
             self.evidence = None
         self._start_step()
 
@@ -104,7 +91,32 @@ class OriginTracer:
         """Stop observing."""
         recorder.on_loss = None
         while self._hooks:
-            self._hooks.popitem()[1].remove()
+            _, handle = self._hooks.popitem()
+            handle.remove()
+
+    def _examine(
+        self, step: int, *, is_state_good: bool, has_bad_gradients: bool
+    ) -> Evidence | None:
+        """Return the evidence of the current step, or None if none of its values is suspect."""
+        has_bad_local_gradients = None
+        if self._gradient_sums:
+            has_bad_local_gradients = not levels.are_finite(self._gradient_sums)
+
+        # A script may mask the missing values in its batches.
+        may_be_masked = is_state_good and has_bad_local_gradients is not None
+        is_batch_suspect = self._has_bad_batch and not may_be_masked
+        has_bad_results = has_bad_local_gradients or has_bad_gradients or self._has_bad_loss
+        if not (has_bad_results or is_batch_suspect):
+            return None
+
+        samples = self._bad_samples or self._samples
+        return Evidence(
+            step,
+            local_gradients=has_bad_local_gradients,
+            batch=self._has_bad_batch,
+            loss=self._has_bad_loss,
+            samples=tuple(samples[:_MAX_SAMPLES]),
+        )
 
     def _start_step(self) -> None:
         self._gradient_sums.clear()
@@ -114,4 +126,11 @@ class OriginTracer:
         self._has_bad_loss = False
 
     def _record_loss(self, loss: float) -> None:
-        self._has_bad_loss |= not math.isfinite(loss)
+        if not math.isfinite(loss):
+            self._has_bad_loss = True
+
+
+def _has_observable_gradient(parameter: torch.Tensor) -> bool:
+    if not parameter.requires_grad or is_dtensor(parameter):
+        return False
+    return levels.readable_shard(parameter) is not None

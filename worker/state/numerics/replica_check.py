@@ -23,14 +23,14 @@ _DIGEST_MASK = (1 << 40) - 1  # The sum over all ranks and models must fit into 
 
 
 class Difference(NamedTuple):
-    """The first parameter that differs, and the rank that differs from an agreeing majority, if there is one."""
+    """The first parameter that differs between the replicas of a model."""
 
     tensor: str
-    rank: int | None
+    rank: int | None  # The rank that differs from an agreeing majority, if there is one.
 
 
 class ReplicaCheck:
-    """Compares the replicas of the DDP models of one training, each within its own process group."""
+    """Compares the replicas of each DDP model of one training within its process group."""
 
     def __init__(self, group: Group) -> None:
         self._group = group
@@ -44,22 +44,15 @@ class ReplicaCheck:
         self.read(items, {})
         self._previous = self._current
 
-    def read(self, items: Items, known: Mapping[Any, int]) -> None:
-        """Read this rank's replicas for :meth:`compare`, reusing the ``known`` checksums by each tensor's identity."""
+    def read(self, items: Items, cached_checksums: Mapping[Any, int]) -> None:
+        """Read this rank's replicas for :meth:`compare`, reusing checksums by tensor identity."""
         self._current = {}
         for path, model in ddp_models(items).items():
             ranks = _ranks(model)
             if path in self._unequal or len(ranks) < 2:
                 continue
-            shards = _replicated_parameters(model)
-            computed = iter(
-                checksums([shard for shard in shards.values() if identity(shard) not in known])
-            )
-            values = [
-                known[key] if key in known else next(computed)
-                for key in map(identity, shards.values())
-            ]
-            self._checksums[path] = dict(zip(shards, values, strict=True))
+            self._checksums[path] = _checksums_of(_replicated_parameters(model), cached_checksums)
+            values = list(self._checksums[path].values())
             digest = xxhash.xxh3_64_intdigest(repr(values).encode()) & _DIGEST_MASK
             self._current[path] = Replica(min(ranks), len(ranks), digest)
 
@@ -73,22 +66,35 @@ class ReplicaCheck:
         self._previous = self._current
         if not group.total(rules.imbalance(self._current.values(), group.rank)):
             return None
+
         before = rules.find_divergences(group.all_gather(previous, dict[str, Replica]))
         now = rules.find_divergences(group.all_gather(self._current, dict[str, Replica]))
         self._unequal.update(
             path for path, replica in self._current.items() if (path, replica.first_rank) in before
         )
-        found = next((divergence for key, divergence in now.items() if key not in before), None)
-        if found is None:
-            return None
-        ours = self._checksums.get(found.model, {})
-        reference = group.broadcast(ours, dict[str, int], source=found.reference_rank)
-        name = next(
-            (name for name, checksum in ours.items() if reference.get(name) != checksum),
-            "parameters",
-        )
-        name = group.broadcast(name, str, source=found.rank)
-        return Difference(f"{found.model}.module.{name}", found.rank if found.is_outvoted else None)
+        for key, divergence in now.items():
+            if key not in before:
+                return self._locate(divergence)
+        return None
+
+    def _locate(self, divergence: rules.Divergence) -> Difference:
+        """Find the first parameter in which two replicas differ. This is collective."""
+        local = self._checksums.get(divergence.model, {})
+        reference = self._group.broadcast(local, dict[str, int], source=divergence.reference_rank)
+        differing = [name for name, checksum in local.items() if reference.get(name) != checksum]
+        name = differing[0] if differing else "parameters"
+        name = self._group.broadcast(name, str, source=divergence.rank)
+        rank = divergence.rank if divergence.is_outvoted else None
+        return Difference(f"{divergence.model}.module.{name}", rank)
+
+
+def _checksums_of(shards: Mapping[str, torch.Tensor], cached: Mapping[Any, int]) -> dict[str, int]:
+    """Return the checksum of each shard by name, and compute only those that are not cached."""
+    keys = {name: identity(shard) for name, shard in shards.items()}
+    missing = {key: shards[name] for name, key in keys.items() if key not in cached}
+    by_key = dict(cached)
+    by_key.update(zip(missing, checksums(list(missing.values())), strict=True))
+    return {name: by_key[key] for name, key in keys.items()}
 
 
 def _ranks(model: DistributedDataParallel) -> list[int]:
@@ -99,9 +105,11 @@ def _ranks(model: DistributedDataParallel) -> list[int]:
 
 
 def _replicated_parameters(model: DistributedDataParallel) -> dict[str, torch.Tensor]:
-    return {
-        name: shard
-        for name, parameter in model.module.named_parameters()
-        if name not in model.parameters_to_ignore
-        and (shard := levels.readable_shard(parameter)) is not None
-    }
+    shards = {}
+    for name, parameter in model.module.named_parameters():
+        if name in model.parameters_to_ignore:
+            continue
+        shard = levels.readable_shard(parameter)
+        if shard is not None:
+            shards[name] = shard
+    return shards

@@ -78,46 +78,60 @@ def first_suspect(
     Masks and extrema in buffers may become infinite.
     """
     for name, level in levels.items():
-        if level > tolerated.get(name, Level.INFINITE if name in buffers else Level.FINITE):
+        default = Level.INFINITE if name in buffers else Level.FINITE
+        if level > tolerated.get(name, default):
             return name
     return None
 
 
 def imbalance(replicas: Collection[Replica], rank: int) -> int:
-    """Return a rank's term of a sum over all ranks that is zero if the replicas in each process group are equal."""
-    return sum(
-        one.digest * (1 - one.group_size if rank == one.first_rank else 1) for one in replicas
-    )
+    """Return a rank's term of a sum over all ranks that is zero if all replicas are equal.
+
+    The first rank of each process group subtracts its digest once for each other member.
+    """
+    total = 0
+    for replica in replicas:
+        if rank == replica.first_rank:
+            total -= replica.digest * (replica.group_size - 1)
+        else:
+            total += replica.digest
+    return total
 
 
 def find_divergences(
     replicas: Sequence[Mapping[str, Replica]],
 ) -> dict[tuple[str, int], Divergence]:
-    """Compare the replicas of all ranks, and return the differences by the model and the first rank of its group."""
+    """Return the differences between all ranks' replicas, by model and first rank of its group."""
     groups: dict[tuple[str, int], dict[int, list[int]]] = collections.defaultdict(dict)
     for rank, models in enumerate(replicas):
         for model, replica in models.items():
             groups[model, replica.first_rank].setdefault(replica.digest, []).append(rank)
-    found = {}
+
+    divergences = {}
     for (model, first_rank), ranks_by_digest in groups.items():
-        largest, *remaining = sorted(ranks_by_digest.values(), key=len, reverse=True)
-        if remaining:
-            is_outvoted = len(largest) > 1 and sum(map(len, remaining)) == 1
-            found[model, first_rank] = Divergence(model, remaining[0][0], largest[0], is_outvoted)
-    return found
+        largest, *smaller = sorted(ranks_by_digest.values(), key=len, reverse=True)
+        deviating = [rank for ranks in smaller for rank in ranks]
+        if deviating:
+            divergences[model, first_rank] = Divergence(
+                model,
+                rank=deviating[0],
+                reference_rank=largest[0],
+                is_outvoted=len(largest) > 1 and len(deviating) == 1,
+            )
+    return divergences
 
 
 def find_origin(evidence: Sequence[Evidence | None], detected_step: int) -> tuple[int, int | None]:
-    """Return the step in which non-finite values first appeared, and a rank that produced them if one stands out."""
-    step = min((one.step for one in evidence if one is not None), default=detected_step)
-    earliest = {
-        rank: one for rank, one in enumerate(evidence) if one is not None and one.step == step
-    }
-    by_gradients = [rank for rank, one in earliest.items() if one.local_gradients]
-    by_loss = [rank for rank, one in earliest.items() if one.loss]
-    by_batch = [rank for rank, one in earliest.items() if one.batch]
+    """Return the first step with non-finite values, and their rank if one stands out."""
+    by_rank = {rank: record for rank, record in enumerate(evidence) if record is not None}
+    step = min((record.step for record in by_rank.values()), default=detected_step)
+    earliest = [rank for rank, record in by_rank.items() if record.step == step]
+
+    by_gradients = [rank for rank in earliest if by_rank[rank].local_gradients]
+    by_loss = [rank for rank in earliest if by_rank[rank].loss]
+    by_batch = [rank for rank in earliest if by_rank[rank].batch]
     for ranks in (by_gradients, by_loss, by_batch):
-        # A symptom on all ranks may have spread through a collective, or may come from the model.
+        # A symptom on all ranks may have spread through a collective, or be caused by the model.
         if len(ranks) == 1 or 0 < len(ranks) < len(evidence):
             return step, ranks[0]
     return step, None

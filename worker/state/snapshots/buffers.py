@@ -1,8 +1,9 @@
-"""A snapshot as a checkpoint writer receives it, and the private memory for snapshots that no agent keeps."""
+"""Defines the input of a checkpoint writer, and the memory for snapshots that no agent keeps."""
 
 from __future__ import annotations
 
 import dataclasses
+import math
 import mmap
 import os
 import tempfile
@@ -25,7 +26,7 @@ _log = log.get("checkpoint")
 
 
 class SnapshotMemory:
-    """The memory for one snapshot: an anonymous, pre-faulted mapping that forked children do not inherit.
+    """An anonymous, pre-faulted mapping for one snapshot, which forked children do not inherit.
 
     It does not use /dev/shm, because exceeding that file system's limit (64 MB in many containers)
     kills the process without a message. If too little memory is free, it logs a warning and uses an
@@ -50,7 +51,8 @@ class SnapshotMemory:
         if self._map is None or self.size < size:
             self._map = None  # Free the old mapping before allocating the larger one.
             self.size = 0
-            wanted = max(_PAGE, -(-size // _PAGE) * _PAGE)
+            pages = max(1, math.ceil(size / _PAGE))
+            wanted = pages * _PAGE
             self._map = self._allocate(wanted)
             # torch releases the GIL while it fills the pages, but mmap.madvise(MADV_POPULATE_WRITE)
             # would hold it.
@@ -116,4 +118,4 @@ class Snapshot:
 
 
 def _mb(size: int) -> int:
-    return -(-size // 1_000_000)
+    return math.ceil(size / 1_000_000)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Collection, Mapping, Sequence
+from typing import NamedTuple
 
 import msgspec
 import torch
@@ -11,7 +12,7 @@ import xxhash
 
 from reknit._utils import msgpack_codec
 from reknit._utils.large_buffers import Buffer
-from reknit.checkpoint.description import Description
+from reknit.checkpoint.description import Description, StoredTensor
 from reknit.checkpoint.part_layout import Slice
 from reknit.checkpoint.tensor_layout import aligned
 from reknit.worker.state.declared.capture import CapturedState
@@ -23,10 +24,19 @@ from . import sharing, staging
 from .file import pinning_device
 from .parts import Part
 
-Stored = frozenset[tuple[int, int, int, int, int]]
-"""The contents of a buffer: the checksum and size of each tensor, and the start, size and offset of
-its piece.
-"""
+
+class _PieceKey(NamedTuple):
+    """Identifies the bytes of a piece of a tensor, and their place in a buffer."""
+
+    tensor_checksum: int
+    tensor_size: int
+    start: int
+    size: int
+    offset: int
+
+
+Stored = frozenset[_PieceKey]
+"""The contents of a buffer."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -94,34 +104,19 @@ class PartContents:
     ) -> None:
         self._tensors = captured.tensors
         description = captured.description
-        stored = [
-            msgspec.structs.replace(
-                entry, checksum=checksum, device_checksum=uses_device_checksum(tensor)
-            )
-            for entry, tensor, checksum in zip(
-                description.tensors,
-                self._tensors,
-                captured.checksums or checksums(self._tensors),
-                strict=True,
-            )
-        ]
+        stored = _with_checksums(captured)
+
         buckets = sharing.make_buckets(stored)
-        self.holders = agree_on_holders(
-            buckets, previous_holders or {}, group, number=header.snapshot[1]
-        )
+        _, number = header.snapshot
+        self.holders = agree_on_holders(buckets, previous_holders or {}, group, number=number)
         stored, slices = sharing.place(stored, buckets, self.holders, group.rank)
-        trained = [
-            stored[index] for index in (*description.parameters, *captured.optimizer_tensors)
-        ]
-        replicated = repr([entry.checksum for entry in trained if not entry.sharded_like])
         self._description = msgspec.structs.replace(
-            description,
-            tensors=tuple(stored),
-            position=position,
+            description, tensors=tuple(stored), position=position
         )
-        header = msgspec.structs.replace(
-            header, replicated_digest=xxhash.xxh3_64_intdigest(replicated.encode())
-        )
+
+        trained = (*description.parameters, *captured.optimizer_tensors)
+        replicated = [stored[index] for index in trained if not stored[index].sharded_like]
+        header = msgspec.structs.replace(header, replicated_digest=_digest(replicated))
         self.part, self._encoded = append_metadata(header, slices, self._description)
 
     @property
@@ -130,9 +125,9 @@ class PartContents:
         return pinning_device(self._tensors)
 
     def write(
-        self, buffer: Buffer, present: Collection[tuple[int, ...]] = ()
+        self, buffer: Buffer, present: Collection[_PieceKey] = ()
     ) -> tuple[WrittenPart, Stored]:
-        """Copy the part into a buffer of ``part.size`` bytes, and return it with the identity of the buffer's bytes.
+        """Copy the part into a buffer of ``part.size`` bytes, and return it with its contents.
 
         Args:
             buffer: The target.
@@ -140,19 +135,14 @@ class PartContents:
                 not copied again.
         """
         stored = self._description.tensors
-        pieces = {
-            (
-                stored[piece.tensor].checksum,
-                stored[piece.tensor].size,
-                piece.start,
-                piece.size,
-                piece.offset,
-            ): piece
-            for piece in staging.pieces_of(stored, self.part.slices)
-        }
-        staging.copy(
-            self._tensors, [piece for key, piece in pieces.items() if key not in present], buffer
-        )
+        pieces = {}
+        for piece in staging.pieces_of(stored, self.part.slices):
+            tensor = stored[piece.tensor]
+            key = _PieceKey(tensor.checksum, tensor.size, piece.start, piece.size, piece.offset)
+            pieces[key] = piece
+
+        changed = [piece for key, piece in pieces.items() if key not in present]
+        staging.copy(self._tensors, changed, buffer)
         buffer.data[self.part.description_offset :][: len(self._encoded)] = self._encoded
         return WrittenPart(self.part, self._description, buffer), frozenset(pieces)
 
@@ -160,7 +150,7 @@ class PartContents:
 def append_metadata(
     header: Part, slices: Sequence[Slice], description: Description
 ) -> tuple[Part, bytes]:
-    """Return the complete header of a part whose tensors fill ``slices``, and the metadata that follows them."""
+    """Return the complete header of a part, and the metadata that follows its ``slices``."""
     encoded = msgpack_codec.encode(description)
     table = shard_table.encode(description)
     *shared, private = slices
@@ -181,9 +171,26 @@ def append_metadata(
     return part, encoded + table
 
 
+def _with_checksums(captured: CapturedState) -> list[StoredTensor]:
+    values = captured.checksums
+    if not values:
+        values = checksums(captured.tensors)
+    entries = captured.description.tensors
+    return [
+        msgspec.structs.replace(entry, checksum=value, device_checksum=uses_device_checksum(tensor))
+        for entry, tensor, value in zip(entries, captured.tensors, values, strict=True)
+    ]
+
+
 def _first_shard_digest(description: Description) -> int | None:
     parameters = (description.tensors[index] for index in description.parameters)
     shards = [entry for entry in parameters if entry.sharded_like]
-    if not shards or any(any(entry.global_offset) for entry in shards):
+    has_later_shards = any(any(entry.global_offset) for entry in shards)
+    if not shards or has_later_shards:
         return None
-    return xxhash.xxh3_64_intdigest(repr([entry.checksum for entry in shards]).encode())
+    return _digest(shards)
+
+
+def _digest(tensors: Sequence[StoredTensor]) -> int:
+    values = [tensor.checksum for tensor in tensors]
+    return xxhash.xxh3_64_intdigest(repr(values).encode())

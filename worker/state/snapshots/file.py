@@ -15,6 +15,7 @@ import weakref
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -38,6 +39,13 @@ _PORTABLE = 1  # cudaHostRegisterPortable
 _log = log.get("state")
 
 
+class Journal(NamedTuple):
+    """What a rank has recorded since a snapshot."""
+
+    last_step: int
+    digests: dict[int, StepDigests]  # By step.
+
+
 class SnapshotFile:
     """A mapping of a snapshot file.
 
@@ -56,7 +64,7 @@ class SnapshotFile:
         self._records = 0
 
     def allocate(self, size: int, *, pin_for: torch.device | None = None) -> Buffer:
-        """Return the first ``size`` bytes of the data without changing them, and fault in their pages if necessary.
+        """Return the first ``size`` bytes of the data unchanged, with their pages faulted in.
 
         Args:
             size: The number of bytes.
@@ -72,7 +80,9 @@ class SnapshotFile:
             # NumPy releases the GIL for this, but `mmap.madvise` does not.
             np.add(first_bytes, 0, out=first_bytes)
             self._is_pinned = False
-        if pin_for is not None and size and not self._is_pinned:
+
+        needs_pinning = size > 0 and not self._is_pinned
+        if pin_for is not None and needs_pinning:
             _pin(self._data, pin_for)
             self._is_pinned = True
         return self._data[:size]
@@ -118,23 +128,25 @@ class SnapshotFile:
         return mmap.mmap(self.descriptor, size)
 
 
-def read_journal(descriptor: int) -> tuple[int, dict[int, StepDigests]]:
-    """Return the last step in the journal of a complete snapshot file, and the digests by step."""
+def read_journal(descriptor: int) -> Journal:
+    """Return the journal of a complete snapshot file."""
     return parse_journal(os.pread(descriptor, DATA - JOURNAL, JOURNAL))
 
 
-def parse_journal(journal: bytes) -> tuple[int, dict[int, StepDigests]]:
-    """Return the last step and the digests by step, given the bytes of a file from `JOURNAL` to `DATA`."""
-    last_step, count = _COUNTS.unpack_from(journal)
-    records = _RECORD.iter_unpack(
-        journal[_COUNTS.size :][: min(count, _MAX_RECORDS) * _RECORD.size]
-    )
-    return last_step, {step: StepDigests(*values) for step, *values in records}
+def parse_journal(data: bytes) -> Journal:
+    """Parse the bytes of a snapshot file from `JOURNAL` to `DATA`."""
+    last_step, count = _COUNTS.unpack_from(data)
+    end = _COUNTS.size + min(count, _MAX_RECORDS) * _RECORD.size
+    records = _RECORD.iter_unpack(data[_COUNTS.size : end])
+    return Journal(last_step, {step: StepDigests(*values) for step, *values in records})
 
 
 def pinning_device(tensors: Iterable[torch.Tensor]) -> torch.device | None:
-    """Return a CUDA device that holds one of the tensors, and thus already has a context, or None."""
-    return next((tensor.device for tensor in tensors if tensor.is_cuda), None)
+    """Return a CUDA device that holds one of the tensors and thus has a context, or None."""
+    for tensor in tensors:
+        if tensor.is_cuda:
+            return tensor.device
+    return None
 
 
 def _pin(data: Buffer, device: torch.device) -> None:

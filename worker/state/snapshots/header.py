@@ -23,22 +23,23 @@ SIZE = 64 * 1024
 _PREFIX = struct.Struct("<QQ")  # The digest and the length of the encoded header.
 FILE_NUMBERS = (0, 1)
 """The files between which a writer alternates."""
+_STAT_BLOCK_BYTES = 512  # The unit of `st_blocks`.
 
 
 def write(descriptor: int, header: Part | None) -> None:
     """Write the header of a snapshot file. ``None`` marks the file as holding no valid snapshot."""
     encoded = msgpack_codec.encode(header) if header is not None else b""
     assert _PREFIX.size + len(encoded) <= SIZE
-    os.pwrite(
-        descriptor, _PREFIX.pack(xxhash.xxh3_64_intdigest(encoded), len(encoded)) + encoded, 0
-    )
+    prefix = _PREFIX.pack(xxhash.xxh3_64_intdigest(encoded), len(encoded))
+    os.pwrite(descriptor, prefix + encoded, 0)
 
 
 def read(descriptor: int) -> Part | None:
     """Return the header of a snapshot file, or ``None`` if the file is incomplete."""
-    digest, length = _PREFIX.unpack(
-        os.pread(descriptor, _PREFIX.size, 0).ljust(_PREFIX.size, b"\0")
-    )
+    prefix = os.pread(descriptor, _PREFIX.size, 0)
+    if len(prefix) < _PREFIX.size:
+        return None
+    digest, length = _PREFIX.unpack(prefix)
     encoded = os.pread(descriptor, min(length, SIZE), _PREFIX.size)
     if encoded and xxhash.xxh3_64_intdigest(encoded) == digest:
         with contextlib.suppress(WireError):
@@ -49,7 +50,7 @@ def read(descriptor: int) -> Part | None:
 
 def allocated_bytes(descriptors: Iterable[int]) -> int:
     """Return the memory that some snapshot files occupy."""
-    return 512 * sum(os.fstat(descriptor).st_blocks for descriptor in descriptors)
+    return _STAT_BLOCK_BYTES * sum(os.fstat(descriptor).st_blocks for descriptor in descriptors)
 
 
 def file_name(generation: int, rank: int, number: int) -> str:
@@ -59,5 +60,7 @@ def file_name(generation: int, rank: int, number: int) -> str:
 
 def owner_of(name: str) -> tuple[int, int] | None:
     """Return the generation and the rank in a :func:`file_name`, or ``None`` for any other name."""
-    match = re.fullmatch(r"(\d{1,18})-(\d{1,18})-\d+", name)
-    return (int(match[1]), int(match[2])) if match else None
+    match = re.fullmatch(r"(?P<generation>\d{1,18})-(?P<rank>\d{1,18})-\d+", name)
+    if match is None:
+        return None
+    return int(match["generation"]), int(match["rank"])

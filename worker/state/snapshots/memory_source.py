@@ -1,4 +1,4 @@
-"""Reads an in-memory snapshot, from this node's shared memory if possible, and from other nodes otherwise."""
+"""Reads an in-memory snapshot from this node's shared memory, or else from other nodes."""
 
 from __future__ import annotations
 
@@ -37,10 +37,11 @@ class MemorySource:
         self, copies: Sequence[Copy], files: Mapping[str, int], context: RunContext
     ) -> None:
         self._context = context
+        # The copies of each rank's part, starting with the one on this node.
         self._copies: list[list[Copy]] = [[] for _ in range(copies[0].part.world_size)]
         for copy in sorted(copies, key=lambda copy: copy.node != context.node):
             self._copies[copy.part.rank].append(copy)
-        self.parts: Sequence[Part] = [first.part for first, *_ in self._copies]
+        self.parts: Sequence[Part] = [rank_copies[0].part for rank_copies in self._copies]
         self.copies = max(map(len, self._copies))
         # A private mapping shares the pages of the file, and is writable, as torch expects.
         self._mapped = {
@@ -62,6 +63,7 @@ class MemorySource:
         chosen = self._copies[rank][copy % len(self._copies[rank])]
         if chosen.node == self._context.node:
             return _view(self._mapped[chosen.name], DATA + offset, size)
+
         data = np.empty(size, np.uint8)
         with self._locks[chosen.node]:
             if chosen.node not in self._errors:
@@ -78,10 +80,11 @@ class MemorySource:
         """Close the connections to other nodes."""
         self._mapped.clear()
         while self._connections:
-            self._connections.popitem()[1].close()
+            _, connection = self._connections.popitem()
+            connection.close()
 
     def _download(self, copy: Copy, offset: int, target: memoryview) -> None:
-        """Read from another node.
+        """Read from another node, with retries.
 
         The agent may have closed an idle connection, or be too busy for a new one.
 
@@ -101,8 +104,7 @@ class MemorySource:
             except (OSError, ReknitError) as error:
                 if (connection := self._connections.pop(copy.node, None)) is not None:
                     connection.close()
-                has_responded = isinstance(error, ReknitError | ConnectionRefusedError)
-                may_return = not has_responded and time.monotonic() < deadline
+                may_return = transfer.is_unresponsive(error) and time.monotonic() < deadline
                 pause = _UNRESPONSIVE_PAUSE if may_return else next(pauses, None)
                 if pause is None:
                     raise
@@ -110,7 +112,7 @@ class MemorySource:
 
 
 def _view(mapped: mmap.mmap, offset: int, size: int) -> Buffer:
-    """Return a range of a mapping, whose pages count toward the memory of this process only while it is in use."""
+    """Return a range of a mapping. Its pages count toward this process only while it is in use."""
     view = np.frombuffer(mapped, np.uint8)[offset : offset + size]
     if len(view):
         start = max(0, offset - offset % mmap.PAGESIZE - _FAULT_AROUND)

@@ -49,10 +49,8 @@ class Part(StoredPart, frozen=True, kw_only=True):
     is_result: bool = False
     evaluation: float | None = None  # The value of the metric of `--keep-best` for this state.
     losses: LossHistory | None = None  # Only in the part of the lowest rank that logs a loss.
+    # In the part of rank 0: the directory of each earlier training's final checkpoint, if any.
     final_checkpoints: tuple[str | None, ...] = ()
-    """In the part of rank 0: the directory of each earlier training's final checkpoint, or None if
-    it has none.
-    """
     # In the part of rank 0; see `training_labels.py`.
     labels: dict[str, int] = msgspec.field(default_factory=dict)
     # In the part of rank 0, by training.
@@ -60,7 +58,7 @@ class Part(StoredPart, frozen=True, kw_only=True):
 
     @property
     def training(self) -> int:
-        """In the part of rank 0: the number of the training in which the snapshot was taken, starting at 1."""
+        """The number of the snapshot's training, starting at 1. Valid in the part of rank 0."""
         return len(self.final_checkpoints) + 1
 
     @property
@@ -71,11 +69,14 @@ class Part(StoredPart, frozen=True, kw_only=True):
 
 def loss_history_of(parts: Sequence[Part]) -> LossHistory | None:
     """Return the loss history of a snapshot, given all its parts."""
-    return next((part.losses for part in parts if part.losses is not None), None)
+    for part in parts:
+        if part.losses is not None:
+            return part.losses
+    return None
 
 
 def is_reshardable(parts: Sequence[Part]) -> bool:
-    """Return whether all ranks of a snapshot hold replicas or shards of one model, unlike the stages of a pipeline."""
+    """Return whether all parts hold replicas or shards of one model, unlike pipeline stages."""
     replicated = {part.replicated_digest for part in parts}
     first_shards = {part.first_shard_digest for part in parts} - {None}
     return len(replicated) == 1 and len(first_shards) <= 1
@@ -106,7 +107,7 @@ class Copy(msgspec.Struct, frozen=True, kw_only=True):
     node: str
     address: str  # Where the node's agent serves it.
     last_step: int  # The last step that the rank completed while this was its latest snapshot.
-    # Whether its journal has any. They are too large to send to all ranks.
+    # Whether its journal has digests, which are too large to send to all ranks.
     has_digests: bool = False
 
 
@@ -114,29 +115,31 @@ def locate(parts: Sequence[Part]) -> dict[int, list[tuple[int, Slice]]]:
     """Return the slices of each segment in ascending order, each with the rank that stores it."""
     segments: dict[int, list[tuple[int, Slice]]] = collections.defaultdict(list)
     for part in parts:
-        for one in part.slices:
-            segments[one.segment].append((part.rank, one))
+        for stored_slice in part.slices:
+            segments[stored_slice.segment].append((part.rank, stored_slice))
     return dict(segments)
 
 
 def complete_snapshots(copies: Iterable[Copy]) -> dict[SnapshotId, list[Copy]]:
-    """Return the snapshots for which the data of every rank is available, each as a list of copies in rank order."""
-    found: dict[SnapshotId, dict[int, Copy]] = collections.defaultdict(dict)
+    """Return one copy of each part in rank order, for the snapshots that have all their parts."""
+    by_snapshot: dict[SnapshotId, dict[int, Copy]] = collections.defaultdict(dict)
     # The original has more digests than its replica.
     for copy in sorted(copies, key=lambda copy: copy.last_step):
-        found[copy.part.snapshot][copy.part.rank] = copy
-    return {
-        snapshot: [parts[rank] for rank in sorted(parts)]
-        for snapshot, parts in found.items()
-        if all(copy.part.world_size == len(parts) for copy in parts.values())
-    }
+        by_snapshot[copy.part.snapshot][copy.part.rank] = copy
+
+    complete = {}
+    for snapshot, by_rank in by_snapshot.items():
+        if all(copy.part.world_size == len(by_rank) for copy in by_rank.values()):
+            complete[snapshot] = [by_rank[rank] for rank in sorted(by_rank)]
+    return complete
 
 
 def assign_writers(copies: Iterable[Copy]) -> dict[int, str]:
-    """Return the node that writes each rank's part of a snapshot: the least loaded of those that hold a copy."""
+    """Return the node that writes each rank's part, which is the least loaded one with a copy."""
     holders: dict[int, list[str]] = collections.defaultdict(list)
     for copy in copies:
         holders[copy.part.rank].append(copy.node)
+
     writers: dict[int, str] = {}
     load: collections.Counter[str] = collections.Counter()
     for rank in sorted(holders, key=lambda rank: (len(holders[rank]), rank)):
@@ -167,16 +170,18 @@ def choose(
     part = latest[0].part
     if part.previous is None or part.previous not in complete:
         return part.snapshot
+
     previous = complete[part.previous][0].part
-    if not previous.world_size == part.world_size == world_size or part.planned:
+    has_same_size = previous.world_size == part.world_size == world_size
+    if part.planned or not has_same_size:
         return part.snapshot
-    if previous.training != part.training and not part.loop_ended:
+    if part.loop_ended:
+        return previous.snapshot
+
+    is_verifiable = any(copy.has_digests for copy in latest)
+    if is_verifiable or is_rollback or previous.training != part.training:
         return part.snapshot
-    brief = not fixed_interval and part.seconds_since_previous <= _MAX_SECONDS_TO_VERIFY
-    cheap = brief or part.step - previous.step == 1
-    verifiable = any(copy.has_digests for copy in latest)
-    return (
-        previous.snapshot
-        if part.loop_ended or (cheap and not verifiable and not is_rollback)
-        else part.snapshot
-    )
+    is_brief = not fixed_interval and part.seconds_since_previous <= _MAX_SECONDS_TO_VERIFY
+    if is_brief or part.step - previous.step == 1:
+        return previous.snapshot
+    return part.snapshot

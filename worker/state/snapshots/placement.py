@@ -10,15 +10,18 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 COPIES = 3
-"""Two snapshots alternate.
+"""The copies of a part that a node may hold.
 
-A third copy exists while a replica arrives, or while a slow checkpoint is being written.
+Two snapshots alternate. A third copy exists while a replica arrives, or while a slow checkpoint is
+being written.
 """
+_HEADROOM_DIVISOR = 64
+_MIN_HEADROOM = 4096
 
 
 def headroom(size: int) -> int:
-    """Return the bytes that a snapshot file reserves beyond the size of its part, because the metadata can grow."""
-    return size // 64 + 4096
+    """Return the bytes that a snapshot file reserves so that the metadata of its part can grow."""
+    return size // _HEADROOM_DIVISOR + _MIN_HEADROOM
 
 
 class Demand(NamedTuple):
@@ -57,7 +60,7 @@ class Placement:
 
 
 def place_replicas(nodes: Sequence[Node], *, own_copies: int = COPIES) -> Placement:
-    """Return the safest placement that fits into the nodes' budgets, or the balanced one if none does.
+    """Return the safest placement that fits into the nodes' budgets, or else the balanced one.
 
     Args:
         nodes: The nodes in rank order.
@@ -73,12 +76,16 @@ def place_replicas(nodes: Sequence[Node], *, own_copies: int = COPIES) -> Placem
 
 
 def _candidates(nodes: Sequence[Node]) -> Iterator[dict[Node, Node]]:
-    """Yield a placement that separates regions, then zones, then racks, and finally one with a replica on each node."""
+    """Yield placements that separate regions, zones and racks, and finally a balanced one."""
+    if len(nodes) == 1:
+        yield {}
+        return
+
     ordered = sorted(nodes, key=lambda node: node.location)
     half = len(ordered) // 2
-    # This leaves every zone and rack that has at most half of the nodes. Without labels, it is
-    # still likely to.
-    opposite = dict(zip(ordered, ordered[half:] + ordered[:half], strict=True)) if half else {}
+    # The opposite node is outside every zone and rack that has at most half of the nodes. Without
+    # labels, that is still likely.
+    opposite = dict(zip(ordered, ordered[half:] + ordered[:half], strict=True))
     for depth in range(1, len(ordered[0].location) + 1):
         if len({node.location[:depth] for node in nodes}) > 1:
             yield _separate(opposite, depth)
@@ -86,7 +93,10 @@ def _candidates(nodes: Sequence[Node]) -> Iterator[dict[Node, Node]]:
 
 
 def _separate(opposite: Mapping[Node, Node], depth: int) -> dict[Node, Node]:
-    """Move each replica that shares the first ``depth`` labels with its node to the least loaded node that does not."""
+    """Move each replica that is in its node's location to the least loaded node outside it.
+
+    Only the first ``depth`` labels of a location count.
+    """
     holders = {
         node: holder
         for node, holder in opposite.items()
@@ -98,15 +108,15 @@ def _separate(opposite: Mapping[Node, Node], depth: int) -> dict[Node, Node]:
     # one.
     crowded = {node.location[:depth] for node in remaining}
     outside = [
-        (load[one.name], order, one)
-        for order, one in enumerate(opposite)
-        if one.location[:depth] not in crowded
+        (load[node.name], index, node)
+        for index, node in enumerate(opposite)
+        if node.location[:depth] not in crowded
     ]
     heapq.heapify(outside)
     for node in remaining:
-        count, order, holder = outside[0]
+        count, index, holder = outside[0]
         holders[node] = holder
-        heapq.heapreplace(outside, (count + 1, order, holder))
+        heapq.heapreplace(outside, (count + 1, index, holder))
     return holders
 
 
@@ -125,20 +135,31 @@ def _avoid_leaving(holders: Mapping[Node, Node], needed: dict[str, int]) -> Plac
     for node in sorted(holders, key=load):
         if not node.leaving:
             staying[node.location].append(node)
-    # A node that leaves comes first, because its replica is the only copy that remains.
-    for node in sorted(
-        (node for node in holders if node.name not in names), key=lambda node: not node.leaving
-    ):
-        choices = []
-        for location, others in staying.items():
-            for index, other in enumerate(others):
-                if other is not node and needed[other.name] + node.size <= other.budget:
-                    choices.append((location == node.location, load(other), location, index))
-                    break
-        if choices:
-            *_, location, index = min(choices)
-            holder = staying[location].pop(index)
-            names[node.name] = holder.name
-            needed[holder.name] += node.size
-            bisect.insort(staying[location], holder, key=load)
+
+    # A node that leaves has priority, because its replica is the only copy that remains.
+    unplaced = [node for node in holders if node.name not in names]
+    unplaced.sort(key=lambda node: not node.leaving)
+    for node in unplaced:
+        choices = _holders_with_space(node, staying, needed)
+        if not choices:
+            continue
+        remote = [choice for choice in choices if choice.location != node.location]
+        holder = min(remote or choices, key=load)
+        names[node.name] = holder.name
+        staying[holder.location].remove(holder)
+        needed[holder.name] += node.size
+        bisect.insort(staying[holder.location], holder, key=load)
     return Placement(names, needed)
+
+
+def _holders_with_space(
+    node: Node, by_location: Mapping[tuple[str, ...], list[Node]], needed: Mapping[str, int]
+) -> list[Node]:
+    """Return the first node in each location whose budget allows a replica of ``node``."""
+    choices = []
+    for candidates in by_location.values():
+        for candidate in candidates:
+            if candidate is not node and needed[candidate.name] + node.size <= candidate.budget:
+                choices.append(candidate)
+                break
+    return choices

@@ -1,4 +1,4 @@
-"""Stores state snapshots in shared memory, replicates them to other nodes, and locates them after a restart."""
+"""Stores snapshots in shared memory, replicates them, and locates them after a restart."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from .store import FilePair, describe_shortage, memory_budget
 
 
 class _Inventory(msgspec.Struct, frozen=True, array_like=True):
-    """A node's name, address and in-memory snapshot copies, which the ranks exchange after a restart."""
+    """The snapshot copies that a rank has found, which the ranks exchange after a restart."""
 
     node: str
     address: str
@@ -44,6 +44,14 @@ class ReplicatedSnapshots:
     The constructor and :meth:`prepare` are collective. Each rank alternates between two files. It
     overwrites snapshot ``n - 1`` only after every rank has written and replicated snapshot ``n``,
     so one complete snapshot survives the loss of any rank or of any one node.
+
+    Attributes:
+        copies: The copies from before the restart that the current nodes and the spares hold.
+        has_only_abandoned_copies: Whether copies exist, but a rollback has abandoned all of them.
+        latest: The snapshot that was last written or resumed from.
+        replication_seconds: An estimate of the CPU time to send and receive the latest replica.
+        allocation_seconds: The time that the latest snapshot spent on new memory, which later
+            snapshots do not repeat.
     """
 
     def __init__(
@@ -58,46 +66,22 @@ class ReplicatedSnapshots:
         self._context = context
         self._generation = attached.generation
         self._has_spares = bool(attached.snapshot_spares)
-        # Name -> descriptor, for the files of earlier attempts.
+
+        # The descriptors of the files of earlier attempts, by name.
         self._inherited: dict[str, int] = {}
-        found = []
-        for name, path in attached.files.items():
-            with suppress(OSError):  # A replica that was still arriving has replaced the file.
-                descriptor = self._inherited[name] = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-                if (part := header.read(descriptor)) is not None:
-                    last_step, digests = read_journal(descriptor)
-                    found.append(
-                        Copy(
-                            part=part,
-                            name=name,
-                            node=context.node,
-                            address=attached.address,
-                            last_step=last_step,
-                            has_digests=bool(digests),
-                        )
-                    )
-        # All ranks of a node find the same files, so one of them reports them.
-        is_first = os.environ["LOCAL_RANK"] == "0"
-        location = tuple(context.labels.get(level, "") for level in LEVELS)
-        reported = copies_on_spares(context, attached.snapshot_spares[group.rank :: group.size])
-        if is_first:
-            reported += found
-        ours = _Inventory(context.node, attached.address, reported, location)
-        # The headers of a node's copies are nearly equal, so they compress well.
-        gathered = group.all_gather(msgpack_codec.deflate(msgpack_codec.encode(ours)), bytes)
-        self._inventories: list[_Inventory] = [
-            msgpack_codec.decode(msgpack_codec.inflate(data), _Inventory) for data in gathered
-        ]
-        unique = {(copy.node, copy.name): copy for one in self._inventories for copy in one.copies}
+        local_copies = self._open_inherited(attached)
+        self._inventories = self._exchange_inventories(attached, local_copies)
+        unique = {
+            (copy.node, copy.name): copy
+            for inventory in self._inventories
+            for copy in inventory.copies
+        }
         self.copies = [
             copy for copy in unique.values() if not attached.history.abandons(copy.part.generation)
         ]
-        """The snapshot copies from before the restart that the current nodes and the spares hold in
-        memory.
-        """
         self.has_only_abandoned_copies = bool(unique) and not self.copies
+
         self.latest: SnapshotId | None = None
-        """The snapshot that was last written or resumed from."""
         self._pair = FilePair()
         self._stored: dict[int, Stored] = {}  # The contents of each file, by number.
         self._latest_file: SnapshotFile | None = None
@@ -107,54 +91,83 @@ class ReplicatedSnapshots:
         self._background = ThreadPoolExecutor(1, "reknit-replicate")
         self._replication: Future[None] | None = None
         self.replication_seconds = 0.0
-        """An estimate of the CPU time that sending and receiving the latest replica took."""
         self.allocation_seconds = 0.0
-        """The time that the latest snapshot spent on new memory, which later snapshots do not
-        repeat.
-        """
         self._replication_error: str | None = None
         # A loader must not keep released files alive.
         os.register_at_fork(after_in_child=self._close_inherited)
+
+    def _open_inherited(self, attached: agent_channel.Attached) -> list[Copy]:
+        """Open the files that the agent holds, and return the complete copies among them."""
+        copies = []
+        for name, path in attached.files.items():
+            with suppress(OSError):  # A replica that was still arriving has replaced the file.
+                descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+                self._inherited[name] = descriptor
+                part = header.read(descriptor)
+                if part is None:
+                    continue
+                journal = read_journal(descriptor)
+                copy = Copy(
+                    part=part,
+                    name=name,
+                    node=self._context.node,
+                    address=attached.address,
+                    last_step=journal.last_step,
+                    has_digests=bool(journal.digests),
+                )
+                copies.append(copy)
+        return copies
+
+    def _exchange_inventories(
+        self, attached: agent_channel.Attached, local_copies: list[Copy]
+    ) -> list[_Inventory]:
+        """Return the inventory of each rank. The ranks divide the spare nodes among themselves."""
+        group = self._group
+        copies = copies_on_spares(self._context, attached.snapshot_spares[group.rank :: group.size])
+        # All ranks of a node find the same files, so one of them reports them.
+        if os.environ["LOCAL_RANK"] == "0":
+            copies += local_copies
+        location = tuple(self._context.labels.get(level, "") for level in LEVELS)
+        inventory = _Inventory(self._context.node, attached.address, copies, location)
+
+        # The headers of a node's copies are nearly equal, so they compress well.
+        gathered = group.all_gather(msgpack_codec.deflate(msgpack_codec.encode(inventory)), bytes)
+        return [msgpack_codec.decode(msgpack_codec.inflate(data), _Inventory) for data in gathered]
 
     @property
     def addresses(self) -> dict[str, str]:
         """Where the agent of each node serves its snapshot files, by node.
 
-        Spares are included until the ranks have a snapshot of their own, because a saver may need
-        their parts.
+        Spares are included until the ranks have taken a snapshot, because a saver may need their
+        parts.
         """
-        holders = (
-            {}
-            if self._latest_file is not None
-            else {copy.node: copy.address for copy in self.copies}
-        )
-        return holders | {one.node: one.address for one in self._inventories}
+        addresses = {}
+        if self._latest_file is None:
+            addresses = {copy.node: copy.address for copy in self.copies}
+        return addresses | {inventory.node: inventory.address for inventory in self._inventories}
+
+    def last_step_since(self, snapshot: SnapshotId) -> int:
+        """Return the highest step that a rank had completed since a snapshot in :attr:`copies`."""
+        return max(copy.last_step for copy in self.copies if copy.part.snapshot >= snapshot)
 
     def is_unchanged(self, snapshot: SnapshotId) -> bool:
-        """Return whether no rank has begun to overwrite this node's :attr:`copies` of a snapshot."""
-        ours = (
-            copy
-            for copy in self.copies
-            if (copy.node, copy.part.snapshot) == (self._context.node, snapshot)
-        )
-        return all(header.read(self._inherited[copy.name]) == copy.part for copy in ours)
+        """Return whether no rank has started to overwrite this node's copies of a snapshot."""
+        copies = self._local_copies(snapshot)
+        return all(header.read(self._inherited[copy.name]) == copy.part for copy in copies)
 
     def source(self, snapshot: SnapshotId) -> MemorySource:
         """Return a reader for a complete snapshot."""
-        copies = [
-            copy
-            for copy in self.copies
-            if copy.part.snapshot == snapshot
-            and (copy.node != self._context.node or copy.name in self._inherited)
-        ]
-        return MemorySource(copies, self._inherited, self._context)
+        copies = [copy for copy in self.copies if copy.part.snapshot == snapshot]
+        readable = [copy for copy in copies if self._is_readable(copy)]
+        return MemorySource(readable, self._inherited, self._context)
 
     def read_digests(self, copy: Copy) -> dict[int, StepDigests]:
-        """Return the digests in the journal of one of the :attr:`copies` by step, or none if they are unavailable."""
+        """Return the digests in the journal of a copy by step, or none if they are unavailable."""
         if not copy.has_digests:
             return {}
         if copy.node == self._context.node and copy.name in self._inherited:
-            return read_journal(self._inherited[copy.name])[1]
+            return read_journal(self._inherited[copy.name]).digests
+
         journal = bytearray(DATA - JOURNAL)
         try:
             with transfer.connect(self._context, copy.node, copy.address) as connection:
@@ -165,10 +178,10 @@ class ReplicatedSnapshots:
                 f"{copy.node}, so the steps that this rank repeats are not compared: {error}"
             )
             return {}
-        return parse_journal(bytes(journal))[1]
+        return parse_journal(bytes(journal)).digests
 
     def prepare(self, size: int, *, leaving: bool) -> bool:
-        """Wait until all ranks may overwrite their older file, and return whether every node has enough memory.
+        """Wait until all ranks may overwrite their older file, and return whether the parts fit.
 
         Args:
             size: The size of this rank's next part, in bytes.
@@ -176,20 +189,26 @@ class ReplicatedSnapshots:
         """
         self.wait_for_replication()
         demand = Demand(size, leaving, self._memory_budget())
-        if self._group.is_true_on_all(
-            self._demand is not None and self._demand.is_close_to(demand)
-        ):
+        has_placement = self._demand is not None and self._demand.is_close_to(demand)
+        if self._group.is_true_on_all(has_placement):
             return True
+
         self._demand = None
         nodes = self._nodes(self._group.all_gather(demand, Demand))
-        # During a storage outage, the best checkpoint waits in memory behind the one that is being
-        # written.
-        placement = place_replicas(nodes, own_copies=COPIES + bool(self._context.keep_best))
+        own_copies = COPIES
+        if self._context.keep_best:
+            # During a storage outage, the best checkpoint waits in memory behind the one that is
+            # being written.
+            own_copies += 1
+        placement = place_replicas(nodes, own_copies=own_copies)
+        inventories = {inventory.node: inventory for inventory in self._inventories}
         holder = placement.holders.get(self._context.node)
-        self._peer = next((one for one in self._inventories if one.node == holder), None)
+        self._peer = None if holder is None else inventories[holder]
+
         for node in nodes:
-            if (needed := placement.needed[node.name]) > (budget := node.budget):
-                shortage = describe_shortage(node.name, needed, budget)
+            needed = placement.needed[node.name]
+            if needed > node.budget:
+                shortage = describe_shortage(node.name, needed, node.budget)
                 self._group.report(
                     f"warning: {shortage}, so a failure costs all steps since the latest checkpoint"
                 )
@@ -201,7 +220,7 @@ class ReplicatedSnapshots:
         return True
 
     def write(self, contents: PartContents, *, in_use: Collection[SnapshotId]) -> WrittenPart:
-        """Write this rank's part of a snapshot after :meth:`prepare`, and start replicating it to another node.
+        """Write this rank's part of a snapshot after :meth:`prepare`, and start to replicate it.
 
         Args:
             contents: The part.
@@ -214,10 +233,12 @@ class ReplicatedSnapshots:
         file.invalidate()
         buffer = file.allocate(contents.part.size, pin_for=contents.pinning_device)
         self.allocation_seconds = time.monotonic() - start_time
+
         written, self._stored[number] = contents.write(buffer, self._stored[number])
         file.seal(written.part)
         self.latest = written.part.snapshot
         self._latest_file = file
+
         if self._peer is not None:
             data = file.metadata(), buffer.data
             self._replication = self._background.submit(
@@ -226,7 +247,7 @@ class ReplicatedSnapshots:
         return written
 
     def record(self, step: int, digests: StepDigests | None) -> None:
-        """Record a completed step and its digests in the latest snapshot's file, to verify a later resume."""
+        """Record a completed step and its digests with the latest snapshot, to verify a resume."""
         if self._latest_file is not None:
             self._latest_file.record(step, digests)
 
@@ -240,6 +261,15 @@ class ReplicatedSnapshots:
         if self._replication is not None:
             self._replication.result()
 
+    def _local_copies(self, snapshot: SnapshotId | None) -> list[Copy]:
+        node = self._context.node
+        return [
+            copy for copy in self.copies if copy.node == node and copy.part.snapshot == snapshot
+        ]
+
+    def _is_readable(self, copy: Copy) -> bool:
+        return copy.node != self._context.node or copy.name in self._inherited
+
     def _memory_budget(self) -> int:
         """Return the bytes that this node's snapshots may take.
 
@@ -250,7 +280,7 @@ class ReplicatedSnapshots:
         return self._budget
 
     def _next_file(self, in_use: Collection[SnapshotId]) -> int:
-        """Return the number of the file for the next snapshot, and release obsolete files from before the restart."""
+        """Return the number of the file for the next snapshot, and release obsolete files."""
         number = self._pair.next_number()
         older = self._pair.headers().get(number)
         if older is None:
@@ -276,15 +306,12 @@ class ReplicatedSnapshots:
 
     def _close_inherited(self) -> None:
         while self._inherited:
-            os.close(self._inherited.popitem()[1])
+            _, descriptor = self._inherited.popitem()
+            os.close(descriptor)
 
     def _release_inherited(self) -> None:
         """Release the files from before the restart, except for those of the latest snapshot."""
-        keep = {
-            copy.name
-            for copy in self.copies
-            if (copy.node, copy.part.snapshot) == (self._context.node, self.latest)
-        }
+        keep = {copy.name for copy in self._local_copies(self.latest)}
         for name in self._inherited.keys() - keep:
             os.close(self._inherited.pop(name))
             agent_channel.send(self._agent, agent_channel.ReleaseFile(name))
@@ -301,17 +328,24 @@ class ReplicatedSnapshots:
     def _nodes(self, gathered: Sequence[Demand]) -> list[Node]:
         """Combine each rank's part size, leaving flag and memory budget by node."""
         by_node = collections.defaultdict(list)
-        for one, values in zip(self._inventories, gathered, strict=True):
-            by_node[one.node, one.location].append(values)
-        nodes = []
-        for (name, location), ranks in by_node.items():
-            sizes, leaving, budgets = zip(*ranks, strict=True)
-            nodes.append(Node(name, sum(sizes), min(budgets), location, any(leaving)))
-        return nodes
+        for inventory, demand in zip(self._inventories, gathered, strict=True):
+            by_node[inventory.node, inventory.location].append(demand)
+        return [
+            Node(
+                name=name,
+                size=sum(demand.size for demand in demands),
+                budget=min(demand.budget for demand in demands),
+                location=location,
+                leaving=any(demand.leaving for demand in demands),
+            )
+            for (name, location), demands in by_node.items()
+        ]
 
     def _report_replication(self, error: str | None) -> None:
-        """Tell the user and the agent when replication starts to fail, and the agent also when that ends."""
-        if (error is None) == (self._replication_error is None):
+        """Notify the agent when replication starts or stops failing, and warn when it starts."""
+        was_failing = self._replication_error is not None
+        is_failing = error is not None
+        if is_failing == was_failing:
             return
         self._replication_error = error
         if error is not None:
@@ -330,4 +364,5 @@ class ReplicatedSnapshots:
             )
         else:
             self._report_replication(None)
+        # This node also receives a replica, which is assumed to cost as much as sending one.
         self.replication_seconds = 2 * (time.thread_time() - start_time)

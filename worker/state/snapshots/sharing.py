@@ -16,6 +16,7 @@ from __future__ import annotations
 import collections
 import dataclasses
 import itertools
+import math
 import mmap
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
@@ -60,7 +61,12 @@ class Holders(NamedTuple):
     def of(cls, ranks: Sequence[int], rank: int) -> Holders:
         """Describe ascending ``ranks`` that include ``rank``."""
         position = ranks.index(rank)
-        return cls(_digest(*ranks), len(ranks), position, ranks[(position + 1) % len(ranks)])
+        return cls(
+            segment=_digest(*ranks),
+            size=len(ranks),
+            position=position,
+            next_rank=ranks[(position + 1) % len(ranks)],
+        )
 
 
 def make_buckets(tensors: Sequence[StoredTensor]) -> list[Bucket]:
@@ -70,20 +76,18 @@ def make_buckets(tensors: Sequence[StoredTensor]) -> list[Bucket]:
     """
     kinds = collections.defaultdict(list)
     for index, tensor in enumerate(tensors):
-        kinds[
-            tensor.path.partition(".")[0], bool(tensor.sharded_like), tensor.size < _SMALL_BYTES
-        ].append(index)
+        item, _, _ = tensor.path.partition(".")
+        is_sharded = bool(tensor.sharded_like)
+        is_small = tensor.size < _SMALL_BYTES
+        kinds[item, is_sharded, is_small].append(index)
+
     buckets = []
     for kind, indices in sorted(kinds.items()):
-        length = -(-len(indices) // _BUCKETS_PER_KIND)
+        length = math.ceil(len(indices) / _BUCKETS_PER_KIND)
         for first in range(0, len(indices), length):
-            members = [tensors[index] for index in indices[first : first + length]]
-            key = _digest(
-                kind,
-                first,
-                [(one.path, one.global_offset, one.size, one.checksum) for one in members],
-            )
-            buckets.append(Bucket(_digest(kind, first), key, indices[first : first + length]))
+            members = indices[first : first + length]
+            key = _digest(kind, first, [_identity(tensors[index]) for index in members])
+            buckets.append(Bucket(id=_digest(kind, first), key=key, indices=members))
     return buckets
 
 
@@ -92,16 +96,16 @@ def find_holders(
 ) -> dict[int, Holders]:
     """Return the holders of a rank's buckets by bucket ID, given the keys of every rank."""
     ranks: dict[int, list[int]] = {bucket.key: [] for bucket in buckets}
-    for other, theirs in enumerate(keys):
-        for key in ranks.keys() & theirs:
-            ranks[key].append(other)
+    for holder, holder_keys in enumerate(keys):
+        for key in ranks.keys() & holder_keys:
+            ranks[key].append(holder)
     return {bucket.id: Holders.of(ranks[bucket.key], rank) for bucket in buckets}
 
 
 def check_terms(
     buckets: Sequence[Bucket], assumed: Mapping[int, Holders], sample: Mapping[int, int], rank: int
 ) -> list[int]:
-    """Return a rank's terms of an exclusive or over all ranks, which is zero where the assumed holders are valid.
+    """Return a rank's terms of an XOR over all ranks that is zero for valid assumed holders.
 
     Each holder contributes one digest for itself and one for the next holder. All digests cancel
     only if the holders agree on the key and on their set.
@@ -116,9 +120,8 @@ def check_terms(
     terms = [0] * _CHECKS
     for bucket in buckets:
         holders = assumed[bucket.id]
-        term = _digest(bucket.key, holders.segment, rank) ^ _digest(
-            bucket.key, holders.segment, holders.next_rank
-        )
+        term = _digest(bucket.key, holders.segment, rank)
+        term ^= _digest(bucket.key, holders.segment, holders.next_rank)
         if sample.get(bucket.key, holders.segment) != holders.segment:
             term = _digest(bucket.key, rank)  # No other term cancels this one.
         terms[bucket.check] ^= term >> 1  # The all-reduce has signed integers.
@@ -131,7 +134,7 @@ def place(
     holders: Mapping[int, Holders],
     rank: int,
 ) -> tuple[list[StoredTensor], list[Slice]]:
-    """Give each tensor of a rank a location in a segment, and return the tensors and the slices that the rank stores.
+    """Return a rank's tensors with their locations in segments, and the slices that it stores.
 
     The last slice is the whole segment of the tensors that only this rank has, which may be empty.
 
@@ -145,7 +148,8 @@ def place(
     for bucket in buckets:
         segments[holders[bucket.id]].append(bucket)
     private = Holders.of([rank], rank)
-    segments[private] = segments.pop(private, [])
+    segments[private] = segments.pop(private, [])  # This moves the private segment to the end.
+
     placed = list(tensors)
     slices = []
     part_size = 0
@@ -156,12 +160,17 @@ def place(
                 tensors[index], segment=ranks.segment, offset=size
             )
             size += aligned(tensors[index].size)
-        share = -(-size // (ranks.size * mmap.PAGESIZE)) * mmap.PAGESIZE
+        pages_per_rank = math.ceil(size / (ranks.size * mmap.PAGESIZE))
+        share = pages_per_rank * mmap.PAGESIZE
         start = share * ranks.position
         if start < size or ranks == private:
             slices.append(Slice(ranks.segment, start, min(share, size - start), part_size))
             part_size += slices[-1].size
     return placed, slices
+
+
+def _identity(tensor: StoredTensor) -> tuple[object, ...]:
+    return tensor.path, tensor.global_offset, tensor.size, tensor.checksum
 
 
 def _digest(*values: object) -> int:

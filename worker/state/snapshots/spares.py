@@ -1,4 +1,4 @@
-"""Finds the snapshot parts on nodes that have become spares, and therefore have no rank that could report them."""
+"""Finds the snapshot parts on spare nodes, which have no rank that could report them."""
 
 from __future__ import annotations
 
@@ -21,9 +21,10 @@ def copies_on_spares(context: RunContext, spares: Sequence[tuple[str, str]]) -> 
     Like replicas, they have no digests.
     """
     deadline = time.monotonic() + context.unresponsive_timeout
-    return [
-        copy for node, address in spares for copy in _copies_on(context, node, address, deadline)
-    ]
+    copies = []
+    for node, address in spares:
+        copies += _copies_on(context, node, address, deadline)
+    return copies
 
 
 def _copies_on(context: RunContext, node: str, address: str, deadline: float) -> list[Copy]:
@@ -32,8 +33,8 @@ def _copies_on(context: RunContext, node: str, address: str, deadline: float) ->
             with transfer.connect(context, node, address) as connection:
                 parts = transfer.list_parts(connection)
         except (OSError, ReknitError) as error:
-            has_responded = isinstance(error, ReknitError | ConnectionRefusedError)
-            if has_responded or time.monotonic() >= deadline:
+            may_return = transfer.is_unresponsive(error) and time.monotonic() < deadline
+            if not may_return:
                 report(
                     f"warning: failed to list the snapshots on spare node {node}, so they are not "
                     f"used: {error}"

@@ -1,6 +1,6 @@
 """Copies byte ranges of the training state from its devices into a buffer in host memory.
 
-The stagers of ``torch.distributed.checkpoint`` copy whole storages into buffers of their own. A
+The stagers of ``torch.distributed.checkpoint`` copy whole storages into private buffers. A
 snapshot needs parts of tensors, in memory that outlives the process.
 """
 
@@ -35,22 +35,25 @@ class Piece(NamedTuple):
 
 
 def pieces_of(tensors: Sequence[StoredTensor], slices: Iterable[Slice]) -> Iterator[Piece]:
-    """Yield the byte ranges of the tensors that are within the given slices, of which each segment has at most one."""
-    by_segment = {one.segment: one for one in slices}
+    """Yield the byte ranges of the tensors that are within some slices of distinct segments."""
+    by_segment = {stored_slice.segment: stored_slice for stored_slice in slices}
     for index, tensor in enumerate(tensors):
-        if (one := by_segment.get(tensor.segment)) is None:
+        stored_slice = by_segment.get(tensor.segment)
+        if stored_slice is None:
             continue
-        if piece := piece_within(
-            index, tensor.offset, tensor.size, range(one.start, one.start + one.size)
-        ):
-            yield piece._replace(offset=one.offset + piece.offset)
+        span = range(stored_slice.start, stored_slice.start + stored_slice.size)
+        piece = piece_within(index, tensor.offset, tensor.size, span)
+        if piece is not None:
+            yield piece._replace(offset=stored_slice.offset + piece.offset)
 
 
 def piece_within(tensor: int, offset: int, size: int, span: range) -> Piece | None:
-    """Return the piece of a tensor at ``offset`` that is within ``span``, for a buffer that starts with that span."""
+    """Return the piece of a tensor at ``offset`` that belongs in a buffer for ``span``, if any."""
     start = max(offset, span.start)
     end = min(offset + size, span.stop)
-    return Piece(tensor, start - offset, end - start, start - span.start) if start < end else None
+    if start >= end:
+        return None
+    return Piece(tensor, start=start - offset, size=end - start, offset=start - span.start)
 
 
 @torch.no_grad()
@@ -71,12 +74,9 @@ def copy(tensors: Sequence[torch.Tensor], pieces: Iterable[Piece], buffer: Buffe
             try:
                 _download(source, piece.start, target, downloads)
             except torch.OutOfMemoryError:
-                target.copy_(
-                    torch.from_numpy(
-                        tensor_bytes.raw(source)[piece.start : piece.start + piece.size]
-                    )
-                )
+                _copy_through_host(source, piece.start, target)
             continue
+
         if piece.size == source.nbytes:
             target = target.view(source.dtype).view(source.shape)
         else:
@@ -96,22 +96,31 @@ def copy(tensors: Sequence[torch.Tensor], pieces: Iterable[Piece], buffer: Buffe
 
 def _download(source: torch.Tensor, start: int, target: torch.Tensor, downloads: Downloads) -> None:
     """Start to fill ``target`` with the bytes of a tensor from the offset ``start``."""
-    for part in [target] if source.is_contiguous() else target.split(_TEMPORARY_BYTES):
+    parts = (target,) if source.is_contiguous() else target.split(_TEMPORARY_BYTES)
+    for part in parts:
         downloads.start_into(part, tensor_bytes.on_device(source, start, start + len(part)))
         start += len(part)
 
 
+def _copy_through_host(source: torch.Tensor, start: int, target: torch.Tensor) -> None:
+    """Fill ``target`` like :func:`_download`, but without temporary memory on the accelerator."""
+    data = tensor_bytes.raw(source)
+    target.copy_(torch.from_numpy(data[start : start + len(target)]))
+
+
 def is_finite(buffer: Buffer, piece: Piece, dtype_name: str, *, allow_inf: bool = False) -> bool:
-    """Return False if a piece of a floating-point tensor in a buffer contains NaN, or Inf unless that is allowed."""
+    """Return False if a piece in a buffer contains NaN, or an infinity unless that is allowed."""
     dtype = parse_dtype(dtype_name)
-    if not (dtype.is_floating_point or dtype.is_complex) or dtype.itemsize < 2:
+    is_inexact = dtype.is_floating_point or dtype.is_complex
+    if not is_inexact or dtype.itemsize == 1:  # torch has no reductions for 8-bit floats.
         return True
-    values = torch.from_numpy(buffer[piece.offset : piece.offset + piece.size]).view(
-        dtype.to_real()
-    )
+
+    raw = torch.from_numpy(buffer[piece.offset : piece.offset + piece.size])
+    values = raw.view(dtype.to_real())
     # Checking the sum is much faster, but it can overflow, so a non-finite sum is confirmed
     # elementwise.
-    return bool(
-        values.sum().isfinite()
-        or (not values.isnan().any() if allow_inf else values.isfinite().all())
-    )
+    if values.sum().isfinite():
+        return True
+    if allow_inf:
+        return not values.isnan().any()
+    return bool(values.isfinite().all())

@@ -1,4 +1,4 @@
-"""The two snapshot files between which a writer alternates, and the memory that they may take, in both modes."""
+"""The two snapshot files between which a writer of either mode alternates, and their budget."""
 
 from __future__ import annotations
 
@@ -33,27 +33,28 @@ class FilePair:
     def __init__(self, paths: Sequence[str] = ()) -> None:
         self.files: dict[int, SnapshotFile] = {}
         with contextlib.suppress(OSError):  # The agent that held the files has exited.
-            self.files = dict(
-                enumerate(SnapshotFile(os.open(path, os.O_RDWR | os.O_CLOEXEC)) for path in paths)
-            )
+            files = [SnapshotFile(os.open(path, os.O_RDWR | os.O_CLOEXEC)) for path in paths]
+            self.files = dict(enumerate(files))
 
     def headers(self) -> dict[int, Part]:
         """Return the header of each file that holds a valid snapshot, by number."""
-        found = {number: header.read(file.descriptor) for number, file in self.files.items()}
-        return {number: part for number, part in found.items() if part is not None}
+        parts = {number: header.read(file.descriptor) for number, file in self.files.items()}
+        return {number: part for number, part in parts.items() if part is not None}
 
     def next_number(self) -> int:
         """Return the number of the file for the next snapshot, which never holds the latest one."""
         headers = self.headers()
-        if unused := [number for number in header.FILE_NUMBERS if number not in headers]:
-            return unused[0]
+        for number in header.FILE_NUMBERS:
+            if number not in headers:
+                return number
         return min(headers, key=lambda number: headers[number].snapshot)
 
     def find(self, part: Part) -> SnapshotFile | None:
         """Return the file that holds a snapshot, or None if the snapshot has been overwritten."""
-        return next(
-            (file for file in self.files.values() if header.read(file.descriptor) == part), None
-        )
+        for file in self.files.values():
+            if header.read(file.descriptor) == part:
+                return file
+        return None
 
     def invalidate(self) -> None:
         """Mark both files as holding no valid snapshot."""

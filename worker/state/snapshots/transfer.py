@@ -1,4 +1,4 @@
-"""Copies snapshot files between a rank and the agent of another node, over reknit's authenticated links."""
+"""Copies snapshot files between a rank and the agent of another node, over authenticated links."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import socket
 from collections.abc import Callable, Sequence
 
 from reknit._utils import memfd, msgpack_codec
+from reknit._utils.errors import ReknitError
 from reknit.config.child_process_env import RunContext
 from reknit.events import Member
 from reknit.network.links import peer_connection
@@ -30,6 +31,11 @@ def connect(context: RunContext, node: str, address: str) -> socket.socket:
     return peer_connection.connect(
         peer, hello, context.secret, cancelled=bool, made=id, tls=MutualTls.of(context)
     )
+
+
+def is_unresponsive(error: OSError | ReknitError) -> bool:
+    """Return whether a request has failed without any response from the node."""
+    return not isinstance(error, ReknitError | ConnectionRefusedError)
 
 
 def put(connection: socket.socket, name: str, contents: Sequence[bytes | memoryview]) -> None:
@@ -88,23 +94,33 @@ def serve(
         request = peer_connection.receive(connection)
         if "call" in request:
             peer_connection.send(connection, {"reply": reply(request["call"])})
-            continue
-        if "list" in request:
+        elif "list" in request:
             encoded = msgpack_codec.encode(parts())
             peer_connection.send(connection, {"size": len(encoded)})
             peer_connection.send_bytes(connection, memoryview(encoded))
-            continue
-        size = request["size"]
-        descriptor = memfd.create("reknit-replica") if "put" in request else borrow(request["get"])
-        with os.fdopen(descriptor, "r+b"):  # Closes the descriptor.
-            for at in range(0, size, len(buffer)):
-                piece = buffer[: size - at]
-                if "put" in request:
-                    peer_connection.receive_into(connection, piece)
-                    os.pwrite(descriptor, piece, at)
-                else:
-                    os.preadv(descriptor, [piece], request["offset"] + at)
-                    peer_connection.send_bytes(connection, piece)
-            if "put" in request:
-                hold(request["put"], os.dup(descriptor))
+        elif "put" in request:
+            with os.fdopen(memfd.create("reknit-replica"), "r+b") as file:
+                _receive_file(connection, file.fileno(), request["size"], buffer)
+                hold(request["put"], os.dup(file.fileno()))
                 peer_connection.send(connection, {})
+        else:
+            with os.fdopen(borrow(request["get"]), "r+b") as file:
+                _send_range(connection, file.fileno(), request["offset"], request["size"], buffer)
+
+
+def _receive_file(
+    connection: socket.socket, descriptor: int, size: int, buffer: memoryview
+) -> None:
+    for position in range(0, size, len(buffer)):
+        piece = buffer[: size - position]
+        peer_connection.receive_into(connection, piece)
+        os.pwrite(descriptor, piece, position)
+
+
+def _send_range(
+    connection: socket.socket, descriptor: int, offset: int, size: int, buffer: memoryview
+) -> None:
+    for position in range(0, size, len(buffer)):
+        piece = buffer[: size - position]
+        os.preadv(descriptor, [piece], offset + position)
+        peer_connection.send_bytes(connection, piece)

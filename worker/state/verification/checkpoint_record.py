@@ -28,14 +28,12 @@ MAX_STEPS = 8
 A difference in the weights persists, so a few steps suffice.
 """
 _Record = dict[int, list[bytes]]
-"""For each step, the encoded `StepDigests` of each rank, or an encoded None if the rank has not
-recorded it.
-"""
+"""The encoded `StepDigests | None` of each rank, by step."""
 _log = log.get("state")
 
 
 class CheckpointRecord:
-    """The record of one checkpoint, which rank 0 writes in the background once the checkpoint is committed.
+    """The digests of the steps after a checkpoint, which rank 0 writes after the commit.
 
     Args:
         group: The ranks.
@@ -50,7 +48,7 @@ class CheckpointRecord:
         self._group = group
         self._path = path
         self._wait_for_commit = wait_for_commit
-        # It is replaced and never modified. Only rank 0 has the digests.
+        # This dictionary is replaced and never modified. Only rank 0 has the digests.
         self._latest: _Record = {}
         self._written: _Record = {}
         self._write_lock = threading.Lock()
@@ -101,17 +99,20 @@ class CheckpointRecord:
             self._written = latest
 
 
-def gather_traces(group: Group, ours: Mapping[int, Trace], world_size: int) -> list[Trace]:
+def gather_traces(group: Group, local: Mapping[int, Trace], world_size: int) -> list[Trace]:
     """Collect the first steps of each rank's trace from the savers.
 
     They are empty except on the first saver.
     """
+    shortened = {rank: _first_steps(trace) for rank, trace in local.items()}
     traces: dict[int, Trace] = {}
-    for data in group.gather(
-        {rank: dict(sorted(trace.items())[:MAX_STEPS]) for rank, trace in ours.items()}
-    ):
+    for data in group.gather(shortened):
         traces.update(msgpack_codec.decode(data, dict[int, dict[int, StepDigests]]))
     return [traces.get(rank, {}) for rank in range(world_size)]
+
+
+def _first_steps(trace: Trace) -> Trace:
+    return {step: trace[step] for step in sorted(trace)[:MAX_STEPS]}
 
 
 def read_trace(context: RunContext, directory: str, group: Group) -> Trace:
@@ -129,7 +130,9 @@ def _read_traces(context: RunContext, directory: str, world_size: int) -> Sequen
     traces: list[dict[int, StepDigests]] = [{} for _ in range(world_size)]
     try:
         data = call_within(lambda: read_step_record(path), path)
-        record: _Record = {} if data is None else msgpack_codec.decode(data, _Record)
+        if data is None:
+            return traces
+        record: _Record = msgpack_codec.decode(data, _Record)
         for step, by_rank in record.items():
             for trace, encoded in zip(traces, by_rank, strict=False):
                 digests: StepDigests | None = msgpack_codec.decode(encoded, StepDigests | None)

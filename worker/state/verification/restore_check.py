@@ -1,4 +1,4 @@
-"""Reads the items of a ``State`` back after they were restored, to find an object that ignored its saved state."""
+"""Reads restored items back, to find an object that has ignored its saved state."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import torch
 
 from reknit._utils import msgpack_codec
 from reknit._utils.errors import StateError
-from reknit.checkpoint.description import StoredTensor
+from reknit.checkpoint.description import Description, StoredTensor
 from reknit.checkpoint.formats.non_tensor_codec import leaves, tensor_index
 from reknit.worker.state.declared.capture import CapturedState, capture
 from reknit.worker.state.declared.items import Items, is_data_source
@@ -27,9 +27,14 @@ class Difference(msgspec.Struct, frozen=True):
     description: str
     is_error: bool
 
+    @property
+    def key(self) -> tuple[str, bool]:
+        """Differences with the same key are reported only once."""
+        return self.item, self.is_error
+
 
 def check_restored(items: Items, saved: SavedState, names: Collection[str], group: Group) -> None:
-    """Compare the named items with their saved state on all ranks, and print a warning for each minor difference.
+    """Compare the named items with their saved state, and warn about minor differences.
 
     Loaders are not read, because that can start their iterators. This function is collective.
 
@@ -37,33 +42,7 @@ def check_restored(items: Items, saved: SavedState, names: Collection[str], grou
         StateError: If a saved tensor is missing from an item, or differs after casting it to the
             item's dtype.
     """
-    coded = saved.description.items
-    checked = {
-        name: items.values[name]
-        for name in sorted(names)
-        if coded[name][0] in ("module", "object") and not is_data_source(items.values[name])
-    }
-    if saved.resized:
-        checked = {name: with_saved_names(item, coded[name]) for name, item in checked.items()}
-    live = capture(items, checked)
-    live_checksums = [0] * len(live.tensors) if saved.resized else checksums(live.tensors)
-    ours = []
-    for name in checked:
-        # One difference for each item is enough, even if thousands of tensors differ.
-        found = max(
-            _differences(name, saved, live, live_checksums),
-            key=lambda one: one.is_error,
-            default=None,
-        )
-        ours += [found] if found else []
-    reported: dict[tuple[str, bool], str] = {}
-    # Usually, all ranks find the same differences, so only the lowest rank sends them.
-    while first := group.first((group.rank, ours) if ours else None, tuple[int, list[Difference]]):
-        rank, theirs = first
-        reported |= {
-            (one.item, one.is_error): f"on rank {rank}, {one.description}" for one in theirs
-        }
-        ours = [one for one in ours if (one.item, one.is_error) not in reported]
+    reported = _gather(_find_differences(items, saved, names), group)
     for (name, is_error), description in reported.items():
         if is_error:
             raise StateError(
@@ -79,6 +58,47 @@ def check_restored(items: Items, saved: SavedState, names: Collection[str], grou
         )
 
 
+def _find_differences(items: Items, saved: SavedState, names: Collection[str]) -> list[Difference]:
+    """Return the most serious difference of each item, even if thousands of its tensors differ."""
+    checked = {}
+    for name in sorted(names):
+        encoded = saved.description.items[name]
+        kind, *_ = encoded
+        if kind in ("module", "object") and not is_data_source(items.values[name]):
+            item = items.values[name]
+            checked[name] = with_saved_names(item, encoded) if saved.resized else item
+
+    live = capture(items, checked)
+    # Values are not compared after a resize.
+    live_checksums = [0] * len(live.tensors) if saved.resized else checksums(live.tensors)
+    most_serious = []
+    for name in checked:
+        differences = list(_differences(name, saved, live, live_checksums))
+        if differences:
+            most_serious.append(max(differences, key=lambda difference: difference.is_error))
+    return most_serious
+
+
+def _gather(local: list[Difference], group: Group) -> dict[tuple[str, bool], str]:
+    """Describe the differences on all ranks, by their keys. This is collective."""
+    reported: dict[tuple[str, bool], str] = {}
+    # Usually, all ranks find the same differences, so only the lowest rank sends them.
+    while True:
+        unreported = [difference for difference in local if difference.key not in reported]
+        offer = (group.rank, unreported) if unreported else None
+        received = group.first(offer, tuple[int, list[Difference]])
+        if received is None:
+            return reported
+        rank, differences = received
+        for difference in differences:
+            reported[difference.key] = f"on rank {rank}, {difference.description}"
+
+
+def _leaves_of(description: Description, name: str) -> dict[str, Any]:
+    _kind, encoded, *_ = description.items[name]
+    return dict(leaves(encoded, name))
+
+
 def _differences(
     name: str, saved: SavedState, live: CapturedState, live_checksums: list[int]
 ) -> Iterator[Difference]:
@@ -86,8 +106,8 @@ def _differences(
 
     After a change of the world size, only the keys and the global shapes are compared.
     """
-    expected: dict[str, Any] = dict(leaves(saved.description.items[name][1], name))
-    actual: dict[str, Any] = dict(leaves(live.description.items[name][1], name))
+    expected = _leaves_of(saved.description, name)
+    actual = _leaves_of(live.description, name)
     for path, leaf in expected.items():
         index = tensor_index(leaf)
         live_index = tensor_index(actual.get(path))
@@ -111,9 +131,8 @@ def _compare_tensors(
     name: str, expected: StoredTensor, actual: StoredTensor, tensor: torch.Tensor, saved: SavedState
 ) -> Iterator[Difference]:
     path = actual.path
-    shape, live_shape = (
-        one.global_shape if one.sharded_like else one.shape for one in (expected, actual)
-    )
+    shape = _global_shape(expected)
+    live_shape = _global_shape(actual)
     if shape != live_shape:
         yield Difference(
             name, f"{path} has the shape {list(live_shape)} instead of {list(shape)}", is_error=True
@@ -123,9 +142,15 @@ def _compare_tensors(
         yield Difference(
             name, f"{path} was cast from {expected.dtype} to {actual.dtype}", is_error=False
         )
-    if saved.resized or (actual.dtype == expected.dtype and actual.checksum == expected.checksum):
+
+    is_identical = actual.dtype == expected.dtype and actual.checksum == expected.checksum
+    if is_identical or saved.resized:
         return
     # A checksum also depends on the dtype and on the kind of device.
     algorithm = device_checksums if uses_device_checksum(tensor) else checksums
     if algorithm([saved.read(expected).to(tensor.dtype)]) != [actual.checksum]:
         yield Difference(name, f"{path} does not have the saved values", is_error=True)
+
+
+def _global_shape(stored: StoredTensor) -> tuple[int, ...]:
+    return stored.global_shape if stored.sharded_like else stored.shape

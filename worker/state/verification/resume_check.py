@@ -1,4 +1,4 @@
-"""Records digests of steps, compares them after a restart, and runs the tests of ``--test-resume``."""
+"""Records digests of steps, compares them after a restart, and runs ``--test-resume``."""
 
 from __future__ import annotations
 
@@ -25,9 +25,7 @@ from . import verdict as verification
 from .verdict import Comparison, Condition, Trace
 
 TESTED_STEPS = 24
-"""Steps that a resume test repeats, which include at least two runs of any code that runs every ten
-steps.
-"""
+"""Steps that a resume test repeats. Code that runs every ten steps runs at least twice in them."""
 
 _PREFIXES = {
     "verified": "resume verified",
@@ -39,7 +37,7 @@ _PREFIXES = {
 
 
 class ResumeCheck:
-    """Compares the steps that the ranks repeat after a restart with the original steps, and publishes the verdict.
+    """Compares the steps that are repeated after a restart with the original steps.
 
     After a failure, only the steps for which digests happen to exist are compared. A *resume test*
     instead takes a snapshot, records each of the following steps, and restarts the ranks. If the
@@ -47,6 +45,14 @@ class ResumeCheck:
     all. The agents keep the records between the attempts.
 
     The methods :meth:`start`, :meth:`conclude` and :meth:`restart` are collective.
+
+    Attributes:
+        is_data_order_checked: Whether the samples that this rank has skipped are known to be those
+            that it had consumed.
+        accepted_changes: The conditions that the user has changed since the state was saved.
+        caveat: A possible effect of this resume that the digests cannot show.
+        digest_seconds: The time that the latest recorded step spent on its digests.
+        last_step: The step after which :meth:`conclude` is due.
     """
 
     def __init__(
@@ -79,34 +85,27 @@ class ResumeCheck:
         self._test: agent_channel.ResumeTest | None = None  # The test whose steps are running.
         # The test that has caused this attempt.
         self._restarted_for: agent_channel.ResumeTest | None = None
+
         self.is_data_order_checked = False
-        """Whether the samples that this rank has skipped are known to be those that it had
-        consumed.
-        """
         self.accepted_changes: set[Condition] = set()
-        """Further conditions that have changed since the state was saved, with the consent of the
-        user.
-        """
         self.caveat: str | None = None
-        """A possible effect of this resume that the digests cannot show."""
         self.digest_seconds = 0.0
-        """The time that the latest recorded step spent on its digests."""
         self.last_step: int | None = None
-        """The step after which :meth:`conclude` is due."""
 
     @property
     def is_testing(self) -> bool:
-        """Whether the steps of a resume test are running, during which its snapshot must remain the latest one."""
+        """Whether a resume test is running, during which its snapshot must remain the latest."""
         return self._test is not None
 
     @property
     def awaits_verdict(self) -> bool:
-        """Whether this attempt has resumed for another reason than a test, and has no verdict yet."""
+        """Whether this attempt has resumed outside a test, and has no verdict yet."""
         return self.last_step is not None and not self.is_testing
 
-    def awaits_next_loop(self, step: int) -> bool:
-        """Return whether all recorded steps belong to a later loop than the one that has ended after ``step``."""
-        return self._has_record and step == self._resumed_step
+    def ends_with_loop(self, step: int) -> bool:
+        """Return whether :meth:`conclude` is due because a loop has ended after ``step``."""
+        belongs_to_next_loop = self._has_record and step == self._resumed_step
+        return self.last_step is not None and not belongs_to_next_loop
 
     def conditions(self) -> dict[str, str]:
         """Return the value of ``Description.conditions`` for this rank."""
@@ -128,32 +127,31 @@ class ResumeCheck:
             self._is_resized = saved.resized
             self._saved_conditions = saved.description.conditions
             self._original = {} if saved.resized else original
-            last_recorded = int(self._group.maximum([max(self._original, default=saved.step)])[0])
+            (last_recorded,) = self._group.maximum([max(self._original, default=saved.step)])
             self._has_record = last_recorded > saved.step
             # Without a record, the verdict follows the first step, when the loops have run their
             # checks.
-            self.last_step = last_recorded if self._has_record else saved.step + 1
+            self.last_step = max(int(last_recorded), saved.step + 1)
         if self._attached.test_resume or self._attached.test_resume_at is not None:
             self._continue_tests()
 
     def _continue_tests(self) -> None:
         attached = self._attached
-        plan = most_advanced(
-            self._group.all_gather(attached.resume_tests.plan, ResumeTestPlan | None)
-        )
+        plans = self._group.all_gather(attached.resume_tests.plan, ResumeTestPlan | None)
+        plan = most_advanced(plans)
         if plan is None:
             plan = ResumeTestPlan.for_run(
                 self._resumed_step,
                 has_default_tests=attached.test_resume,
                 chosen_step=attached.test_resume_at,
             )
-        test = attached.resume_tests.running
-        progress = None if test is None else (test.step, len(test.traces))
-        is_agreed = len(set(self._group.all_gather(progress, tuple[int, int] | None))) == 1
-        if test is None or not is_agreed or test.step != self._resumed_step or self._is_resized:
+
+        test = self._running_test()
+        if test is None:
             # If a real failure has interrupted a test, the plan still contains that test.
             self._store_plan(plan)
             return
+
         traces = [
             {step: StepDigests(*digests) for step, digests in trace.items()}
             for trace in test.traces
@@ -164,6 +162,17 @@ class ResumeCheck:
         self._original = traces[0]
         self._first_replay = traces[1] if len(traces) > 1 else None
         self.last_step = max(self._original)
+
+    def _running_test(self) -> agent_channel.ResumeTest | None:
+        """Return the test that all ranks can continue from the resumed state, if there is one."""
+        test = self._attached.resume_tests.running
+        progress = None if test is None else (test.step, len(test.traces))
+        gathered = self._group.all_gather(progress, tuple[int, int] | None)
+        if test is None or len(set(gathered)) > 1:
+            return None
+        if test.step != self._resumed_step or self._is_resized:
+            return None
+        return test
 
     def step_completed(self, step: int, *, is_later_epoch: bool) -> None:
         """Advance the plan of the resume tests. All ranks must pass the same arguments."""
@@ -216,7 +225,7 @@ class ResumeCheck:
             self._reported_difference = reason
 
     def has_mismatch(self) -> bool:
-        """Return whether this rank already knows that the resume differs, so that the verdict need not wait."""
+        """Return whether this rank already knows that the resume differs."""
         if self._reported_difference is not None:
             return True
         if self.is_testing or not self._replay:
@@ -241,7 +250,9 @@ class ResumeCheck:
         verdict = verification.verdict(
             comparisons, deterministic_kernels=is_deterministic, resized=self._is_resized
         )
-        if test is not None and all(one.reported_difference is None for one in comparisons):
+
+        has_report = any(comparison.reported_difference is not None for comparison in comparisons)
+        if test is not None and not has_report:
             # The loop has ended after the snapshot, so the next loop starts the test again.
             if not self._replay:
                 self._end_comparison()
@@ -249,16 +260,16 @@ class ResumeCheck:
             if verdict.outcome != "verified" and self._first_replay is None:
                 return True
             self._store_plan(self._plan.after_test(test.step))
+
         self._end_comparison()
         self._reported_difference = None
         self._has_differed = verdict.outcome == "differs"
-        self._publish(
-            verification.with_caveat(verdict, self.caveat), max(one.compared for one in comparisons)
-        )
+        compared_steps = max(comparison.compared for comparison in comparisons)
+        self._publish(verification.with_caveat(verdict, self.caveat), compared_steps)
         return False
 
     def restart(self) -> NoReturn:
-        """Pass the records of a resume test to the agent, which then kills this rank as a failure would."""
+        """Pass the records of a test to the agent, which kills this rank as a failure would."""
         assert self._test is not None
         traces = [dict(trace) for trace in (self._original, self._replay) if trace]
         test = msgspec.structs.replace(self._test, traces=traces)
@@ -311,9 +322,9 @@ class ResumeCheck:
             )
             with suppress(OSError):
                 agent_channel.send(self._agent, agent_channel.ResumeCompared(event))
-        if verdict.outcome == "differs" and (
-            test is not None or self._attached.on_resume_mismatch == "stop"
-        ):
+
+        is_mismatch_fatal = test is not None or self._attached.on_resume_mismatch == "stop"
+        if verdict.outcome == "differs" and is_mismatch_fatal:
             self._group.barrier()  # Rank 0 must have sent the event before another rank exits.
             cause = "--on-resume-mismatch stop" if test is None else "a resume test"
             raise StateError(
@@ -325,10 +336,7 @@ class ResumeCheck:
     def _has_deterministic_kernels(self) -> bool:
         if self._items.accelerator() is None:
             return True
+        if torch.backends.cudnn.benchmark:
+            return False  # cuDNN selects kernels by timing them, so a new process may use others.
         is_enforced = not torch.is_deterministic_algorithms_warn_only_enabled()
-        # If cuDNN selects kernels by timing them, a new process can select other ones.
-        return (
-            torch.are_deterministic_algorithms_enabled()
-            and is_enforced
-            and not torch.backends.cudnn.benchmark
-        )
+        return torch.are_deterministic_algorithms_enabled() and is_enforced

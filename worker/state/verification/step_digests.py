@@ -33,11 +33,10 @@ def of_step(items: Items, batch: int) -> StepDigests:
     weights = of_value([parameters, gradients])
     if levels.worst([*parameters, *gradients]) is Level.NAN:
         weights |= NAN_MARK
+
     return StepDigests(
         batch=batch,
-        learning_rates=of_value(
-            [[group.get("lr") for group in optimizer.param_groups] for optimizer in optimizers]
-        ),
+        learning_rates=of_value([_learning_rates(optimizer) for optimizer in optimizers]),
         torch_generators=of_value([generators.cpu, generators.accelerator]),
         numpy_generator=of_value(generators.numpy),
         python_generator=of_value(generators.python),
@@ -53,25 +52,34 @@ def of_value(value: object) -> int:
     """
     hasher = xxhash.xxh3_64()
     tensors: list[torch.Tensor] = []
-    _update(hasher, tensors, value, 0)
+    _update(hasher, tensors, value, depth=0)
     hasher.update(np.array(checksums(tensors), np.uint64).data)
     return hasher.intdigest()
 
 
+def _learning_rates(optimizer: torch.optim.Optimizer) -> list[object]:
+    return [group.get("lr") for group in optimizer.param_groups]
+
+
 def _update(hasher: xxhash.xxh3_64, tensors: list[torch.Tensor], value: object, depth: int) -> None:
-    """Add a value to the hash, except for its tensors, which are collected so that they share one synchronization."""
+    """Add a value to the hash, but only collect its tensors, to synchronize once for all."""
     if isinstance(value, torch.Tensor):
-        if has_plain_data(shard := local(value)):
+        shard = local(value)
+        if has_plain_data(shard):
             tensors.append(shard)
     elif isinstance(value, np.ndarray | np.generic):
-        hasher.update(b"" if value.dtype.hasobject else value.tobytes())
+        if not value.dtype.hasobject:
+            hasher.update(value.tobytes())
     elif isinstance(value, bytes):
         hasher.update(value)
     elif isinstance(value, int | float | str):
         hasher.update(f"{value!a},".encode())
-    elif isinstance(value, list | tuple | Mapping) and depth < _MAX_NESTING:
+    elif depth >= _MAX_NESTING:
+        return
+    elif isinstance(value, Mapping):
         # The order of a dict that was built from a set of strings differs between processes.
-        for element in (
-            [value[key] for key in sorted(value, key=str)] if isinstance(value, Mapping) else value
-        ):
+        for key in sorted(value, key=str):
+            _update(hasher, tensors, value[key], depth + 1)
+    elif isinstance(value, list | tuple):
+        for element in value:
             _update(hasher, tensors, element, depth + 1)

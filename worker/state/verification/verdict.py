@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
 import msgspec
@@ -89,25 +89,43 @@ class Verdict(NamedTuple):
     detail: str
 
 
+class _FirstDifference(NamedTuple):
+    """The earliest difference in a field of `StepDigests`. Earlier differences compare less."""
+
+    step: int
+    field_index: int  # Within a step, causes precede effects.
+    rank: int
+    field: str
+
+    def __str__(self) -> str:
+        return (
+            f"in step {self.step}, {_DESCRIPTIONS[self.field]} of rank {self.rank} is not the same "
+            "as before the restart"
+        )
+
+
 def compare(original: Trace, replay: Trace, second_replay: Trace | None = None) -> Comparison:
     """Compare the steps that a rank has recorded in both attempts.
 
     A second replay identifies nondeterminism.
     """
     steps = sorted(original.keys() & replay.keys())
-    unstable = compare(replay, second_replay).differing if second_replay is not None else {}
     differing: dict[str, int] = {}
     for step in steps:
-        for field, before, after in zip(
-            StepDigests._fields, original[step], replay[step], strict=True
-        ):
-            if before != after:
+        for field in StepDigests._fields:
+            if getattr(original[step], field) != getattr(replay[step], field):
                 differing.setdefault(field, step)
-    faulty_step = next(
-        (step for step in steps if original[step].has_nan and not replay[step].has_nan), None
-    )
+
+    unstable: frozenset[str] = frozenset()
+    if second_replay is not None:
+        unstable = frozenset(compare(replay, second_replay).differing)
+    faulty_steps = [step for step in steps if original[step].has_nan and not replay[step].has_nan]
     return Comparison(
-        len(steps), max(steps, default=0), differing, frozenset(unstable), faulty_step=faulty_step
+        compared=len(steps),
+        last_step=max(steps, default=0),
+        differing=differing,
+        unstable=unstable,
+        faulty_step=min(faulty_steps, default=None),
     )
 
 
@@ -121,9 +139,11 @@ def changed_conditions(
 
 
 def is_conclusive(comparison: Comparison, *, deterministic_kernels: bool) -> bool:
-    """Return whether a rank has found a difference that neither its kernels nor a changed condition can explain."""
+    """Return whether neither the kernels nor a changed condition explain a rank's differences."""
     unexplained = comparison.differing.keys() - _affected_by(comparison.changed)
-    return any(deterministic_kernels or field != "weights" for field in unexplained)
+    if not deterministic_kernels:
+        unexplained.discard("weights")
+    return bool(unexplained)
 
 
 def verdict(
@@ -137,43 +157,38 @@ def verdict(
             also differ.
         resized: Whether the world size has changed since the state was saved.
     """
-    for rank, one in enumerate(comparisons):
-        if one.reported_difference is not None:
-            return Verdict("differs", f"on rank {rank}, {one.reported_difference}.")
-    first_step = min((step for one in comparisons for step in one.differing.values()), default=None)
-    if first_step is not None and any(one.faulty_step == first_step for one in comparisons):
-        return Verdict("inconclusive", f"step {first_step} produced NaN only before the restart.")
-    unstable = frozenset().union(*(one.unstable for one in comparisons))
-    changed = frozenset().union(*(one.changed for one in comparisons))
+    for rank, comparison in enumerate(comparisons):
+        if comparison.reported_difference is not None:
+            return Verdict("differs", f"on rank {rank}, {comparison.reported_difference}.")
+
+    first = _first_difference(comparisons)
+    if first is None:
+        return _without_difference(comparisons, resized=resized)
+    if any(comparison.faulty_step == first.step for comparison in comparisons):
+        return Verdict("inconclusive", f"step {first.step} produced NaN only before the restart.")
+
+    unstable = {field for comparison in comparisons for field in comparison.unstable}
+    changed = {condition for comparison in comparisons for condition in comparison.changed}
     explained = unstable | _affected_by(changed)
     if not deterministic_kernels:
-        explained |= {"weights"}
-    if first := _first_difference(
-        comparisons, [field for field in _DESCRIPTIONS if field not in explained]
-    ):
-        field, difference = first
-        return Verdict(
-            "differs",
-            f"{difference}. Likely cause: {_CAUSES.get(field, _UNDECLARED)}. {_UNSEEN_CHANGES}",
-        )
-    if (first := _first_difference(comparisons, _DESCRIPTIONS)) is None:
-        return _without_difference(comparisons, resized=resized)
-    _, difference = first
+        explained.add("weights")
+    unexplained = _first_difference(comparisons, ignored=explained)
+    if unexplained is not None:
+        cause = _CAUSES.get(unexplained.field, _UNDECLARED)
+        return Verdict("differs", f"{unexplained}. Likely cause: {cause}. {_UNSEEN_CHANGES}")
+
     caveat = "This comparison cannot show whether State is complete."
     if changed:
         names = " and the ".join(condition.value for condition in Condition if condition in changed)
-        return Verdict(
-            "inconclusive", f"{difference}, which the change of the {names} can explain. {caveat}"
-        )
-    evidence = (
-        "two replays also differ"
-        if unstable
-        else "batches, learning rates and generators are identical"
-    )
-    return Verdict(
-        "nondeterministic",
-        f"{difference}, but {evidence}. Likely cause: {_NONDETERMINISM}. {caveat}",
-    )
+        detail = f"{first}, which the change of the {names} can explain. {caveat}"
+        return Verdict("inconclusive", detail)
+
+    if unstable:
+        evidence = "two replays also differ"
+    else:
+        evidence = "batches, learning rates and generators are identical"
+    detail = f"{first}, but {evidence}. Likely cause: {_NONDETERMINISM}. {caveat}"
+    return Verdict("nondeterministic", detail)
 
 
 def with_caveat(result: Verdict, caveat: str | None) -> Verdict:
@@ -188,30 +203,28 @@ def with_caveat(result: Verdict, caveat: str | None) -> Verdict:
 
 
 def _affected_by(changed: Collection[Condition]) -> frozenset[str]:
-    """Return the fields of `StepDigests` that can differ after a correct resume under changed conditions."""
-    if not {Condition.HARDWARE, Condition.TORCH, Condition.THREADS}.issuperset(changed):
-        return frozenset(_DESCRIPTIONS)
-    return _PLATFORM_DEPENDENT if changed else frozenset()
+    """Return the fields of `StepDigests` that changed conditions can affect."""
+    if not changed:
+        return frozenset()
+    if {Condition.HARDWARE, Condition.TORCH, Condition.THREADS}.issuperset(changed):
+        return _PLATFORM_DEPENDENT
+    return frozenset(_DESCRIPTIONS)
 
 
 def _without_difference(comparisons: Sequence[Comparison], *, resized: bool) -> Verdict:
     """State what was checked in a resume in which no rank has found a difference."""
-    order = (
-        ", and the data order is unchanged"
-        if all(one.is_data_order_checked for one in comparisons)
-        else ""
-    )
-    if compared := max(one.compared for one in comparisons):
-        steps = (
-            f"{format_count(compared, 'compared step')} (up to step "
-            f"{max(one.last_step for one in comparisons)})"
-        )
-        ranks = (
-            f"{sum(one.compared > 0 for one in comparisons)} of "
-            f"{format_count(len(comparisons), 'rank')}"
-        )
+    data_order = ""
+    if all(comparison.is_data_order_checked for comparison in comparisons):
+        data_order = ", and the data order is unchanged"
+
+    counts = [comparison.compared for comparison in comparisons if comparison.compared]
+    if counts:
+        last_step = max(comparison.last_step for comparison in comparisons)
+        steps = f"{format_count(max(counts), 'compared step')} (up to step {last_step})"
+        ranks = f"{len(counts)} of {format_count(len(comparisons), 'rank')}"
         identical = "the weights, batches, learning rates and generators are bitwise identical"
-        return Verdict("verified", f"{identical} after {steps} on {ranks}{order}")
+        return Verdict("verified", f"{identical} after {steps} on {ranks}{data_order}")
+
     if resized:
         checked = "the shapes of the restored objects were read back"
         reason = "the world size has changed"
@@ -220,30 +233,18 @@ def _without_difference(comparisons: Sequence[Comparison], *, resized: bool) -> 
         reason = "there is no record of them, as is normal after a planned stop or a rollback"
     return Verdict(
         "not compared",
-        f"{checked}{order}; the results of steps were not compared, because {reason}",
+        f"{checked}{data_order}; the results of steps were not compared, because {reason}",
     )
 
 
 def _first_difference(
-    comparisons: Sequence[Comparison], fields: Iterable[str]
-) -> tuple[str, str] | None:
-    """Return the field that differs first, and a clause that describes it.
-
-    Within a step, causes precede effects.
-    """
-    found = [
-        (one.differing[field], order, rank, field)
-        for order, field in enumerate(fields)
-        for rank, one in enumerate(comparisons)
-        if field in one.differing
-    ]
-    if not found:
-        return None
-    step, _, rank, field = min(found)
-    return (
-        field,
-        (
-            f"in step {step}, {_DESCRIPTIONS[field]} of rank {rank} is not the same as before the "
-            "restart"
-        ),
-    )
+    comparisons: Sequence[Comparison], ignored: Collection[str] = ()
+) -> _FirstDifference | None:
+    """Return the earliest difference on any rank, except in the ``ignored`` fields."""
+    differences = []
+    for rank, comparison in enumerate(comparisons):
+        for field, step in comparison.differing.items():
+            if field not in ignored:
+                index = StepDigests._fields.index(field)
+                differences.append(_FirstDifference(step, index, rank, field))
+    return min(differences, default=None)

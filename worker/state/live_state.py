@@ -1,0 +1,119 @@
+"""Reads the live items of a ``State`` for a snapshot, and checks them before they are saved."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable
+from typing import Any
+
+from reknit._compat import torch_internals
+from reknit.checkpoint.description import LOOPS
+
+from .declared.capture import CapturedState, capture
+from .declared.items import Items
+from .declared.optimizer_steps import OptimizerSteps
+from .declared.stale_gradients import describe_stale
+from .declared.unsaved_parameters import describe_unsaved
+from .group import Group
+from .numerics.guard import NumericalGuard
+from .step_tracker import StepTracker
+from .tensors.checksums import checksums
+from .training_labels import TrainingLabels
+from .trainings import RankState, copy_to_host, label_candidates
+
+Locate = Callable[[], tuple[bytes, Any]]
+"""Returns the serialized position of all active ``state.loop()`` calls, and their saved values."""
+
+_COLLECTIVE_AFTER_BREAK = (
+    "a state_dict() runs a collective, which is unsafe after `break` or an exception; declare "
+    "the module or optimizer itself, or end the loop through its iterable, for example with "
+    "itertools.takewhile"
+)
+
+
+class LiveState:
+    """Serializes the items of the current training together with the position of its loops.
+
+    Args:
+        is_new_run: Whether no earlier attempt has completed a step. Advice about stale gradients
+            is printed only once for each run.
+
+    Attributes:
+        is_accumulating: Whether any rank had unapplied gradients at the latest coordination point.
+    """
+
+    def __init__(
+        self,
+        group: Group,
+        steps: StepTracker,
+        guard: NumericalGuard,
+        *,
+        labels: TrainingLabels,
+        optimizer_steps: OptimizerSteps,
+        is_new_run: bool,
+    ) -> None:
+        self._group = group
+        self._steps = steps
+        self._guard = guard
+        self._labels = labels
+        self._optimizer_steps = optimizer_steps
+        self._reports_stale_gradients = is_new_run and group.rank == 0
+        self._items = Items({})
+        self.is_accumulating = False
+
+    def use(self, items: Items) -> None:
+        """Continue with the items of another training."""
+        self._items = items
+
+    def read(self, locate: Locate) -> RankState:
+        """Return the state with its checksums. This is collective.
+
+        If the state is suspect, the ranks roll back instead.
+        """
+        captured, position = self._capture(locate)
+        computed = checksums(captured.tensors)
+        self._guard.read({key: computed[index] for key, index in captured.indices.items()})
+        self._guard.judge(self._steps.launched)
+        self._report_stale_gradients(captured)
+        return RankState(dataclasses.replace(captured, checksums=computed), position)
+
+    def copy(self, locate: Locate, *, on_all_ranks: bool) -> RankState:
+        """Return a copy in host memory. This is collective only if ``on_all_ranks``."""
+        self._steps.check_collectives()  # The copy would wait for a failed collective.
+        self._guard.read({})
+        if not on_all_ranks:
+            # The loop may have been left within a step.
+            self._guard.judge_alone(self._steps.launched + 1)
+
+        if on_all_ranks or self._group.size == 1:
+            live = self._capture(locate)
+        else:
+            # After an exception on one rank, a collective would hang, or would be paired with one
+            # of a training step.
+            with torch_internals.rejecting_collectives(_COLLECTIVE_AFTER_BREAK):
+                live = self._capture(locate)
+
+        state = copy_to_host(live)
+        self._steps.check_collectives()
+        return state
+
+    def report_unsaved_parameters(self, captured: CapturedState) -> None:
+        """Warn on rank 0 about trained parameters that are missing from a captured state."""
+        if self._group.rank != 0:
+            return
+        if warning := describe_unsaved(self._items, captured):
+            self._group.report(warning)
+
+    def _capture(self, locate: Locate) -> RankState:
+        position, loop_values = locate()
+        self._labels.discard_changed(label_candidates(self._items))
+        captured = capture(self._items, {**self._items.values, LOOPS: loop_values})
+        return RankState(captured, position)
+
+    def _report_stale_gradients(self, captured: CapturedState) -> None:
+        if not self._reports_stale_gradients or self.is_accumulating:
+            return
+        applied = self._optimizer_steps.applied_gradients(self._items)
+        if message := describe_stale(applied, captured):
+            self._reports_stale_gradients = False
+            self._group.report(message)

@@ -1,0 +1,179 @@
+"""Stores the snapshots of a rank, starts checkpoints from them, and tracks when each is due."""
+
+from __future__ import annotations
+
+import collections
+import dataclasses
+import time
+from collections.abc import Mapping
+from typing import NamedTuple
+
+import msgspec
+
+from reknit._utils import log
+from reknit.checkpoint.policy import CheckpointSchedule
+from reknit.worker.process.agent_channel import Attached
+from reknit.worker.process.step_counter import StepCounter
+
+from . import schedule
+from .checkpoints.rank_checkpoints import Checkpoints
+from .group import Group
+from .snapshots.buffers import SnapshotMemory
+from .snapshots.contents import PartContents
+from .snapshots.parts import Part
+from .snapshots.replicated import ReplicatedSnapshots
+from .snapshots.sharing import Holders
+from .trainings import RankState
+
+_log = log.get("state")
+
+
+class SavePoint(NamedTuple):
+    """The step of a snapshot or checkpoint, and its time on the monotonic clock."""
+
+    step: int
+    time: float
+
+
+class Snapshotter:
+    """Writes this rank's part of each snapshot, and measures what that costs.
+
+    Attributes:
+        intervals: How often the ranks save.
+        last_snapshot: The latest snapshot, or else the point at which training has started.
+        last_checkpoint: The same for checkpoints.
+    """
+
+    def __init__(
+        self,
+        group: Group,
+        attached: Attached,
+        memory: ReplicatedSnapshots,
+        checkpoints: Checkpoints,
+        counter: StepCounter,
+    ) -> None:
+        self._group = group
+        self._generation = attached.generation
+        self._memory = memory
+        self._checkpoints = checkpoints
+        self._counter = counter
+        self._count = 0
+        self._holders: dict[int, Holders] = {}  # Those of the latest snapshot.
+        self._durations: collections.deque[float] = collections.deque(maxlen=2)
+        self.intervals = schedule.Intervals(
+            checkpoints=CheckpointSchedule(attached.checkpoint_steps, attached.checkpoint_seconds)
+        )
+        start = SavePoint(step=0, time=time.monotonic())
+        self.last_snapshot = start
+        self.last_checkpoint = start
+
+    @property
+    def has_snapshot(self) -> bool:
+        """Whether this process has taken a snapshot of the current training."""
+        return bool(self._durations)
+
+    @property
+    def seconds(self) -> float:
+        """The expected duration of a snapshot, or 0 before the first one."""
+        # An outage of 30 s during one snapshot must not postpone the next one by half an hour.
+        return min(self._durations, default=0.0)
+
+    def start_training(self, snapshot_every: int | None) -> None:
+        """Continue with another training, which has its own interval between snapshots."""
+        self.intervals = dataclasses.replace(self.intervals, snapshot_steps=snapshot_every)
+        # The costs of another state do not apply, and an unknown cost causes a snapshot after the
+        # first step.
+        self._durations.clear()
+        self._memory.replication_seconds = 0.0
+
+    def start_at(self, step: int) -> None:
+        """Count the steps until the next snapshot and checkpoint from ``step``."""
+        self.last_snapshot = self.last_snapshot._replace(step=step)
+        self.last_checkpoint = self.last_checkpoint._replace(step=step)
+
+    def continue_checkpoint_schedule(self) -> None:
+        """Count from the run's latest checkpoint instead of from the restart. This is collective.
+
+        Frequent failures would otherwise postpone the periodic checkpoints forever.
+        """
+        step, age = self._checkpoints.latest_step_and_age()
+        self.last_checkpoint = SavePoint(step, self.last_checkpoint.time - age)
+
+    def plan(self, measured: schedule.Measurements) -> schedule.Plan:
+        """Return what is due at a coordination point."""
+        return schedule.plan(
+            self.intervals,
+            measured,
+            snapshot_step=self.last_snapshot.step,
+            checkpoint_step=self.last_checkpoint.step,
+        )
+
+    def advance_checkpoints(self, measured: schedule.Measurements) -> schedule.Measurements:
+        """Conclude a checkpoint whose files are complete, and wait briefly if the next one is due.
+
+        This is collective. It returns the measurements with an updated field ``writing``.
+        """
+        if measured.stop_requested and measured.saver_succeeded:
+            self._checkpoints.cancel()  # The savers have superseded them.
+        if measured.writing:
+            self._checkpoints.warn_if_slow()
+
+        step = int(measured.step)
+        is_due = self.intervals.checkpoints.is_due_by_steps(step, self.last_checkpoint.step)
+        if is_due and not measured.stop_requested:
+            have_ended = self._checkpoints.wait(schedule.Wait.BRIEFLY)
+            return dataclasses.replace(measured, writing=not have_ended)
+        if self._checkpoints.has_pending and not measured.writing:
+            self._checkpoints.conclude_oldest()
+            return dataclasses.replace(measured, writing=self._checkpoints.has_pending)
+        return measured
+
+    def divide(self, state: RankState, header: Part) -> PartContents:
+        """Number the next snapshot, and return this rank's share of it. This is collective."""
+        self._count += 1
+        header = msgspec.structs.replace(
+            header, snapshot=(self._generation, self._count), previous=self._memory.latest
+        )
+        contents = PartContents(state.captured, state.position, header, self._group, self._holders)
+        self._holders = contents.holders
+        return contents
+
+    def store(
+        self,
+        contents: PartContents,
+        *,
+        start_time: float,
+        checkpoint: bool,
+        evaluation: Mapping[str, float],
+        leaving: bool,
+    ) -> None:
+        """Write a snapshot to memory if all nodes have enough of it. This is collective.
+
+        Args:
+            contents: The result of :meth:`divide`.
+            start_time: When the rank started to read the state.
+            checkpoint: Whether to start a checkpoint from the snapshot.
+            evaluation: The value of the metric of ``--keep-best`` for this state, by name.
+            leaving: Whether this node is leaving the job.
+        """
+        part = contents.part
+        if self.intervals.in_memory:
+            fits = self._memory.prepare(part.size, leaving=leaving)
+            self.intervals = dataclasses.replace(self.intervals, in_memory=fits)
+
+        if self.intervals.in_memory:
+            written = self._memory.write(contents, in_use=self._checkpoints.snapshots_in_use)
+            self._counter.store_snapshot(part.step)
+        elif checkpoint:
+            # The node may not have enough memory for a second private copy.
+            self._checkpoints.finish()
+            written, _ = contents.write(SnapshotMemory().reserve(part.size))
+
+        now = time.monotonic()
+        self.last_snapshot = SavePoint(part.step, now)
+        self._durations.append(now - start_time - self._memory.allocation_seconds)
+        _log.debug("snapshot taken", step=part.step, rank=part.rank, seconds=self.seconds)
+
+        if checkpoint:
+            self._checkpoints.start([written], evaluation=evaluation)
+            self.last_checkpoint = SavePoint(part.step, time.monotonic())

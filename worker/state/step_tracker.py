@@ -1,0 +1,82 @@
+"""Counts and times the steps of a rank, whose host may run ahead of its accelerator."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+
+from reknit.worker.process.collective_errors import check_process_groups
+from reknit.worker.process.metrics import recorder
+from reknit.worker.process.step_counter import StepCounter
+
+from .schedule import StepTimer
+from .tensors.device_queue import DeviceQueue
+
+
+def publish_step(counter: StepCounter, queue: DeviceQueue, step: int) -> None:
+    """Report a launched step to the agent and to ``reknit.log``, and track its completion."""
+    counter.store_launched(step)
+    recorder.step = step
+    recorder.poll()
+    queue.add(step)
+
+
+class StepTracker:
+    """Follows each step from its launch on the host to its completion on the device.
+
+    Args:
+        on_completed: Called with the number of each step that the device has completed.
+
+    Attributes:
+        launched: The number of launched steps, including those before the latest restart.
+        counter: The shared memory from which the agent reads the rank's progress.
+        queue: The launched steps that the device has not completed.
+    """
+
+    def __init__(self, on_completed: Callable[[int], None]) -> None:
+        self.launched = 0
+        self.counter = StepCounter()
+        self.queue = DeviceQueue(self._publish_completed)
+        self._on_completed = on_completed
+        self.reset_timer()
+
+    @property
+    def completed(self) -> int:
+        """The number of steps that the device is known to have completed."""
+        return self.launched - len(self.queue)
+
+    def advance(self) -> None:
+        """Count a step that the host has launched."""
+        self.launched += 1
+        publish_step(self.counter, self.queue, self.launched)
+
+    def skip_to(self, step: int) -> None:
+        """Continue after a skipped training, without reporting its steps to the agent."""
+        self.launched = step
+        recorder.step = step
+
+    def start_at(self, step: int) -> None:
+        """Start to train after ``step``."""
+        self.skip_to(step)
+        self._timer.start_step = step
+        self.counter.store(step)
+
+    def check_collectives(self) -> None:
+        """Raise an error if a collective has failed, so that the tensors may have wrong values."""
+        check_process_groups(self.queue.device)
+
+    def seconds_per_step(self, now: float) -> float:
+        """Return an estimate of the duration of a step."""
+        return self._timer.measure(now, completed=self.completed)
+
+    def start_next_measurement(self) -> None:
+        """Time the following steps, and keep the current estimate until one has completed."""
+        self._timer.restart(time.monotonic(), launched=self.launched, completed=self.completed)
+
+    def reset_timer(self) -> None:
+        """Discard the estimate of the duration of a step."""
+        self._timer = StepTimer(self.launched, time.monotonic())
+
+    def _publish_completed(self, step: int) -> None:
+        self.counter.store(step)
+        self._on_completed(step)

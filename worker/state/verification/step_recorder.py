@@ -1,0 +1,105 @@
+"""Selects the steps whose digests are computed, and stores the digests for a later resume."""
+
+from __future__ import annotations
+
+import time
+
+from reknit._utils import log
+from reknit.worker.state.snapshots.parts import StepDigests
+from reknit.worker.state.snapshots.replicated import ReplicatedSnapshots
+from reknit.worker.state.tensors.device_queue import DeviceQueue
+
+from .checkpoint_record import CheckpointRecord
+from .resume_check import ResumeCheck
+
+_log = log.get("state")
+
+
+class StepRecorder:
+    """Records the digests of a sample of the steps with the latest snapshot and checkpoint.
+
+    Attributes:
+        interval: The steps between two digests.
+        snapshot_step: The step of the latest snapshot, from which the interval counts.
+        has_accelerator: Whether any rank has an accelerator.
+        checkpoint_record: The record of the latest checkpoint, if it should receive steps.
+    """
+
+    def __init__(
+        self, check: ResumeCheck, memory: ReplicatedSnapshots, queue: DeviceQueue, *, rank: int
+    ) -> None:
+        self._check = check
+        self._memory = memory
+        self._queue = queue
+        self._rank = rank
+        # The accelerator is idle between a recorded step and the next step.
+        self._idle_since: float | None = None
+        self._idle_seconds = 0.0
+        self.interval = 1
+        self.snapshot_step = 0
+        self.has_accelerator = False
+        self.checkpoint_record: CheckpointRecord | None = None
+
+    @property
+    def seconds(self) -> float:
+        """The training time that the latest recorded step has cost."""
+        return max(self._check.digest_seconds, self._idle_seconds)
+
+    def end_idle_period(self, step: int) -> None:
+        """Record that the script continues to train after ``step``."""
+        # The time for a snapshot counts toward a separate budget.
+        if self._idle_since is not None and step != self.snapshot_step:
+            self._idle_seconds = time.monotonic() - self._idle_since
+        self._idle_since = None
+
+    def record_batch(self, step: int, batch: object) -> None:
+        """Compute the digest of a batch, if its step will be recorded."""
+        if self._is_recorded(step):
+            # Earlier steps must not count as the cost of reading a batch from the device.
+            self._queue.wait()
+            self._check.record_batch(batch)
+
+    def record_step(self, step: int) -> StepDigests | None:
+        """Return the digests of the step that has just ended, or None if they are not needed."""
+        if not self._is_recorded(step):
+            return None
+
+        self._queue.wait()
+        if self._queue.device is not None:
+            self._idle_since = time.monotonic()
+            _log.debug("step recorded", step=step, rank=self._rank)
+        digests = self._check.record_step(step)
+        if not self.has_accelerator:
+            self._memory.record(step, digests)
+        return digests
+
+    def needs_confirmation(self, step: int) -> bool:
+        """Return whether the digests of a step may be stored only once all ranks have completed it.
+
+        The result of a collective that has failed on another rank can reach this rank through a
+        second process group.
+        """
+        if not self._is_due(step):
+            return False
+        return self.has_accelerator or self._incomplete_record() is not None
+
+    def store_confirmed(self, step: int, digests: StepDigests) -> None:
+        """Store the digests of a step that all ranks have completed. This is collective."""
+        if self.has_accelerator:
+            self._memory.record(step, digests)
+        record = self._incomplete_record()
+        if record is not None:
+            record.add(step, digests)
+
+    def _incomplete_record(self) -> CheckpointRecord | None:
+        if self.checkpoint_record is None or self.checkpoint_record.is_complete:
+            return None
+        return self.checkpoint_record
+
+    def _is_recorded(self, step: int) -> bool:
+        return self._is_due(step) or self._check.needs(step)
+
+    def _is_due(self, step: int) -> bool:
+        # The first step after a snapshot is always due, because every resume that repeats a step
+        # repeats this one.
+        return (step - self.snapshot_step - 1) % self.interval == 0
