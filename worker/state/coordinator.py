@@ -42,9 +42,9 @@ from .milestones import Milestones
 from .numerics.guard import NumericalGuard
 from .options import Options
 from .saved import SavedState
-from .snapshots.parts import Copy, Part
+from .snapshots.parts import Part, PartCopy
 from .snapshots.replicated import ReplicatedSnapshots
-from .snapshotter import Snapshotter
+from .snapshotter import RankSnapshotter
 from .state_search import FromCheckpoint, FromFinishedTraining, FromSnapshot, StateSearch
 from .step_tracker import StepTracker
 from .stop_handshake import StopHandshake
@@ -104,7 +104,7 @@ class Coordinator:
             attached.event_log,
             announced=attached.latest_checkpoint,
         )
-        self._snapshotter = Snapshotter(
+        self._snapshotter = RankSnapshotter(
             self.group, attached, self._memory, self._checkpoints, counter
         )
         self._search = StateSearch(
@@ -494,7 +494,7 @@ class Coordinator:
         self._checkpoints.wait_before_exit(exit_code)
         self._losses.flush()
 
-    def _resume_from_snapshot(self, saved: SavedState, copies: list[Copy]) -> None:
+    def _resume_from_snapshot(self, saved: SavedState, copies: list[PartCopy]) -> None:
         part = copies[0].part
         self._memory.latest = part.snapshot
         self._steps.counter.store_snapshot(saved.step)
@@ -621,7 +621,7 @@ class Coordinator:
         postpone = self._accumulation_wait.postpones(measured, is_due=is_due)
         return dataclasses.replace(measured, postpone=postpone)
 
-    def _plan_with_checks(self, measured: schedule.Measurements) -> schedule.Plan:
+    def _plan_with_checks(self, measured: schedule.Measurements) -> schedule.SavePlan:
         if measured.non_finite_loss:
             self.guard.check(self.step)
         if self._accumulation_wait.abandons_accumulation(measured):
@@ -686,7 +686,7 @@ class Coordinator:
         if starts_test or self._check.is_testing:
             self._check.start_test(self.step)
 
-    def _prepare_stop(self, plan: schedule.Plan, measured: schedule.Measurements) -> None:
+    def _prepare_stop(self, plan: schedule.SavePlan, measured: schedule.Measurements) -> None:
         if self._check.awaits_verdict:
             self._conclude_check()
         if not plan.snapshot:
@@ -697,7 +697,7 @@ class Coordinator:
             )
         self._final_save.start(measured, checkpoint_step=self._snapshotter.last_checkpoint.step)
 
-    def _complete_stop(self, plan: schedule.Plan, measured: schedule.Measurements) -> None:
+    def _complete_stop(self, plan: schedule.SavePlan, measured: schedule.Measurements) -> None:
         # A script that handles the signal may run further steps differently.
         self._digests.checkpoint_record = None
         message = f"saved step {self.step} before stopping" if plan.checkpoint else None

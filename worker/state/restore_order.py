@@ -14,7 +14,7 @@ from reknit.events import CheckpointRestored
 from .snapshots.parts import Part, SnapshotId
 
 
-class Position(NamedTuple):
+class RunPosition(NamedTuple):
     """A point in the history of a run.
 
     The generation is compared first, because a restore can reduce the step.
@@ -24,23 +24,23 @@ class Position(NamedTuple):
     step: int
 
 
-def position_in(run: str, state: Manifest | CheckpointRestored | None) -> Position | None:
+def position_in(run: str, state: Manifest | CheckpointRestored | None) -> RunPosition | None:
     """Return the position of a checkpoint or a restore, or None unless it belongs to ``run``."""
     if state is None or state.run != run:
         return None
-    return Position(state.generation, state.step)
+    return RunPosition(state.generation, state.step)
 
 
-def is_superseded(snapshot: Part, checkpoint: Position | None) -> bool:
+def is_superseded(snapshot: Part, checkpoint: RunPosition | None) -> bool:
     """Return whether a checkpoint is newer than a snapshot."""
     return checkpoint is not None and checkpoint > _position(snapshot)
 
 
 def restore_order(
     snapshots: Iterable[Part],
-    checkpoint: Position | None,
+    checkpoint: RunPosition | None,
     *,
-    restored: Position | None = None,
+    restored: RunPosition | None = None,
     preferred: SnapshotId | None = None,
 ) -> list[Part]:
     """Return the snapshots to try, in order.
@@ -70,11 +70,11 @@ def restore_order(
     return order
 
 
-def _position(snapshot: Part) -> Position:
-    return Position(snapshot.generation, snapshot.step)
+def _position(snapshot: Part) -> RunPosition:
+    return RunPosition(snapshot.generation, snapshot.step)
 
 
-def _is_abandoned(state: Position, restored: Position | None) -> bool:
+def _is_abandoned(state: RunPosition, restored: RunPosition | None) -> bool:
     """Return whether the run has since returned to an earlier step."""
     if restored is None:
         return False

@@ -33,7 +33,7 @@ _PIECE_BYTES = 4 * 1024 * 1024  # The part of a tensor that one thread has in me
 _CACHE_BYTES = 128 * 1024 * 1024
 
 
-class Source(Protocol):
+class PartSource(Protocol):
     """Reads each rank's saved data from an in-memory snapshot or a checkpoint."""
 
     parts: Sequence[Part]  # In rank order.
@@ -68,7 +68,7 @@ class SavedState:
         CheckpointError: If the metadata is damaged.
     """
 
-    def __init__(self, source: Source, rank: int, world_size: int | None) -> None:
+    def __init__(self, source: PartSource, rank: int, world_size: int | None) -> None:
         self._source = source
         self._new_world_size = world_size
         self._segments = locate(source.parts)
@@ -290,7 +290,7 @@ def has_checksum(stored: StoredTensor, data: Buffer) -> bool:
     return checksum.value() == stored.checksum
 
 
-def read_description(source: Source, rank: int) -> Description:
+def read_description(source: PartSource, rank: int) -> Description:
     """Read and verify the metadata that a rank has saved.
 
     Raises ``CheckpointError`` if it is damaged.
@@ -303,7 +303,7 @@ def read_description(source: Source, rank: int) -> Description:
     return description
 
 
-def read_shard_table(source: Source, rank: int) -> dict[str, StoredTensor]:
+def read_shard_table(source: PartSource, rank: int) -> dict[str, StoredTensor]:
     """Read and verify the shards that a rank has saved, by path.
 
     Raises ``CheckpointError`` if the table is damaged.
@@ -314,7 +314,9 @@ def read_shard_table(source: Source, rank: int) -> dict[str, StoredTensor]:
     return shard_table.decode(data)
 
 
-def _read_metadata(source: Source, rank: int, offset: int, size: int, digest: int) -> memoryview:
+def _read_metadata(
+    source: PartSource, rank: int, offset: int, size: int, digest: int
+) -> memoryview:
     return first_intact(
         source,
         f"the metadata of rank {rank}",
@@ -324,7 +326,7 @@ def _read_metadata(source: Source, rank: int, offset: int, size: int, digest: in
 
 
 def first_intact(
-    source: Source, name: str, read: Callable[[int], T], is_intact: Callable[[T], bool]
+    source: PartSource, name: str, read: Callable[[int], T], is_intact: Callable[[T], bool]
 ) -> T:
     """Return the first intact copy of some data, or raise ``CheckpointError`` if there is none."""
     problems = []

@@ -29,7 +29,7 @@ from .checkpoints.rank_checkpoints import Checkpoints
 from .group import Group
 from .restore_order import is_superseded
 from .save_requests import GroupSave
-from .saved import Source, first_intact, has_checksum, read_description
+from .saved import PartSource, first_intact, has_checksum, read_description
 from .snapshots.contents import WrittenPart
 from .snapshots.parts import Part, assign_writers, complete_snapshots
 from .snapshots.replicated import ReplicatedSnapshots
@@ -193,7 +193,7 @@ def _read_first_intact(
     raise CheckpointError("all snapshots are damaged")
 
 
-def _read_intact(source: Source, part: Part) -> WrittenPart:
+def _read_intact(source: PartSource, part: Part) -> WrittenPart:
     """Return a copy of a part in which every whole tensor has its checksum.
 
     Split tensors are checked on resume.

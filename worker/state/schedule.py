@@ -146,7 +146,7 @@ class StepTimer:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Plan:
+class SavePlan:
     """The ranks' joint decision whether to take a snapshot, write a checkpoint or stop."""
 
     snapshot: bool
@@ -217,7 +217,7 @@ def superseded(values: Sequence[float | None], goal: str) -> list[int]:
 
 def plan(
     intervals: Intervals, measured: Measurements, *, snapshot_step: int, checkpoint_step: int
-) -> Plan:
+) -> SavePlan:
     """Decide whether the ranks save or stop now, and when they next communicate.
 
     ``snapshot_step`` and ``checkpoint_step`` are the steps of the latest snapshot and checkpoint.
@@ -226,7 +226,7 @@ def plan(
     step_seconds = max(measured.step_seconds, _MIN_STEP_SECONDS)
     digest_interval = max(1, math.ceil(measured.digest_seconds / (step_seconds * _DIGEST_SHARE)))
     if measured.postpone:
-        return Plan(
+        return SavePlan(
             snapshot=False,
             checkpoint=False,
             stop=False,
@@ -248,7 +248,7 @@ def plan(
         checkpoint = _is_checkpoint_due(intervals, measured, checkpoint_step)
         snapshot = checkpoint or _is_snapshot_due(intervals, measured, snapshot_step)
 
-    return Plan(
+    return SavePlan(
         snapshot=snapshot,
         checkpoint=checkpoint,
         stop=measured.is_stopping,

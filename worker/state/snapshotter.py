@@ -35,7 +35,7 @@ class SavePoint(NamedTuple):
     time: float
 
 
-class Snapshotter:
+class RankSnapshotter:
     """Writes this rank's part of each snapshot, and measures what that costs.
 
     Attributes:
@@ -99,7 +99,7 @@ class Snapshotter:
         step, age = self._checkpoints.latest_step_and_age()
         self.last_checkpoint = SavePoint(step, self.last_checkpoint.time - age)
 
-    def plan(self, measured: schedule.Measurements) -> schedule.Plan:
+    def plan(self, measured: schedule.Measurements) -> schedule.SavePlan:
         """Return what is due at a coordination point."""
         return schedule.plan(
             self.intervals,

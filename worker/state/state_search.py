@@ -14,12 +14,12 @@ from .checkpoints.rank_checkpoints import Checkpoints
 from .declared.items import Items
 from .group import Group
 from .restore_order import restore_order
-from .saved import SavedState, Source
-from .snapshots.parts import Copy, Part, choose, complete_snapshots
+from .saved import PartSource, SavedState
+from .snapshots.parts import Part, PartCopy, choose, complete_snapshots
 from .snapshots.replicated import ReplicatedSnapshots
 from .trainings import Trainings
 
-_Read = Callable[[Source], SavedState]
+_Read = Callable[[PartSource], SavedState]
 
 _log = log.get("state")
 
@@ -28,7 +28,7 @@ class FromSnapshot(NamedTuple):
     """A state that was read from memory, with one copy of each rank's part."""
 
     saved: SavedState
-    copies: list[Copy]
+    copies: list[PartCopy]
 
 
 class FromCheckpoint(NamedTuple):
@@ -175,7 +175,7 @@ class StateSearch:
             latest = max(latest, self._announced_step)
         return self._group.is_true_on_any(latest >= step)
 
-    def _read(self, items: Items, source: Source) -> SavedState:
+    def _read(self, items: Items, source: PartSource) -> SavedState:
         try:
             saved = SavedState(source, self._group.rank, self._group.size)
             if saved.header.training == self._trainings.number:
@@ -186,7 +186,7 @@ class StateSearch:
             raise
         return saved
 
-    def _from_memory(self, copies: list[Copy], read: _Read) -> FromSnapshot | None:
+    def _from_memory(self, copies: list[PartCopy], read: _Read) -> FromSnapshot | None:
         """Read a snapshot, or return ``None`` on all ranks if any rank finds no intact copy."""
         part = copies[0].part
         saved = None

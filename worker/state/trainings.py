@@ -22,7 +22,7 @@ from .checkpoints.source import CheckpointSource
 from .declared.capture import CapturedState
 from .declared.items import Items
 from .group import Group
-from .saved import SavedState, Source
+from .saved import PartSource, SavedState
 from .snapshots import staging
 from .snapshots.parts import Part
 from .snapshots.store import memory_budget
@@ -149,7 +149,7 @@ class Trainings:
         self.is_skipped = False
         self._copy_error = None
 
-    def skip(self, later: Part, read: Callable[[Source], SavedState]) -> SavedState:
+    def skip(self, later: Part, read: Callable[[PartSource], SavedState]) -> SavedState:
         """Return the final state of the current training, given a state of a ``later`` one.
 
         This is collective.

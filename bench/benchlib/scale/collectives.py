@@ -38,14 +38,14 @@ from reknit.worker.state.snapshots import header, sharing
 from reknit.worker.state.snapshots.contents import agree_on_holders
 from reknit.worker.state.snapshots.file import SnapshotFile
 from reknit.worker.state.snapshots.parts import (
-    Copy,
     Part,
+    PartCopy,
     StepDigests,
     assign_writers,
     complete_snapshots,
     locate,
 )
-from reknit.worker.state.snapshots.placement import Node, place_replicas
+from reknit.worker.state.snapshots.placement import NodeDemand, place_replicas
 from reknit.worker.state.snapshots.replicated import ReplicatedSnapshots
 from reknit.worker.state.verification.resume_check import ResumeCheck
 
@@ -196,13 +196,14 @@ def _decisions(size: int) -> dict[str, Callable[[], object]]:
     Each node has one rank, which is the worst case.
     """
     nodes = [
-        Node(f"n{rank}", 1, 100, ("", "a" if rank % 4 else "b", ""), rank % 3 == 0)
+        NodeDemand(f"n{rank}", 1, 100, ("", "a" if rank % 4 else "b", ""), rank % 3 == 0)
         for rank in range(size)
     ]
     template, _ = model.part(0, size, layers=1)
     parts: list[Part] = [replace(template, rank=rank) for rank in range(size)]
     copies = [
-        Copy(part=part, name="", node=f"n{part.rank}", address="", last_step=0) for part in parts
+        PartCopy(part=part, name="", node=f"n{part.rank}", address="", last_step=0)
+        for part in parts
     ]
     buckets = _buckets(0, 1, 0)
     keys = [[bucket.key for bucket in buckets]] * size

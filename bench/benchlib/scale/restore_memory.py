@@ -55,12 +55,12 @@ from reknit.worker.state.declared.items import Items
 from reknit.worker.state.declared.restore import Restorer
 from reknit.worker.state.group import Group
 from reknit.worker.state.initial_state import initialize
-from reknit.worker.state.saved import SavedState, Source
+from reknit.worker.state.saved import PartSource, SavedState
 from reknit.worker.state.snapshots import transfer
 from reknit.worker.state.snapshots.contents import PartContents
 from reknit.worker.state.snapshots.file import SnapshotFile
 from reknit.worker.state.snapshots.memory_source import MemorySource
-from reknit.worker.state.snapshots.parts import Copy, Part
+from reknit.worker.state.snapshots.parts import Part, PartCopy
 from reknit.worker.state.tensors import dtensors
 from reknit.worker.state.tensors.load_history import LoadHistory
 from reknit.worker.state.tensors.tensor_bytes import raw
@@ -179,7 +179,7 @@ def _save(directory: str, files: Sequence[int], items: Items, group: Group) -> P
     return written.part
 
 
-def _restore(source: Source, items: Items, group: Group, unchecked: Sequence[str] = ()) -> None:
+def _restore(source: PartSource, items: Items, group: Group, unchecked: Sequence[str] = ()) -> None:
     with contextlib.closing(SavedState(source, group.rank, group.size)) as saved:
         saved.verify(lambda: dict(items.sharded_tensors()))
         history = LoadHistory()
@@ -216,7 +216,7 @@ def _from_memory(parts: Sequence[Part], files: Sequence[int], items: Items, grou
         "j", "node1", _SECRET, "127.0.0.1", lambda: server.arrived(listener), share_memory=False
     )
     copies = [
-        Copy(
+        PartCopy(
             part=part,
             name=str(part.rank),
             node=f"node{part.rank}",

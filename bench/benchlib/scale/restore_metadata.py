@@ -27,10 +27,10 @@ from reknit.checkpoint.manifest import INDEX_NUMBER, StoredFile, draft_manifest,
 from reknit.checkpoint.part_layout import Slice
 from reknit.checkpoint.skeleton import SavedOptimizer
 from reknit.worker.state.checkpoints.source import CheckpointSource
-from reknit.worker.state.saved import SavedState, Source
+from reknit.worker.state.saved import PartSource, SavedState
 from reknit.worker.state.snapshots.contents import append_metadata
 from reknit.worker.state.snapshots.file import DATA
-from reknit.worker.state.snapshots.parts import Copy, Part
+from reknit.worker.state.snapshots.parts import Part, PartCopy
 from reknit.worker.state.tensors.blocks import Block
 
 from . import model
@@ -160,7 +160,7 @@ class _Metadata:
         self.reads.clear()
 
 
-def _needed_bytes(source: Source, mesh: Mesh, rank: int) -> int:
+def _needed_bytes(source: PartSource, mesh: Mesh, rank: int) -> int:
     saved = SavedState(source, rank, mesh.replicas * mesh.shards)
     assert saved.is_reshardable
     return sum(stored.size for stored in saved.needed_tensors(functools.partial(mesh.block, rank)))
@@ -209,7 +209,7 @@ def _read_from_memory(snapshot: _Metadata, mesh: Mesh, rank: int) -> int:
     snapshot.close()
     _needed_bytes(snapshot, mesh, rank)
     copies = [
-        Copy(
+        PartCopy(
             part=part,
             name="1000-100-1",
             node="gpu-node-0001",

@@ -103,14 +103,15 @@ def best(goal: str, manifests: Iterable[Manifest]) -> str:
     """
     metric = metric_of(goal)
     known = [
-        (_cost(goal, m.measured[metric]), m.number, m.checkpoint)
+        (metric_cost(goal, m.measured[metric]), m.number, m.checkpoint)
         for m in manifests
         if metric in m.measured
     ]
     return min(known)[2] if known else ""
 
 
-def _cost(goal: str, value: float) -> float:
+def metric_cost(goal: str, value: float) -> float:
+    """Return a number that is lower for a better value of the `--keep-best` metric."""
     return -value if goal.startswith("max:") else value
 
 
@@ -127,7 +128,7 @@ def best_so_far(goal: str, manifest: Manifest) -> BestCheckpoint | None:
     known = _best_ancestors(goal, [manifest])
     if manifest.finite and (value := manifest.measured.get(metric_of(goal))) is not None:
         known.append(BestCheckpoint(goal, manifest.checkpoint, value))
-    return min(known, key=lambda one: _cost(goal, one.value), default=None)
+    return min(known, key=lambda one: metric_cost(goal, one.value), default=None)
 
 
 def _best_ancestors(goal: str, manifests: Iterable[Manifest]) -> list[BestCheckpoint]:

@@ -30,8 +30,8 @@ from reknit.events import CheckpointCommitted, CheckpointFailed
 from reknit.worker.process import agent_channel
 from reknit.worker.state import schedule
 from reknit.worker.state.group import Group
-from reknit.worker.state.restore_order import Position
-from reknit.worker.state.saved import Source
+from reknit.worker.state.restore_order import RunPosition
+from reknit.worker.state.saved import PartSource
 from reknit.worker.state.schedule import Wait
 from reknit.worker.state.snapshots.contents import WrittenPart
 from reknit.worker.state.snapshots.parts import Part, SnapshotId, loss_history_of
@@ -179,7 +179,7 @@ class Checkpoints:
             raise StoreUnreachable(f"the checkpoint of step {awaited[0].step} is not committed yet")
         return None
 
-    def latest_position(self) -> Position | None:
+    def latest_position(self) -> RunPosition | None:
         """Return the position of this run's latest checkpoint.
 
         If the storage is unavailable, the event log decides.
@@ -197,10 +197,10 @@ class Checkpoints:
                 self._committer.parent = self._listed
             if self._listed is not None and self._listed.run == context.run:
                 position = self._listed.generation, self._listed.step
-        agreed: Position | None = self._group.broadcast(position, Position | None, source=0)
+        agreed: RunPosition | None = self._group.broadcast(position, RunPosition | None, source=0)
         return agreed
 
-    def open_latest(self, read: Callable[[Source], T]) -> tuple[Manifest, T] | None:
+    def open_latest(self, read: Callable[[PartSource], T]) -> tuple[Manifest, T] | None:
         """Return the latest checkpoint that all ranks can read, or ``None`` if none exists.
 
         Args:

@@ -211,7 +211,7 @@ class NumericalGuard:
     def _with_origin(self, fault: NumericalFault) -> NumericalFault:
         if self._tracer is None:
             return fault
-        evidence = self._group.all_gather(self._tracer.evidence, rules.Evidence | None)
+        evidence = self._group.all_gather(self._tracer.evidence, rules.OriginEvidence | None)
         step, rank = rules.find_origin(evidence, fault.step)
         samples = () if rank is None else evidence[rank].samples
         return msgspec.structs.replace(

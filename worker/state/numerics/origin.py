@@ -13,7 +13,7 @@ from reknit.worker.state.declared.items import Items, nested_tensors
 from reknit.worker.state.tensors.dtensors import is_dtensor
 
 from . import levels
-from .rules import Evidence
+from .rules import OriginEvidence
 
 _MAX_SAMPLES = 1024
 
@@ -42,7 +42,7 @@ class OriginTracer:
         self._hooks: dict[torch.Tensor, RemovableHandle] = {}
         self._gradient_sums: list[torch.Tensor] = []
         self._start_step()
-        self.evidence: Evidence | None = None
+        self.evidence: OriginEvidence | None = None
 
     def watch(self) -> None:
         """Observe the logged loss, and the gradients before DDP reduces them.
@@ -96,7 +96,7 @@ class OriginTracer:
 
     def _examine(
         self, step: int, *, is_state_good: bool, has_bad_gradients: bool
-    ) -> Evidence | None:
+    ) -> OriginEvidence | None:
         """Return the evidence of the current step, or None if none of its values is suspect."""
         has_bad_local_gradients = None
         if self._gradient_sums:
@@ -110,7 +110,7 @@ class OriginTracer:
             return None
 
         samples = self._bad_samples or self._samples
-        return Evidence(
+        return OriginEvidence(
             step,
             local_gradients=has_bad_local_gradients,
             batch=self._has_bad_batch,

@@ -17,12 +17,12 @@ from reknit.worker.state.group import Group
 from reknit.worker.state.tensors.checksums import checksums
 
 from . import levels, rules
-from .rules import Replica
+from .rules import ReplicaDigest
 
 _DIGEST_MASK = (1 << 40) - 1  # The sum over all ranks and models must fit into 63 bits.
 
 
-class Difference(NamedTuple):
+class ReplicaDifference(NamedTuple):
     """The first parameter that differs between the replicas of a model."""
 
     tensor: str
@@ -35,8 +35,8 @@ class ReplicaCheck:
     def __init__(self, group: Group) -> None:
         self._group = group
         self._checksums: dict[str, dict[str, int]] = {}
-        self._current: dict[str, Replica] = {}
-        self._previous: dict[str, Replica] = {}
+        self._current: dict[str, ReplicaDigest] = {}
+        self._previous: dict[str, ReplicaDigest] = {}
         self._unequal: set[str] = set()  # The models whose replicas differed from the start.
 
     def record_baseline(self, items: Items) -> None:
@@ -54,9 +54,9 @@ class ReplicaCheck:
             self._checksums[path] = _checksums_of(_replicated_parameters(model), cached_checksums)
             values = list(self._checksums[path].values())
             digest = xxhash.xxh3_64_intdigest(repr(values).encode()) & _DIGEST_MASK
-            self._current[path] = Replica(min(ranks), len(ranks), digest)
+            self._current[path] = ReplicaDigest(min(ranks), len(ranks), digest)
 
-    def compare(self) -> Difference | None:
+    def compare(self) -> ReplicaDifference | None:
         """Return how the replicas that were equal now differ.
 
         This is collective, and normally reduces one number.
@@ -67,8 +67,8 @@ class ReplicaCheck:
         if not group.total(rules.imbalance(self._current.values(), group.rank)):
             return None
 
-        before = rules.find_divergences(group.all_gather(previous, dict[str, Replica]))
-        now = rules.find_divergences(group.all_gather(self._current, dict[str, Replica]))
+        before = rules.find_divergences(group.all_gather(previous, dict[str, ReplicaDigest]))
+        now = rules.find_divergences(group.all_gather(self._current, dict[str, ReplicaDigest]))
         self._unequal.update(
             path for path, replica in self._current.items() if (path, replica.first_rank) in before
         )
@@ -77,7 +77,7 @@ class ReplicaCheck:
                 return self._locate(divergence)
         return None
 
-    def _locate(self, divergence: rules.Divergence) -> Difference:
+    def _locate(self, divergence: rules.DivergedPair) -> ReplicaDifference:
         """Find the first parameter in which two replicas differ. This is collective."""
         local = self._checksums.get(divergence.model, {})
         reference = self._group.broadcast(local, dict[str, int], source=divergence.reference_rank)
@@ -85,7 +85,7 @@ class ReplicaCheck:
         name = differing[0] if differing else "parameters"
         name = self._group.broadcast(name, str, source=divergence.rank)
         rank = divergence.rank if divergence.is_outvoted else None
-        return Difference(f"{divergence.model}.module.{name}", rank)
+        return ReplicaDifference(f"{divergence.model}.module.{name}", rank)
 
 
 def _checksums_of(shards: Mapping[str, torch.Tensor], cached: Mapping[Any, int]) -> dict[str, int]:

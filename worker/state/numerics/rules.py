@@ -21,7 +21,7 @@ class Level(enum.IntEnum):
     NAN = 2
 
 
-class Replica(NamedTuple):
+class ReplicaDigest(NamedTuple):
     """One rank's copy of the parameters of a DDP model."""
 
     first_rank: int  # The lowest rank in the model's process group.
@@ -29,7 +29,7 @@ class Replica(NamedTuple):
     digest: int
 
 
-class Divergence(NamedTuple):
+class DivergedPair(NamedTuple):
     """Two ranks whose replicas of a model were equal, and now differ."""
 
     model: str
@@ -38,7 +38,7 @@ class Divergence(NamedTuple):
     is_outvoted: bool  # Whether all replicas but that of `rank` agree, and form a majority.
 
 
-class Evidence(msgspec.Struct, frozen=True):
+class OriginEvidence(msgspec.Struct, frozen=True):
     """Records which of a rank's own values were not finite in a step.
 
     None means that a value was not visible.
@@ -84,7 +84,7 @@ def first_suspect(
     return None
 
 
-def imbalance(replicas: Collection[Replica], rank: int) -> int:
+def imbalance(replicas: Collection[ReplicaDigest], rank: int) -> int:
     """Return a rank's term of a sum over all ranks that is zero if all replicas are equal.
 
     The first rank of each process group subtracts its digest once for each other member.
@@ -99,8 +99,8 @@ def imbalance(replicas: Collection[Replica], rank: int) -> int:
 
 
 def find_divergences(
-    replicas: Sequence[Mapping[str, Replica]],
-) -> dict[tuple[str, int], Divergence]:
+    replicas: Sequence[Mapping[str, ReplicaDigest]],
+) -> dict[tuple[str, int], DivergedPair]:
     """Return the differences between all ranks' replicas, by model and first rank of its group."""
     groups: dict[tuple[str, int], dict[int, list[int]]] = collections.defaultdict(dict)
     for rank, models in enumerate(replicas):
@@ -112,7 +112,7 @@ def find_divergences(
         largest, *smaller = sorted(ranks_by_digest.values(), key=len, reverse=True)
         deviating = [rank for ranks in smaller for rank in ranks]
         if deviating:
-            divergences[model, first_rank] = Divergence(
+            divergences[model, first_rank] = DivergedPair(
                 model,
                 rank=deviating[0],
                 reference_rank=largest[0],
@@ -121,7 +121,9 @@ def find_divergences(
     return divergences
 
 
-def find_origin(evidence: Sequence[Evidence | None], detected_step: int) -> tuple[int, int | None]:
+def find_origin(
+    evidence: Sequence[OriginEvidence | None], detected_step: int
+) -> tuple[int, int | None]:
     """Return the first step with non-finite values, and their rank if one stands out."""
     by_rank = {rank: record for rank, record in enumerate(evidence) if record is not None}
     step = min((record.step for record in by_rank.values()), default=detected_step)

@@ -17,7 +17,7 @@ from reknit.config.child_process_env import RunContext
 
 from . import transfer
 from .file import DATA
-from .parts import Copy, Part
+from .parts import Part, PartCopy
 
 _RETRY_PAUSES = (0.0, 0.5, 2.0, 5.0)  # Seconds.
 _UNRESPONSIVE_PAUSE = 1.0  # Seconds between attempts to reach a node that does not respond.
@@ -34,11 +34,11 @@ class MemorySource:
     """
 
     def __init__(
-        self, copies: Sequence[Copy], files: Mapping[str, int], context: RunContext
+        self, copies: Sequence[PartCopy], files: Mapping[str, int], context: RunContext
     ) -> None:
         self._context = context
         # The copies of each rank's part, starting with the one on this node.
-        self._copies: list[list[Copy]] = [[] for _ in range(copies[0].part.world_size)]
+        self._copies: list[list[PartCopy]] = [[] for _ in range(copies[0].part.world_size)]
         for copy in sorted(copies, key=lambda copy: copy.node != context.node):
             self._copies[copy.part.rank].append(copy)
         self.parts: Sequence[Part] = [rank_copies[0].part for rank_copies in self._copies]
@@ -83,7 +83,7 @@ class MemorySource:
             _, connection = self._connections.popitem()
             connection.close()
 
-    def _download(self, copy: Copy, offset: int, target: memoryview) -> None:
+    def _download(self, copy: PartCopy, offset: int, target: memoryview) -> None:
         """Read from another node, with retries.
 
         The agent may have closed an idle connection, or be too busy for a new one.

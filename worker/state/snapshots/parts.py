@@ -99,7 +99,7 @@ class StepDigests(NamedTuple):
         return self.weights & NAN_MARK == NAN_MARK
 
 
-class Copy(msgspec.Struct, frozen=True, kw_only=True):
+class PartCopy(msgspec.Struct, frozen=True, kw_only=True):
     """A copy of one rank's part of a snapshot in the memory of a node."""
 
     part: Part
@@ -120,9 +120,9 @@ def locate(parts: Sequence[Part]) -> dict[int, list[tuple[int, Slice]]]:
     return dict(segments)
 
 
-def complete_snapshots(copies: Iterable[Copy]) -> dict[SnapshotId, list[Copy]]:
+def complete_snapshots(copies: Iterable[PartCopy]) -> dict[SnapshotId, list[PartCopy]]:
     """Return one copy of each part in rank order, for the snapshots that have all their parts."""
-    by_snapshot: dict[SnapshotId, dict[int, Copy]] = collections.defaultdict(dict)
+    by_snapshot: dict[SnapshotId, dict[int, PartCopy]] = collections.defaultdict(dict)
     # The original has more digests than its replica.
     for copy in sorted(copies, key=lambda copy: copy.last_step):
         by_snapshot[copy.part.snapshot][copy.part.rank] = copy
@@ -134,7 +134,7 @@ def complete_snapshots(copies: Iterable[Copy]) -> dict[SnapshotId, list[Copy]]:
     return complete
 
 
-def assign_writers(copies: Iterable[Copy]) -> dict[int, str]:
+def assign_writers(copies: Iterable[PartCopy]) -> dict[int, str]:
     """Return the node that writes each rank's part, which is the least loaded one with a copy."""
     holders: dict[int, list[str]] = collections.defaultdict(list)
     for copy in copies:
@@ -149,7 +149,7 @@ def assign_writers(copies: Iterable[Copy]) -> dict[int, str]:
 
 
 def choose(
-    complete: Mapping[SnapshotId, Sequence[Copy]],
+    complete: Mapping[SnapshotId, Sequence[PartCopy]],
     world_size: int,
     *,
     fixed_interval: bool,

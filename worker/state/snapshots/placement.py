@@ -38,7 +38,7 @@ class Demand(NamedTuple):
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Node:
+class NodeDemand:
     """What the placement needs to know about a node. Sizes are in bytes."""
 
     name: str
@@ -59,7 +59,7 @@ class Placement:
     needed: dict[str, int]
 
 
-def place_replicas(nodes: Sequence[Node], *, own_copies: int = COPIES) -> Placement:
+def place_replicas(nodes: Sequence[NodeDemand], *, own_copies: int = COPIES) -> Placement:
     """Return the safest placement that fits into the nodes' budgets, or else the balanced one.
 
     Args:
@@ -75,7 +75,7 @@ def place_replicas(nodes: Sequence[Node], *, own_copies: int = COPIES) -> Placem
     return _avoid_leaving(holders, needed)
 
 
-def _candidates(nodes: Sequence[Node]) -> Iterator[dict[Node, Node]]:
+def _candidates(nodes: Sequence[NodeDemand]) -> Iterator[dict[NodeDemand, NodeDemand]]:
     """Yield placements that separate regions, zones and racks, and finally a balanced one."""
     if len(nodes) == 1:
         yield {}
@@ -92,7 +92,9 @@ def _candidates(nodes: Sequence[Node]) -> Iterator[dict[Node, Node]]:
     yield opposite
 
 
-def _separate(opposite: Mapping[Node, Node], depth: int) -> dict[Node, Node]:
+def _separate(
+    opposite: Mapping[NodeDemand, NodeDemand], depth: int
+) -> dict[NodeDemand, NodeDemand]:
     """Move each replica that is in its node's location to the least loaded node outside it.
 
     Only the first ``depth`` labels of a location count.
@@ -120,18 +122,18 @@ def _separate(opposite: Mapping[Node, Node], depth: int) -> dict[Node, Node]:
     return holders
 
 
-def _avoid_leaving(holders: Mapping[Node, Node], needed: dict[str, int]) -> Placement:
+def _avoid_leaving(holders: Mapping[NodeDemand, NodeDemand], needed: dict[str, int]) -> Placement:
     """Redirect the replicas for nodes that leave.
 
     The ranks stop after this snapshot, so each needs only one copy.
     """
     names = {node.name: holder.name for node, holder in holders.items() if not holder.leaving}
 
-    def load(node: Node) -> tuple[int, str]:
+    def load(node: NodeDemand) -> tuple[int, str]:
         return needed[node.name], node.name
 
     # By location, least loaded first.
-    staying: dict[tuple[str, ...], list[Node]] = collections.defaultdict(list)
+    staying: dict[tuple[str, ...], list[NodeDemand]] = collections.defaultdict(list)
     for node in sorted(holders, key=load):
         if not node.leaving:
             staying[node.location].append(node)
@@ -153,8 +155,10 @@ def _avoid_leaving(holders: Mapping[Node, Node], needed: dict[str, int]) -> Plac
 
 
 def _holders_with_space(
-    node: Node, by_location: Mapping[tuple[str, ...], list[Node]], needed: Mapping[str, int]
-) -> list[Node]:
+    node: NodeDemand,
+    by_location: Mapping[tuple[str, ...], list[NodeDemand]],
+    needed: Mapping[str, int],
+) -> list[NodeDemand]:
     """Return the first node in each location whose budget allows a replica of ``node``."""
     choices = []
     for candidates in by_location.values():

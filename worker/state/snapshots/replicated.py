@@ -23,8 +23,8 @@ from . import header, transfer
 from .contents import PartContents, Stored, WrittenPart
 from .file import DATA, JOURNAL, SnapshotFile, parse_journal, read_journal
 from .memory_source import MemorySource
-from .parts import Copy, SnapshotId, StepDigests
-from .placement import COPIES, Demand, Node, place_replicas
+from .parts import PartCopy, SnapshotId, StepDigests
+from .placement import COPIES, Demand, NodeDemand, place_replicas
 from .spares import copies_on_spares
 from .store import FilePair, describe_shortage, memory_budget
 
@@ -34,7 +34,7 @@ class _Inventory(msgspec.Struct, frozen=True, array_like=True):
 
     node: str
     address: str
-    copies: list[Copy]
+    copies: list[PartCopy]
     location: tuple[str, ...]
 
 
@@ -96,7 +96,7 @@ class ReplicatedSnapshots:
         # A loader must not keep released files alive.
         os.register_at_fork(after_in_child=self._close_inherited)
 
-    def _open_inherited(self, attached: agent_channel.Attached) -> list[Copy]:
+    def _open_inherited(self, attached: agent_channel.Attached) -> list[PartCopy]:
         """Open the files that the agent holds, and return the complete copies among them."""
         copies = []
         for name, path in attached.files.items():
@@ -107,7 +107,7 @@ class ReplicatedSnapshots:
                 if part is None:
                     continue
                 journal = read_journal(descriptor)
-                copy = Copy(
+                copy = PartCopy(
                     part=part,
                     name=name,
                     node=self._context.node,
@@ -119,7 +119,7 @@ class ReplicatedSnapshots:
         return copies
 
     def _exchange_inventories(
-        self, attached: agent_channel.Attached, local_copies: list[Copy]
+        self, attached: agent_channel.Attached, local_copies: list[PartCopy]
     ) -> list[_Inventory]:
         """Return the inventory of each rank. The ranks divide the spare nodes among themselves."""
         group = self._group
@@ -161,7 +161,7 @@ class ReplicatedSnapshots:
         readable = [copy for copy in copies if self._is_readable(copy)]
         return MemorySource(readable, self._inherited, self._context)
 
-    def read_digests(self, copy: Copy) -> dict[int, StepDigests]:
+    def read_digests(self, copy: PartCopy) -> dict[int, StepDigests]:
         """Return the digests in the journal of a copy by step, or none if they are unavailable."""
         if not copy.has_digests:
             return {}
@@ -261,13 +261,13 @@ class ReplicatedSnapshots:
         if self._replication is not None:
             self._replication.result()
 
-    def _local_copies(self, snapshot: SnapshotId | None) -> list[Copy]:
+    def _local_copies(self, snapshot: SnapshotId | None) -> list[PartCopy]:
         node = self._context.node
         return [
             copy for copy in self.copies if copy.node == node and copy.part.snapshot == snapshot
         ]
 
-    def _is_readable(self, copy: Copy) -> bool:
+    def _is_readable(self, copy: PartCopy) -> bool:
         return copy.node != self._context.node or copy.name in self._inherited
 
     def _memory_budget(self) -> int:
@@ -325,13 +325,13 @@ class ReplicatedSnapshots:
         if self._pair.files.pop(number, None) is not None:
             agent_channel.send(self._agent, agent_channel.ReleaseFile(self._file_name(number)))
 
-    def _nodes(self, gathered: Sequence[Demand]) -> list[Node]:
+    def _nodes(self, gathered: Sequence[Demand]) -> list[NodeDemand]:
         """Combine each rank's part size, leaving flag and memory budget by node."""
         by_node = collections.defaultdict(list)
         for inventory, demand in zip(self._inventories, gathered, strict=True):
             by_node[inventory.node, inventory.location].append(demand)
         return [
-            Node(
+            NodeDemand(
                 name=name,
                 size=sum(demand.size for demand in demands),
                 budget=min(demand.budget for demand in demands),

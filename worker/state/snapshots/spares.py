@@ -10,12 +10,12 @@ from reknit.config.child_process_env import RunContext
 from reknit.worker.state.group import report
 
 from . import transfer
-from .parts import Copy
+from .parts import PartCopy
 
 _RETRY_PAUSE = 1.0
 
 
-def copies_on_spares(context: RunContext, spares: Sequence[tuple[str, str]]) -> list[Copy]:
+def copies_on_spares(context: RunContext, spares: Sequence[tuple[str, str]]) -> list[PartCopy]:
     """Return the copies on some nodes, given their names and addresses.
 
     Like replicas, they have no digests.
@@ -27,7 +27,7 @@ def copies_on_spares(context: RunContext, spares: Sequence[tuple[str, str]]) -> 
     return copies
 
 
-def _copies_on(context: RunContext, node: str, address: str, deadline: float) -> list[Copy]:
+def _copies_on(context: RunContext, node: str, address: str, deadline: float) -> list[PartCopy]:
     while True:
         try:
             with transfer.connect(context, node, address) as connection:
@@ -43,6 +43,6 @@ def _copies_on(context: RunContext, node: str, address: str, deadline: float) ->
             time.sleep(_RETRY_PAUSE)
         else:
             return [
-                Copy(part=part, name=name, node=node, address=address, last_step=part.step)
+                PartCopy(part=part, name=name, node=node, address=address, last_step=part.step)
                 for name, part in parts.items()
             ]

@@ -20,7 +20,7 @@ from reknit.worker.state.saved import SavedState
 from reknit.worker.state.tensors.checksums import checksums, device_checksums, uses_device_checksum
 
 
-class Difference(msgspec.Struct, frozen=True):
+class RestoreDifference(msgspec.Struct, frozen=True):
     """One way in which a restored item differs from its saved state."""
 
     item: str
@@ -58,7 +58,9 @@ def check_restored(items: Items, saved: SavedState, names: Collection[str], grou
         )
 
 
-def _find_differences(items: Items, saved: SavedState, names: Collection[str]) -> list[Difference]:
+def _find_differences(
+    items: Items, saved: SavedState, names: Collection[str]
+) -> list[RestoreDifference]:
     """Return the most serious difference of each item, even if thousands of its tensors differ."""
     checked = {}
     for name in sorted(names):
@@ -79,14 +81,14 @@ def _find_differences(items: Items, saved: SavedState, names: Collection[str]) -
     return most_serious
 
 
-def _gather(local: list[Difference], group: Group) -> dict[tuple[str, bool], str]:
+def _gather(local: list[RestoreDifference], group: Group) -> dict[tuple[str, bool], str]:
     """Describe the differences on all ranks, by their keys. This is collective."""
     reported: dict[tuple[str, bool], str] = {}
     # Usually, all ranks find the same differences, so only the lowest rank sends them.
     while True:
         unreported = [difference for difference in local if difference.key not in reported]
         offer = (group.rank, unreported) if unreported else None
-        received = group.first(offer, tuple[int, list[Difference]])
+        received = group.first(offer, tuple[int, list[RestoreDifference]])
         if received is None:
             return reported
         rank, differences = received
@@ -101,7 +103,7 @@ def _leaves_of(description: Description, name: str) -> dict[str, Any]:
 
 def _differences(
     name: str, saved: SavedState, live: CapturedState, live_checksums: list[int]
-) -> Iterator[Difference]:
+) -> Iterator[RestoreDifference]:
     """Yield the differences between the saved and the live state of an item.
 
     After a change of the world size, only the keys and the global shapes are compared.
@@ -119,27 +121,27 @@ def _differences(
                 name, saved.description.tensors[index], entry, live.tensors[live_index], saved
             )
         elif index is not None or path not in actual:
-            yield Difference(name, f"{path} is missing", is_error=index is not None)
+            yield RestoreDifference(name, f"{path} is missing", is_error=index is not None)
         elif not saved.resized and msgpack_codec.pack(leaf) != msgpack_codec.pack(actual[path]):
-            yield Difference(name, f"{path} has a different value", is_error=False)
+            yield RestoreDifference(name, f"{path} has a different value", is_error=False)
     for path in actual:
         if path not in expected:
-            yield Difference(name, f"{path} was not in the saved state", is_error=False)
+            yield RestoreDifference(name, f"{path} was not in the saved state", is_error=False)
 
 
 def _compare_tensors(
     name: str, expected: StoredTensor, actual: StoredTensor, tensor: torch.Tensor, saved: SavedState
-) -> Iterator[Difference]:
+) -> Iterator[RestoreDifference]:
     path = actual.path
     shape = _global_shape(expected)
     live_shape = _global_shape(actual)
     if shape != live_shape:
-        yield Difference(
+        yield RestoreDifference(
             name, f"{path} has the shape {list(live_shape)} instead of {list(shape)}", is_error=True
         )
         return
     if actual.dtype != expected.dtype:
-        yield Difference(
+        yield RestoreDifference(
             name, f"{path} was cast from {expected.dtype} to {actual.dtype}", is_error=False
         )
 
@@ -149,7 +151,7 @@ def _compare_tensors(
     # A checksum also depends on the dtype and on the kind of device.
     algorithm = device_checksums if uses_device_checksum(tensor) else checksums
     if algorithm([saved.read(expected).to(tensor.dtype)]) != [actual.checksum]:
-        yield Difference(name, f"{path} does not have the saved values", is_error=True)
+        yield RestoreDifference(name, f"{path} does not have the saved values", is_error=True)
 
 
 def _global_shape(stored: StoredTensor) -> tuple[int, ...]:

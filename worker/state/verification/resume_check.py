@@ -306,7 +306,7 @@ class ResumeCheck:
         with suppress(OSError):
             agent_channel.send(self._agent, agent_channel.ResumeTestProgress(plan))
 
-    def _publish(self, verdict: verification.Verdict, compared_steps: int) -> None:
+    def _publish(self, verdict: verification.ExplainedVerdict, compared_steps: int) -> None:
         test = self._restarted_for
         self._group.report(f"{_PREFIXES[verdict.outcome]}: {verdict.detail}")
         if self._group.rank == 0:

@@ -82,7 +82,7 @@ class Comparison(msgspec.Struct, frozen=True, array_like=True):
     faulty_step: int | None = None
 
 
-class Verdict(NamedTuple):
+class ExplainedVerdict(NamedTuple):
     """The outcome of a comparison on all ranks, and a sentence that explains it."""
 
     outcome: ResumeVerdict
@@ -148,7 +148,7 @@ def is_conclusive(comparison: Comparison, *, deterministic_kernels: bool) -> boo
 
 def verdict(
     comparisons: Sequence[Comparison], *, deterministic_kernels: bool, resized: bool = False
-) -> Verdict:
+) -> ExplainedVerdict:
     """Combine the comparisons of all ranks.
 
     Args:
@@ -159,13 +159,15 @@ def verdict(
     """
     for rank, comparison in enumerate(comparisons):
         if comparison.reported_difference is not None:
-            return Verdict("differs", f"on rank {rank}, {comparison.reported_difference}.")
+            return ExplainedVerdict("differs", f"on rank {rank}, {comparison.reported_difference}.")
 
     first = _first_difference(comparisons)
     if first is None:
         return _without_difference(comparisons, resized=resized)
     if any(comparison.faulty_step == first.step for comparison in comparisons):
-        return Verdict("inconclusive", f"step {first.step} produced NaN only before the restart.")
+        return ExplainedVerdict(
+            "inconclusive", f"step {first.step} produced NaN only before the restart."
+        )
 
     unstable = {field for comparison in comparisons for field in comparison.unstable}
     changed = {condition for comparison in comparisons for condition in comparison.changed}
@@ -175,23 +177,25 @@ def verdict(
     unexplained = _first_difference(comparisons, ignored=explained)
     if unexplained is not None:
         cause = _CAUSES.get(unexplained.field, _UNDECLARED)
-        return Verdict("differs", f"{unexplained}. Likely cause: {cause}. {_UNSEEN_CHANGES}")
+        return ExplainedVerdict(
+            "differs", f"{unexplained}. Likely cause: {cause}. {_UNSEEN_CHANGES}"
+        )
 
     caveat = "This comparison cannot show whether State is complete."
     if changed:
         names = " and the ".join(condition.value for condition in Condition if condition in changed)
         detail = f"{first}, which the change of the {names} can explain. {caveat}"
-        return Verdict("inconclusive", detail)
+        return ExplainedVerdict("inconclusive", detail)
 
     if unstable:
         evidence = "two replays also differ"
     else:
         evidence = "batches, learning rates and generators are identical"
     detail = f"{first}, but {evidence}. Likely cause: {_NONDETERMINISM}. {caveat}"
-    return Verdict("nondeterministic", detail)
+    return ExplainedVerdict("nondeterministic", detail)
 
 
-def with_caveat(result: Verdict, caveat: str | None) -> Verdict:
+def with_caveat(result: ExplainedVerdict, caveat: str | None) -> ExplainedVerdict:
     """Add a clause about a possible effect of the resume that no comparison covers.
 
     Such a resume is not verified.
@@ -199,7 +203,7 @@ def with_caveat(result: Verdict, caveat: str | None) -> Verdict:
     if caveat is None:
         return result
     outcome: ResumeVerdict = "inconclusive" if result.outcome == "verified" else result.outcome
-    return Verdict(outcome, f"{result.detail.removesuffix('.')}. Note that {caveat}.")
+    return ExplainedVerdict(outcome, f"{result.detail.removesuffix('.')}. Note that {caveat}.")
 
 
 def _affected_by(changed: Collection[Condition]) -> frozenset[str]:
@@ -211,7 +215,7 @@ def _affected_by(changed: Collection[Condition]) -> frozenset[str]:
     return frozenset(_DESCRIPTIONS)
 
 
-def _without_difference(comparisons: Sequence[Comparison], *, resized: bool) -> Verdict:
+def _without_difference(comparisons: Sequence[Comparison], *, resized: bool) -> ExplainedVerdict:
     """State what was checked in a resume in which no rank has found a difference."""
     data_order = ""
     if all(comparison.is_data_order_checked for comparison in comparisons):
@@ -223,7 +227,7 @@ def _without_difference(comparisons: Sequence[Comparison], *, resized: bool) -> 
         steps = f"{format_count(max(counts), 'compared step')} (up to step {last_step})"
         ranks = f"{len(counts)} of {format_count(len(comparisons), 'rank')}"
         identical = "the weights, batches, learning rates and generators are bitwise identical"
-        return Verdict("verified", f"{identical} after {steps} on {ranks}{data_order}")
+        return ExplainedVerdict("verified", f"{identical} after {steps} on {ranks}{data_order}")
 
     if resized:
         checked = "the shapes of the restored objects were read back"
@@ -231,7 +235,7 @@ def _without_difference(comparisons: Sequence[Comparison], *, resized: bool) -> 
     else:
         checked = "the restored objects were read back"
         reason = "there is no record of them, as is normal after a planned stop or a rollback"
-    return Verdict(
+    return ExplainedVerdict(
         "not compared",
         f"{checked}{data_order}; the results of steps were not compared, because {reason}",
     )

@@ -15,7 +15,7 @@ from reknit.worker.state.schedule import (
     plan,
     superseded,
 )
-from reknit.worker.state.snapshots.parts import Copy, Part, choose, complete_snapshots
+from reknit.worker.state.snapshots.parts import Part, PartCopy, choose, complete_snapshots
 
 MEASURED = Measurements(
     step=7,
@@ -65,7 +65,7 @@ def test_stop_saves_but_not_after_the_last_iteration_of_a_loop() -> None:
     assert (postponed.snapshot, postponed.stop, postponed.next_coordination) == (False, False, 8)
 
 
-def copies(number: int, step: int, *, ranks=(0, 1), digests=None, **fields) -> list[Copy]:
+def copies(number: int, step: int, *, ranks=(0, 1), digests=None, **fields) -> list[PartCopy]:
     parts = [
         Part(
             step=step,
@@ -78,7 +78,7 @@ def copies(number: int, step: int, *, ranks=(0, 1), digests=None, **fields) -> l
         for rank in ranks
     ]
     return [
-        Copy(part=part, name="", node="", address="", last_step=step, has_digests=bool(digests))
+        PartCopy(part=part, name="", node="", address="", last_step=step, has_digests=bool(digests))
         for part in parts
     ]
 
@@ -100,7 +100,7 @@ def copies(number: int, step: int, *, ranks=(0, 1), digests=None, **fields) -> l
     ],
 )
 def test_choice_of_snapshot(
-    latest: list[Copy], fixed_interval: bool, world_size: int, expected: int
+    latest: list[PartCopy], fixed_interval: bool, world_size: int, expected: int
 ) -> None:
     complete = complete_snapshots([*copies(1, 10), *latest])
     assert choose(complete, world_size, fixed_interval=fixed_interval) == (1, expected)

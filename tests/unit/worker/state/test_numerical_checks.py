@@ -13,7 +13,7 @@ from torch import nn
 from reknit.worker.state.declared.items import Items
 from reknit.worker.state.numerics import levels, rules
 from reknit.worker.state.numerics.finite_check import FiniteCheck
-from reknit.worker.state.numerics.rules import Evidence, Level, Replica
+from reknit.worker.state.numerics.rules import Level, OriginEvidence, ReplicaDigest
 
 
 @pytest.mark.parametrize(
@@ -67,8 +67,8 @@ def test_only_unintended_values_are_suspect() -> None:
 def test_replica_is_named_only_against_a_majority(
     digests: tuple[int, ...], outvoted: list[int] | None
 ) -> None:
-    other_group = [Replica(len(digests), 2, 99)] * 2
-    replicas = [Replica(0, len(digests), digest) for digest in digests] + other_group
+    other_group = [ReplicaDigest(len(digests), 2, 99)] * 2
+    replicas = [ReplicaDigest(0, len(digests), digest) for digest in digests] + other_group
     total = sum(rules.imbalance([replica], rank) for rank, replica in enumerate(replicas))
     found = rules.find_divergences([{"model": replica} for replica in replicas])
     assert bool(total) == bool(found) == (outvoted is not None)
@@ -76,10 +76,10 @@ def test_replica_is_named_only_against_a_majority(
 
 
 def test_origin_is_the_earliest_rank_that_stands_out() -> None:
-    spread = Evidence(5, local_gradients=True, loss=True)
+    spread = OriginEvidence(5, local_gradients=True, loss=True)
     assert rules.find_origin([None, None], 8) == (8, None)
     assert rules.find_origin([spread, spread], 8) == (5, None)
-    assert rules.find_origin([spread, Evidence(4, loss=True)], 8) == (4, 1)
+    assert rules.find_origin([spread, OriginEvidence(4, loss=True)], 8) == (4, 1)
     assert rules.find_origin(
-        [spread, Evidence(5, local_gradients=True, loss=True, batch=True)], 8
+        [spread, OriginEvidence(5, local_gradients=True, loss=True, batch=True)], 8
     ) == (5, 1)

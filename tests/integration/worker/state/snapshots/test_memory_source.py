@@ -14,7 +14,7 @@ from reknit.config.child_process_env import Endpoint, RunContext
 from reknit.network.links import peer_connection
 from reknit.network.links.listener import Listener
 from reknit.worker.state.snapshots import memory_source, transfer
-from reknit.worker.state.snapshots.parts import Copy, Part
+from reknit.worker.state.snapshots.parts import Part, PartCopy
 
 
 @pytest.fixture(autouse=True)
@@ -33,7 +33,7 @@ def read(address: str, timeout: float) -> bytes:
         secret="s",
         unresponsive_timeout=timeout,
     )
-    copy = Copy(
+    copy = PartCopy(
         part=Part(step=1, rank=0, world_size=1), name="f", node="b", address=address, last_step=1
     )
     with contextlib.closing(memory_source.MemorySource([copy], {}, context)) as source:

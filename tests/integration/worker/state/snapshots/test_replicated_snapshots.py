@@ -17,7 +17,7 @@ from reknit.worker.process.agent_channel import Attached
 from reknit.worker.state.group import Group
 from reknit.worker.state.snapshots import transfer
 from reknit.worker.state.snapshots.file import SnapshotFile
-from reknit.worker.state.snapshots.parts import Copy, Part, StepDigests
+from reknit.worker.state.snapshots.parts import Part, PartCopy, StepDigests
 from reknit.worker.state.snapshots.replicated import ReplicatedSnapshots
 
 
@@ -49,7 +49,7 @@ def test_digests_are_read_from_another_node_while_it_is_available(
             "j", "b", "s", "127.0.0.1", lambda: server.arrived(listener), share_memory=False
         )
         with contextlib.closing(listener):
-            copy = Copy(
+            copy = PartCopy(
                 part=part,
                 name="f",
                 node="b",

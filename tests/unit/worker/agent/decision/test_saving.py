@@ -28,7 +28,7 @@ from reknit.worker.agent.decision.state import (
     Signaled,
     SnapshotsChanged,
 )
-from reknit.worker.state.snapshots.parts import Copy, Part, assign_writers
+from reknit.worker.state.snapshots.parts import Part, PartCopy, assign_writers
 from support.worker.nodes import Node
 
 COMPLETED = JobFinished(run="run", outcome="completed")
@@ -172,7 +172,7 @@ def test_periodic_checkpoint_gives_way_when_only_one_fits(
 def test_parts_of_a_lost_node_are_written_from_their_replicas() -> None:
     held = {"a": (0, 1, 4, 5), "c": (2, 3, 4, 5)}
     copies = [
-        Copy(
+        PartCopy(
             part=Part(step=1, rank=rank, world_size=6), name="", node=node, address="", last_step=1
         )
         for node, ranks in held.items()

@@ -8,16 +8,19 @@ import itertools
 
 import pytest
 
-from reknit.worker.state.snapshots.placement import Node, place_replicas
+from reknit.worker.state.snapshots.placement import NodeDemand, place_replicas
 
 
-def in_racks(racks: str, budget: int = 1000) -> list[Node]:
-    return [Node(f"{rack}{number}", 1, budget, ("", "", rack)) for number, rack in enumerate(racks)]
+def in_racks(racks: str, budget: int = 1000) -> list[NodeDemand]:
+    return [
+        NodeDemand(f"{rack}{number}", 1, budget, ("", "", rack))
+        for number, rack in enumerate(racks)
+    ]
 
 
 @pytest.mark.parametrize("count", [2, 3, 4, 7, 64])
 def test_replica_is_half_of_the_nodes_away_without_labels(count: int) -> None:
-    placement = place_replicas([Node(str(number), 1, 6) for number in range(count)])
+    placement = place_replicas([NodeDemand(str(number), 1, 6) for number in range(count)])
     assert placement.holders == {
         str(number): str((number + count // 2) % count) for number in range(count)
     }
@@ -43,7 +46,7 @@ def test_replicas_leave_their_rack_with_the_least_possible_load(count: int) -> N
 
 
 def test_zones_take_precedence_over_racks() -> None:
-    nodes = [Node(name, 1, 1000, ("", *name)) for name in ("x1", "x2", "x3", "y1")]
+    nodes = [NodeDemand(name, 1, 1000, ("", *name)) for name in ("x1", "x2", "x3", "y1")]
     assert all(node[0] != holder[0] for node, holder in place_replicas(nodes).holders.items())
 
 
