@@ -13,14 +13,6 @@ from .schedule import StepTimer
 from .tensors.device_queue import DeviceQueue
 
 
-def publish_step(counter: StepCounter, queue: DeviceQueue, step: int) -> None:
-    """Report a launched step to the agent and to ``reknit.log``, and track its completion."""
-    counter.store_launched(step)
-    recorder.step = step
-    recorder.poll()
-    queue.add(step)
-
-
 class StepTracker:
     """Follows each step from its launch on the host to its completion on the device.
 
@@ -46,9 +38,12 @@ class StepTracker:
         return self.launched - len(self.queue)
 
     def advance(self) -> None:
-        """Count a step that the host has launched."""
+        """Count a launched step, and report it to the agent and to ``reknit.log``."""
         self.launched += 1
-        publish_step(self.counter, self.queue, self.launched)
+        self.counter.store_launched(self.launched)
+        recorder.step = self.launched
+        recorder.poll()
+        self.queue.add(self.launched)
 
     def skip_to(self, step: int) -> None:
         """Continue after a skipped training, without reporting its steps to the agent."""
