@@ -130,7 +130,8 @@ def recovery_messages(first: str) -> tuple[Key, ...]:
     when, plot = FIRST[first]
     with Scenario("abcdef") as scenario:
         scenario.at(when, plot(scenario))
-        after = [m for m in scenario.play() if m.generation == 2]
+        # A further generation can replace the second one before that reduces a step.
+        after = [m for m in scenario.play() if m.generation >= 2]
     step = min(m.step for m in after if m.what in ("REDUCE", "FINAL"))
     return tuple(
         (m.what, m.nth) for m in after if m.step <= step and m.what != "BYE" and m.nth < 40
