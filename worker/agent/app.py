@@ -10,18 +10,15 @@ import asyncio
 import functools
 import os
 import signal
-import socket
 import time
-from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from dataclasses import replace
-from multiprocessing.context import ForkServerProcess
 from pathlib import Path
 from typing import Any
 
 import psutil
 
-from reknit._utils.background_tasks import Tasks, readable
+from reknit._utils.background_tasks import Tasks
 from reknit._utils.errors import ReknitError, UsageError
 from reknit._utils.periodic import until_next_period
 from reknit.bus.bus import Bus, Received
@@ -30,6 +27,7 @@ from reknit.config.child_process_env import AgentContext
 from reknit.events import (
     AgentJoined,
     AnyHeartbeat,
+    Event,
     JobSubmitted,
     NodeHeartbeat,
     WorkerHeartbeat,
@@ -45,7 +43,6 @@ from reknit.worker.process.preloading import channel as import_channel
 from reknit.worker.process.preloading.record import TORCH
 from reknit.worker.process.preloading.standby import StandbyPlan
 from reknit.worker.process.script_runner import WorkerSpec
-from reknit.worker.restart.store import serve as serve_store
 
 from . import endpoints, procfs
 from .bandwidth import Bandwidth
@@ -77,6 +74,7 @@ from .decision.state import (
     StandbysChecked,
     StartRanks,
     StartupCompleted,
+    State,
     Ticked,
     Watch,
     initial_state,
@@ -89,7 +87,9 @@ from .health_check import HealthCheck
 from .node_resources import available_memory, measure_resources, worker_capacity
 from .orphans import OrphanKiller
 from .output import Console, SeenTracebacks
-from .ranks import RankProcess, Ranks
+from .process_factory import ProcessFactory
+from .rank_handle import RankProcess
+from .ranks import Ranks
 from .ring_saver import RingSaver
 from .saver import Saver
 from .snapshot_store import SnapshotStore
@@ -101,42 +101,43 @@ from .worker_process import ExitWatcher, ForkedProcess, LivenessLocks, WorkerPro
 _OBSERVE_SECONDS = 1.0
 """Seconds between two scans of the process table and of the node's free resources."""
 _MEASURE_DISK_SECONDS = 5.0
-_PREPARING_STANDBY_CHECK = 0.25
-_STANDBY_CHECK = 1.0
+_PREPARING_CHECK_SECONDS = 0.25
+_STANDBY_CHECK_SECONDS = 1.0
 _FLUSH_SECONDS = 5.0
 _RECOVERY_HEAD_START = 0.15
 """Seconds for which a dead ring worker is neither cleaned up nor replaced, to leave the CPUs to the
 survivors.
 """
-_SLOW_LOADING = 30.0
+_FORKSERVER_STOP_TIMEOUT = 2.0
 
 
 class Agent:
     """The per-node process manager that starts, monitors and stops the node's workers."""
 
     def __init__(
-        self, context: AgentContext, forkserver: Forkserver, display: Console, threads: int
+        self, context: AgentContext, forkserver: Forkserver, console: Console, threads: int
     ) -> None:
         self._context = context
         self._forkserver = forkserver
-        self._display = display
+        self._console = console
         self._process = psutil.Process()
-        self._seen = SeenTracebacks()
+        self._seen_tracebacks = SeenTracebacks()
         self._threads = threads
         self._bus: Bus | None = None
         self._running: dict[str, WorkerProcess] = {}
         self._subscribed: set[str] = set()
         self._orphan_killer = OrphanKiller()
         self._health_check = HealthCheck(context.health_check, context.health_check_timeout)
-        self._logs = WorkerLogs(
-            Path(context.log_dir) if context.log_dir else None, context.log_bytes or None
-        )
+        log_directory = Path(context.log_dir) if context.log_dir else None
+        self._logs = WorkerLogs(log_directory, context.log_bytes or None)
         self._state_directory_problem: str | None = None
         self._resources = measure_resources((), context.memory_bytes)
         self._snapshots = SnapshotStore(context)
         self._liveness_locks = LivenessLocks(self._report)
         self._publisher = TracingPublisher(context.node, context.run)
-        self._deaths, self._bandwidth = DeathNotices(context), Bandwidth(context)
+        self._deaths = DeathNotices(context)
+        self._bandwidth = Bandwidth(context)
+        self._outages = OutageReporter()
         self._process_states: dict[str, str] = {}
         preset = None if context.gossip == "off" else TRAIN
         self._gossip = GossipTransport(
@@ -144,7 +145,7 @@ class Agent:
         )
         self._gossip.use_key(context.endpoint.key, context.job)
         self._tasks = Tasks()
-        self._forking = asyncio.Lock()
+        self._factory = ProcessFactory(context, forkserver, self._liveness_locks, self._report)
         self._ended: asyncio.Future[End] = asyncio.get_running_loop().create_future()
         # The incarnation of the event log with which this agent has registered.
         self._event_log = ""
@@ -153,41 +154,16 @@ class Agent:
         self._ranks = Ranks(context, self._snapshots, self._running, self._dispatch, self._post)
         self._saver = self._create_saver()
         self._liveness: asyncio.Server | None = None
-        self._store: ForkServerProcess | None = None
-        self._store_start: asyncio.Task[None] | None = None
         self._forked: dict[str, ForkedProcess] = {}  # The connections of each running process.
-        self._standbys = Standbys(
-            context,
-            Host(
-                self._fork_standby,
-                self._share,
-                functools.partial(forkserver.has_shared, ready=True),
-                lambda event: self._post(
-                    Post(event, f"imports/{context.run}/{context.node}/{self._ranks.generation}")
-                ),
-                self._report,
-            ),
+        callbacks = Host(
+            fork=self._fork_standby,
+            share=self._share,
+            is_shared=functools.partial(forkserver.has_shared, ready=True),
+            publish=self._publish_imports,
+            report=self._report,
         )
-        state = initial_state(
-            context.node,
-            context.job,
-            context.run,
-            context.nproc,
-            grace=context.grace,
-            evict_grace=context.evict_grace,
-            host=context.host,
-            pid=os.getpid(),
-        )
-        self._state = replace(
-            state,
-            training_mode=context.mode,
-            node_rank=context.ranks.node_rank,
-            allow_remote=context.ranks.allow_remote_ranks,
-            unresponsive_timeout=context.unresponsive_timeout,
-            join_timeout=context.join_timeout,
-            failure_grace=context.failure_grace,
-            health=Health() if context.health_check else None,
-        )
+        self._standbys = Standbys(context, callbacks)
+        self._state = _initial_state(context)
 
     async def run(self) -> int:
         """Supervise the workers until the node leaves the job, and return the agent's exit code."""
@@ -200,10 +176,10 @@ class Agent:
         ticker: asyncio.Task[None] | None = None
         try:
             # A signal can stop the agent before its startup has completed.
-            first: set[asyncio.Future[Any]] = {startup, self._ended}
-            await asyncio.wait(first, return_when=asyncio.FIRST_COMPLETED)
+            awaited: set[asyncio.Future[Any]] = {startup, self._ended}
+            await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
             if startup.done():
-                ticker = asyncio.create_task(self._tick(startup.result()))
+                ticker = asyncio.create_task(self._tick_forever(startup.result()))
             end = await self._ended
             if self._bus is not None and not await self._bus.flush(_FLUSH_SECONDS):
                 self._report(
@@ -220,11 +196,11 @@ class Agent:
             if self._bus is not None:
                 await self._bus.close()
         if end.final_message:
-            self._display.report(self._context.node, end.final_message)
+            self._console.report(self._context.node, end.final_message)
         return end.code
 
     async def _start(self) -> Bus:
-        """Connect the agent to the broker, announce the node, and subscribe to the job's event log."""
+        """Connect to the broker, announce the node, and subscribe to the job's event log."""
         context = self._context
         if context.health_port:
             self._tasks.start(
@@ -234,19 +210,21 @@ class Agent:
             )
         await self._ranks.find_cpus()
         if context.mode != "ring":
-            await self._ranks.create_log_directory()
+            await self._ranks.output.create_log_directory()
+
         bus = await Bus.connect(context.endpoint, source=f"agent/{context.node}")
         self._bus = bus
         await endpoints.check_name_is_free(bus, context.job, context.node, self._report)
         await endpoints.serve_name(bus, context.job, context.node, context.host, self._is_leaving)
         await endpoints.serve_output(bus, context.job, context.node, self._logs)
         if problem := liveness_lock.unsupported_reason():
-            self._liveness_locks.missing(problem)
+            self._liveness_locks.disable(problem)
         if problem := await self._gossip.open(context.host):
             self._report(problem)
         if context.mode != "ring":
             with suppress(OSError):  # Reserving the ports of the ranks reports the cause.
                 self._liveness = await endpoints.open_liveness_port(context.host)
+
         self._event_log = bus.event_log_id
         self._ranks.use_event_log(self._event_log)
         bus.on_new_log.append(bus.discard_unsent)
@@ -266,17 +244,20 @@ class Agent:
         return bus
 
     async def _start_gossip(self, bus: Bus, seq: int) -> None:
-        """Start to gossip with an epoch above that of the node's earlier agents, including those of earlier logs."""
-        latest = await bus.last(self._context.job, JobSubmitted) if self._gossip.address else None
-        base = (
-            latest.event.generation_base
-            if latest is not None and isinstance(latest.event, JobSubmitted)
-            else 0
-        )
+        """Start to gossip with an epoch above that of the node's earlier agents, in any log."""
+        if not self._gossip.address:
+            return
+        latest = await bus.last(self._context.job, JobSubmitted)
+        base = 0
+        if latest is not None and isinstance(latest.event, JobSubmitted):
+            base = latest.event.generation_base
         self._gossip.start((base << 16) + seq)
 
     def _registration(self, bus: Bus, *, again: bool) -> AgentJoined:
         context = self._context
+        liveness = ""
+        if self._liveness is not None:
+            liveness = join(*self._liveness.sockets[0].getsockname()[:2])
         return AgentJoined(
             node=context.node,
             run=context.run,
@@ -287,9 +268,7 @@ class Agent:
             labels=context.labels,
             gossip=self._gossip.address,
             probe=self._bandwidth.open(),
-            liveness=join(*self._liveness.sockets[0].getsockname()[:2])
-            if self._liveness is not None
-            else "",
+            liveness=liveness,
             identity=context.identity,
             capacity=worker_capacity(self._threads),
             again=again,
@@ -297,7 +276,7 @@ class Agent:
 
     def _update_last_will(self, seq: int) -> None:
         if self._forkserver.will is not None:
-            self._forkserver.will.arrived(seq)
+            self._forkserver.will.enable(seq)
 
     def _follow_run(self, bus: Bus, received: Received) -> None:
         """Register with each event log that opens the run after this agent has started."""
@@ -321,15 +300,15 @@ class Agent:
                     self._ranks.use_event_log(self._event_log)
 
     def _is_leaving(self) -> bool:
-        return self._state.mode not in ("starting", "running")
+        return self._state.is_exiting
 
-    # ------------------------------------------------------------------------------------------------------ inputs
+    # --- Inputs ---
 
     def _dispatch(self, trigger: Input) -> None:
         decision = decide(self._state, trigger)
         self._state = decision.state
         for action in decision.do:
-            self._do(action)
+            self._perform(action)
         if not self._state.healthy:
             self._ranks.stop_waiting()
 
@@ -339,8 +318,9 @@ class Agent:
         self._follow_run(self._bus, received)
         if received.event_log != self._event_log:
             return  # This log has not continued the run, so its events concern other nodes.
-        if isinstance(event, AgentJoined) and event.run == self._context.run and event.gossip:
-            self._gossip.meet([split(event.gossip)])
+        match event:
+            case AgentJoined(run=self._context.run) if event.gossip:
+                self._gossip.meet([split(event.gossip)])
         self._saver.on_event(event)
         self._standbys.on_event(event)
         self._bandwidth.on_event(event)
@@ -359,21 +339,19 @@ class Agent:
             )
 
     def _on_heartbeat(self, _job: str, heartbeat: AnyHeartbeat) -> None:
-        if (
-            isinstance(heartbeat, WorkerHeartbeat)
-            and (running := self._running.get(heartbeat.worker)) is not None
-        ):
+        if isinstance(heartbeat, WorkerHeartbeat) and heartbeat.worker in self._running:
+            running = self._running[heartbeat.worker]
             running.step = max(running.step, heartbeat.step)
             self._saver.on_heartbeat(heartbeat, time.monotonic())
 
     def _forward_signal(self, number: int) -> None:
         """Forward a signal to each worker whose training script has installed a handler for it."""
-        pids = self._pids()
-        unhandled = [
-            worker for worker, pid in pids.items() if not procfs.handles_signal(pid, number)
-        ]
-        for worker in pids.keys() - unhandled:
-            self._running[worker].signal(number)
+        unhandled = []
+        for worker, running in self._running.items():
+            if procfs.handles_signal(running.handle.pid, number):
+                running.signal(number)
+            else:
+                unhandled.append(worker)
         if unhandled:
             name = signal.Signals(number).name
             self._report(
@@ -384,26 +362,21 @@ class Agent:
     def _on_signal(self, number: int) -> None:
         if self._state.joined == 0:
             # The node has not joined yet, so there is nothing to publish.
-            if not self._ended.done():
-                self._ended.set_result(End(128 + number))
+            self._perform(End(128 + number))
             return
         self._dispatch(Signaled(number, time.monotonic()))
 
-    async def _tick(self, bus: Bus) -> None:
+    async def _tick_forever(self, bus: Bus) -> None:
         count = 0
-        contact = OutageReporter()
         interval = INTERVAL if self._context.mode == "ring" else RESTART_MODE_INTERVAL
         while True:
             await _sleep_until_multiple_of(interval)
             count += 1
-            samples = {
-                w: sample
-                for w, r in self._running.items()
-                if (sample := procfs.sample(r.handle.pid)) is not None
-            }
+            samples = procfs.sample_all(self._pids())
             if (changed := self._saver.poll(self._running, time.monotonic())) is not None:
                 self._dispatch(changed)
             self._dispatch(Ticked(time.monotonic(), samples, bus.connected, self._ring_step()))
+
             if count % round(_MEASURE_DISK_SECONDS / interval) == 1:
                 self._logs.refresh()
             self._report_state_directory()
@@ -414,12 +387,16 @@ class Agent:
                 )
             self._gossip.use_key(self._context.endpoint.key, self._context.job, wait=False)
             self._process_states = {worker: sample.letter for worker, sample in samples.items()}
-            if message := contact.poll(bus.connected, time.monotonic()):
-                self._report(message)
-            is_over = self._state.mode in ("finishing", "failing")
-            if not is_over and (message := self._deaths.poll(self._world)):
-                self._report(message)
+            self._handle_outages(bus)
             await self._send_heartbeat(bus)
+
+    def _handle_outages(self, bus: Bus) -> None:
+        if message := self._outages.poll(bus.connected, time.monotonic()):
+            self._report(message)
+        if self._state.is_run_over:
+            return
+        if message := self._deaths.poll(self._world):
+            self._report(message)
 
     def _report_state_directory(self) -> None:
         problem = self._logs.problem
@@ -428,9 +405,13 @@ class Agent:
         self._state_directory_problem = problem
 
     def _ring_step(self) -> int | None:
-        """Return the number of steps that this node's ring workers have committed, or None if that is unknown."""
-        steps = [process.line.step for process in self._forked.values() if process.line is not None]
-        return max(steps, default=0) if len(steps) == len(self._forked) else None
+        """Return the number of steps that the local ring workers have committed, if it is known."""
+        step = 0
+        for process in self._forked.values():
+            if process.lock is None:
+                return None
+            step = max(step, process.lock.step)
+        return step
 
     async def _maintain_standbys(self) -> None:
         """Keep the standbys up to date.
@@ -440,9 +421,8 @@ class Agent:
         total = self._context.memory_bytes or total_memory()
 
         def free_bytes() -> int:
-            if (
-                self._standbys.status == "ready"
-            ):  # No standby has changed, so the measurement of the last tick is valid.
+            if self._standbys.status == "ready":
+                # No standby has changed, so the measurement of the last tick is valid.
                 return self._resources["memory_free"]
             return available_memory(self._pids().values(), self._context.memory_bytes)
 
@@ -450,18 +430,24 @@ class Agent:
             self._standbys.keep_only(functools.partial(needs_standby, self._state))
             await self._standbys.maintain(free_bytes, total)
             self._report_standbys()
-            shared = self._standbys.shared_modules
-            is_outdated = any(process.shared != shared for process in self._forked.values())
-            if (
-                is_outdated
-                and not self._state.attempt
-                and self._forkserver.has_shared(shared, ready=True)
-            ):
+            if self._are_idle_processes_outdated():
                 self._dispatch(Preloaded(time.monotonic()))
-            await _sleep_until_multiple_of(
-                _PREPARING_STANDBY_CHECK if self._standbys.status == "preparing" else _STANDBY_CHECK
-            )
+            is_preparing = self._standbys.status == "preparing"
+            interval = _PREPARING_CHECK_SECONDS if is_preparing else _STANDBY_CHECK_SECONDS
+            await _sleep_until_multiple_of(interval)
         self._standbys.close()
+
+    def _are_idle_processes_outdated(self) -> bool:
+        """Return whether a new process would inherit other modules than the idle ones have."""
+        if self._state.in_attempt:
+            return False
+        shared = self._standbys.shared_modules
+        is_outdated = any(process.shared != shared for process in self._forked.values())
+        return is_outdated and self._forkserver.has_shared(shared, ready=True)
+
+    def _publish_imports(self, event: Event) -> None:
+        context = self._context
+        self._post(Post(event, f"imports/{context.run}/{context.node}/{self._ranks.generation}"))
 
     def _report_standbys(self) -> None:
         if self._context.mode != "ring":
@@ -472,15 +458,8 @@ class Agent:
 
     def _share(self, modules: tuple[str, ...]) -> None:
         """Start the forkserver for some modules in the background, unless it exists."""
-
-        async def start() -> None:
-            async with self._forking:
-                with suppress(OSError, EOFError):  # The next fork of a worker reports the cause.
-                    self._forkserver.check_not_lost()
-                    await asyncio.to_thread(self._forkserver.share, modules)
-
         if self._context.mode != "ring" and not self._forkserver.has_shared(modules, ready=False):
-            self._tasks.start(start())
+            self._tasks.start(self._factory.share(modules))
 
     async def _send_heartbeat(self, bus: Bus) -> None:
         heartbeat = NodeHeartbeat(
@@ -519,7 +498,7 @@ class Agent:
         code = self._forkserver.exit_code(running.handle)
         if code is None or running.ended:
             return
-        running.unhook()
+        running.detach()
         self._deaths.reaped(running.handle.pid, code)
         exited = running.exited(worker, code, time.monotonic(), orphaned=self._forkserver.lost)
         if worker in self._ranks:
@@ -529,16 +508,19 @@ class Agent:
         self._dispatch(exited)
         # Kill orphans after the exit is published and before the replacement is forked by another
         # task.
-        has_survivors = self._state.training_mode == "ring" and code != 0 and bool(self._running)
-        delay = _RECOVERY_HEAD_START if has_survivors and not self._is_leaving() else 0.0
+        has_crashed_in_ring = self._state.training_mode == "ring" and code != 0
+        has_survivors = bool(self._running) and not self._state.is_exiting
+        delay = 0.0
+        if has_crashed_in_ring and has_survivors:
+            delay = _RECOVERY_HEAD_START
         self._orphan_killer.start(
             worker, running.handle.pid, self._pids(), self._forkserver.guard, delay=delay
         )
         self._tasks.start(self._clean_up_worker(worker, running))
 
-    # ----------------------------------------------------------------------------------------------------- actions
+    # --- Actions ---
 
-    def _do(self, action: Action) -> None:  # noqa: C901, PLR0912 - There is one case for each action.
+    def _perform(self, action: Action) -> None:  # noqa: C901, PLR0912 - There is one case for each action.
         match action:
             case Post():
                 self._post(action)
@@ -579,12 +561,14 @@ class Agent:
         record = state.record(worker)
         assert record is not None
         request = agent_channel.StopRequested(
-            state.mode != "running", record.deadline, state.saving.checkpoint_seconds
+            leaving=state.mode != "running",
+            deadline=record.deadline,
+            checkpoint_seconds=state.saving.checkpoint_seconds,
         )
         self._ranks.stop(worker, state.stop_signal, request, graceful=state.healthy)
 
     def _create_saver(self) -> Saver:
-        common = self._context, self._snapshots, self._fork_saver, self._post
+        common = self._context, self._snapshots, self._factory.fork_saver, self._post
         if self._context.mode != "ring":
             return GroupSaver(*common, ranks=self._ranks)
         return RingSaver(*common, world=lambda: self._world, event_log=lambda: self._event_log)
@@ -598,36 +582,29 @@ class Agent:
             self._report(f"failed to save the latest snapshot: {problem}")
         self._dispatch(SaveEnded(time.monotonic()))
 
-    async def _fork_saver(self, main: Callable[[], None]) -> ForkServerProcess:
-        async def fork() -> ForkServerProcess:
-            async with self._forking:
-                await self._recover_forkserver()
-                self._forkserver.check_not_lost()
-                return await asyncio.to_thread(self._forkserver.fork_with_torch, main)
+    def _fail(self, message: str) -> None:
+        self._perform(End(1, message))
 
-        # A cancellation must not release the lock while the thread is forking.
-        return await asyncio.shield(fork())
-
-    async def _recover_forkserver(self) -> None:
-        """Replace the forkserver if it has died. The caller holds the lock."""
-        if self._forkserver.lost and not self._forkserver.fall_back():
-            await asyncio.to_thread(self._forkserver.ended, 10.0)
-            self._forkserver.recover()
+    def _start_store(self, world: WorldChanged) -> None:
+        listener = self._ranks.store_socket(world)
+        if listener is None:
+            return
+        context = self._context
+        is_seeded = context.seed >= 0  # Seeding imports torch before the recording starts.
+        is_unrecorded = not context.preload and not context.ranks.no_python
+        if is_seeded or is_unrecorded:
+            self._share(TORCH)  # No recorder will see the import of torch.
+        self._factory.start_store(listener, on_error=self._fail)
 
     def _start_ranks(self, action: StartRanks) -> None:
         self._ranks.use_event_log(self._event_log)
-        if action.serve_store and (listener := self._ranks.store_socket(action.world)) is not None:
-            if self._context.seed >= 0 or not (
-                self._context.preload or self._context.ranks.no_python
-            ):
-                self._share(TORCH)  # No recorder will see the import of torch.
-            self._store_start = asyncio.create_task(self._fork_store(listener))
-            self._store_start.add_done_callback(lambda _: listener.close())
+        if action.serve_store:
+            self._start_store(action.world)
         try:
             self._record_imports(action.world)
             self._ranks.start(action.world, self._spec, keep_ports=not action.serve_store)
         except (ReknitError, OSError) as error:
-            self._do(End(1, f"failed to start the ranks: {error}"))
+            self._fail(f"failed to start the ranks: {error}")
 
     def _prepare_standbys(self, nodes: tuple[str, ...], workers: tuple[str, ...]) -> None:
         with suppress(UsageError):  # Starting the ranks reports that there are too few devices.
@@ -646,31 +623,6 @@ class Agent:
                 worker, role, self._forked[worker].imports, publish=publish
             )
 
-    async def _fork_store(self, listener: socket.socket) -> None:
-        if not self._forkserver.has_shared(TORCH, ready=False):
-            # A script that never connects should not pay for an import of torch.
-            await readable(listener)
-        async with self._forking:
-            try:
-                self._store = await asyncio.to_thread(
-                    self._forkserver.fork_with_torch, functools.partial(serve_store, listener)
-                )
-            except (OSError, EOFError) as error:
-                # The ranks would wait for the store until their timeout.
-                self._do(End(1, f"failed to start the TCPStore process: {error}"))
-
-    async def _stop_store(self) -> None:
-        """Kill the TCPStore process of the previous restart attempt, so that the next attempt gets an empty store."""
-        if self._store_start is not None:
-            self._store_start.cancel()  # It is not forking, because the caller holds the lock.
-            await asyncio.wait([self._store_start])
-        store = self._store
-        self._store = None
-        self._store_start = None
-        if store is not None:
-            store.kill()
-            await asyncio.to_thread(store.join, _FLUSH_SECONDS)
-
     def _watch(self, worker: str, running: WorkerProcess) -> None:
         loop = asyncio.get_running_loop()
 
@@ -679,75 +631,47 @@ class Agent:
                 loop.call_soon_threadsafe(self._on_dying, worker, running)
 
         if not running.watch.start(notify):
-            self._liveness_locks.missing(f"{worker} does not hold its liveness lock")
+            self._liveness_locks.disable(f"{worker} does not hold its liveness lock")
 
     def _on_dying(self, worker: str, running: WorkerProcess) -> None:
-        if not running.ended:
-            rest = {
-                w: r.handle.pid for w, r in self._running.items() if w != worker and not r.ended
-            }
-            others = tuple(w for w, pid in rest.items() if procfs.is_terminating(pid))
-            self._dispatch(Dying(worker, running.handle.pid, time.monotonic(), others))
+        if running.ended:
+            return
+        pids = self._pids()
+        pid = pids.pop(worker)
+        others = tuple(other for other in pids if procfs.is_terminating(pids[other]))
+        self._dispatch(Dying(worker, pid, time.monotonic(), others))
 
     async def _fork(self, action: Fork) -> None:
         worker = action.worker
+        is_rank = self._context.mode != "ring"
         # In restart mode, the process may get the device of any previous rank.
-        if left := await self._orphan_killer.gone(worker if self._context.mode == "ring" else None):
-            self._dispatch(
-                ForkFailed(worker, f"PID {min(left)} may still hold its device", time.monotonic())
-            )
+        predecessor = None if is_rank else worker
+        if orphans := await self._orphan_killer.wait_for_exit(predecessor):
+            reason = f"PID {min(orphans)} may still hold its device"
+            self._dispatch(ForkFailed(worker, reason, time.monotonic()))
             return
-        async with self._forking:
-            await self._recover_forkserver()
-            is_rank = self._state.training_mode != "ring"
-            if not self._state.attempt:
-                await self._stop_store()
-            incarnation = next_incarnation(
-                time.time_ns() // 1_000_000, action.attempt, action.last_incarnation
-            )
-            oom_kills = procfs.oom_kills(), procfs.machine_oom_kills()
-            spec = self._worker_spec(action, incarnation)
+
+        async with self._factory.lock:
+            await self._factory.recover_forkserver()
+            if not self._state.in_attempt:
+                await self._factory.stop_store()
+            wall_ms = time.time_ns() // 1_000_000
+            incarnation = next_incarnation(wall_ms, action.attempt, action.last_incarnation)
+            oom_kills = procfs.oom_kills()
             port = None
             try:
-                port = self._ranks.reserve_port(worker) if is_rank else None
-                if (
-                    process := self._standbys.take(worker, None if is_rank else action.device)
-                ) is not None:
-                    import_channel.send(
-                        process.imports, import_channel.Activate(spec.context, spec.low_priority)
-                    )
-                else:
-                    # `multiprocessing` would replace a dead forkserver with one that has no orphan
-                    # guard.
-                    self._forkserver.check_not_lost()
-                    process = await self._fork_process(spec)
+                if is_rank:
+                    port = self._ranks.reserve_port(worker)
+                process = await self._activate_or_fork(action, incarnation)
             except (OSError, EOFError) as error:
                 if port is not None:
                     port.close()
                 self._forkserver.lost = isinstance(error, EOFError | ConnectionError)
-                self._dispatch(
-                    ForkFailed(worker, f"{type(error).__name__}: {error}", time.monotonic())
-                )
+                reason = f"{type(error).__name__}: {error}"
+                self._dispatch(ForkFailed(worker, reason, time.monotonic()))
                 return
-        handle = process.handle
-        line = process.line
-        self._logs.write(
-            worker, f"--- {worker}, incarnation {incarnation}, pid {handle.pid} ---\n".encode()
-        )
-        running = WorkerProcess(
-            worker,
-            handle,
-            ExitWatcher(line, handle.pid),
-            self._logs,
-            display=self._display,
-            seen=self._seen,
-        )
-        running.oom_kills = oom_kills
-        self._running[worker] = running
-        self._forked[worker] = process
-        self._deaths.forked(worker, handle.pid, line)
-        self._tasks.start(self._subscribe_heartbeats(worker))
-        running.hook(asyncio.get_running_loop(), lambda: self._on_exit(worker, running))
+
+        self._monitor(worker, process, incarnation, oom_kills)
         address = ""
         if port is not None and process.channel is not None:
             rank = RankProcess(process.channel, port, incarnation)
@@ -755,78 +679,79 @@ class Agent:
             address = rank.address
         elif self._context.preload:
             self._standbys.start_recording(worker, Role(device=action.device), process.imports)
-        self._dispatch(Forked(worker, incarnation, handle.pid, time.monotonic(), address))
+        self._dispatch(Forked(worker, incarnation, process.handle.pid, time.monotonic(), address))
 
-    def _worker_spec(self, action: Fork, incarnation: int) -> WorkerSpec:
+    async def _activate_or_fork(self, action: Fork, incarnation: int) -> ForkedProcess:
+        """Activate the worker's standby, or fork a new process if it has none."""
+        device = None
+        trace = ""
+        if self._context.mode == "ring":
+            device = action.device
+            trace = self._publisher.startup_trace(action.worker)
+        spec = self._worker_spec(action, incarnation, trace)
+
+        standby = self._standbys.take(action.worker, device)
+        if standby is None:
+            return await self._factory.fork_worker(spec, self._standbys.shared_modules)
+        activation = import_channel.Activate(spec.context, spec.low_priority)
+        import_channel.send(standby.imports, activation)
+        return standby
+
+    def _monitor(
+        self, worker: str, process: ForkedProcess, incarnation: int, oom_kills: procfs.OomKills
+    ) -> None:
+        """Start to follow the output, the heartbeats and the exit of a new worker process."""
+        handle = process.handle
+        lock = process.lock
+        heading = f"--- {worker}, incarnation {incarnation}, pid {handle.pid} ---\n"
+        self._logs.write(worker, heading.encode())
+        running = WorkerProcess(
+            worker,
+            handle,
+            ExitWatcher(lock, handle.pid),
+            self._logs,
+            console=self._console,
+            seen=self._seen_tracebacks,
+        )
+        running.oom_kills = oom_kills
+        self._running[worker] = running
+        self._forked[worker] = process
+        self._deaths.forked(worker, handle.pid, lock)
+        self._tasks.start(self._subscribe_heartbeats(worker))
+        running.attach(asyncio.get_running_loop(), lambda: self._on_exit(worker, running))
+
+    def _worker_spec(self, action: Fork, incarnation: int, trace: str = "") -> WorkerSpec:
         return worker_spec(
             self._context,
             action,
             incarnation,
             threads=self._threads,
             sources=self._forkserver.sources,
-            trace=self._publisher.startup_trace(action.worker)
-            if incarnation and self._context.mode == "ring"
-            else "",
+            trace=trace,
             memory=self._snapshots.shared_paths(),
         )
 
     async def _fork_standby(self, worker: str, role: Role, plan: StandbyPlan) -> ForkedProcess:
-        async with self._forking:
-            self._forkserver.check_not_lost()
-            return await self._fork_process(
-                replace(self._worker_spec(Fork(worker, 0, 0, role.device), 0), standby=plan)
-            )
-
-    async def _fork_process(self, spec: WorkerSpec) -> ForkedProcess:
-        """Fork a worker or a standby. The caller holds the lock.
-
-        Raises:
-            EOFError: If the forkserver has exited.
-            OSError: If no process can be created.
-        """
-        context = self._context
-        shared = self._standbys.shared_modules
-        with ExitStack() as theirs, ExitStack() as ours:
-            waiting = asyncio.get_running_loop().call_later(
-                _SLOW_LOADING, self._report, "still loading torch …"
-            )
-            theirs.callback(waiting.cancel)
-
-            def connect() -> tuple[socket.socket, socket.socket]:
-                near, far = agent_channel.pair()
-                return ours.enter_context(near), theirs.enter_context(far)
-
-            imports, far_imports = connect()
-            channel, far_channel = (None, None) if context.mode == "ring" else connect()
-            if (line := self._liveness_locks.make()) is not None:
-                ours.callback(line.close)
-                theirs.callback(line.sent)
-            handle = await asyncio.to_thread(
-                self._forkserver.fork,
-                replace(spec, liveness_lock=line),
-                far_channel,
-                imports=far_imports if context.preload else None,
-                shared=shared,
-                no_python=context.ranks.no_python,
-            )
-            ours.pop_all()
-        return ForkedProcess(handle, line, channel, imports, shared)
+        action = Fork(worker, attempt=0, last_incarnation=0, device=role.device)
+        async with self._factory.lock:
+            spec = replace(self._worker_spec(action, incarnation=0), standby=plan)
+            return await self._factory.fork_worker(spec, self._standbys.shared_modules)
 
     def _report(self, text: str) -> None:
-        self._display.report(self._context.node, text)
+        self._console.report(self._context.node, text)
 
-    # --------------------------------------------------------------------------------------------------------- end
+    # --- Shutdown ---
 
     def _pids(self) -> dict[str, int]:
         return {worker: running.handle.pid for worker, running in self._running.items()}
 
     async def _clean_up_worker(self, worker: str, running: WorkerProcess) -> None:
-        """Wait until the dead worker's orphaned processes have exited, then read its remaining output."""
-        left = await self._orphan_killer.gone(worker)
-        if left:
+        """Wait until a dead worker's orphans have exited, and read its remaining output."""
+        orphans = await self._orphan_killer.wait_for_exit(worker)
+        if orphans:
             self._report(
                 f"{worker}: orphaned processes are still running after SIGKILL: PID "
-                f"{', '.join(map(str, sorted(left)))}"
+                f"{', '.join(map(str, sorted(orphans)))}"
             )
         running.close()
 
@@ -835,7 +760,7 @@ class Agent:
             running.kill()
         self._tasks.cancel()
         self._standbys.close()
-        if not await asyncio.to_thread(self._forkserver.stop, 2.0):
+        if not await asyncio.to_thread(self._forkserver.stop, _FORKSERVER_STOP_TIMEOUT):
             self._report(
                 f"PID {self._forkserver.guard} not reaped: the orphan guard is still waiting for "
                 "processes of this node"
@@ -845,13 +770,37 @@ class Agent:
         await self._ranks.close()
 
 
+def _initial_state(context: AgentContext) -> State:
+    state = initial_state(
+        context.node,
+        context.job,
+        context.run,
+        context.nproc,
+        grace=context.grace,
+        evict_grace=context.evict_grace,
+        host=context.host,
+        pid=os.getpid(),
+    )
+    health = Health() if context.health_check else None
+    return replace(
+        state,
+        training_mode=context.mode,
+        node_rank=context.ranks.node_rank,
+        allow_remote=context.ranks.allow_remote_ranks,
+        unresponsive_timeout=context.unresponsive_timeout,
+        join_timeout=context.join_timeout,
+        failure_grace=context.failure_grace,
+        health=health,
+    )
+
+
 async def _sleep_until_multiple_of(interval: float) -> None:
-    """Sleep for about ``interval`` seconds, so that periodic tasks and the reports of the ranks share a wakeup."""
+    """Sleep until the next period, so that periodic tasks and the ranks' reports share a wakeup."""
     await asyncio.sleep(until_next_period(time.monotonic(), interval))
 
 
 async def supervise(
-    context: AgentContext, forkserver: Forkserver, display: Console, threads: int
+    context: AgentContext, forkserver: Forkserver, console: Console, threads: int
 ) -> int:
     """Run an agent until its node leaves the job, and return its exit code.
 
@@ -859,4 +808,4 @@ async def supervise(
         ControlPlaneUnreachable: If the broker cannot be reached at startup.
         UsageError: If another running agent has the same node name.
     """
-    return await Agent(context, forkserver, display, threads).run()
+    return await Agent(context, forkserver, console, threads).run()

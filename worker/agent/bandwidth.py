@@ -25,12 +25,15 @@ if TYPE_CHECKING:
     from reknit.network.links.listener import Listener
 
 _MIN_NODES = 4  # With fewer nodes, every ring order gives the same neighbors.
-BYTES, SECONDS = 2 << 20, 0.25  # A probe stops at whichever limit it reaches first.
+# A probe stops at whichever of these limits it reaches first.
+_PROBE_BYTES = 2 << 20
+_PROBE_SECONDS = 0.25
+_CHUNK_BYTES = 32 << 10  # Chunks are small, because only a complete TLS record is readable.
 _PURPOSE = "bandwidth"
 
 
 class Bandwidth:
-    """Measures the download bandwidth from other nodes, and serves the test data for their measurements."""
+    """Measures the download bandwidth from other nodes, and serves their probes."""
 
     def __init__(self, context: RunContext) -> None:
         self.measured: dict[str, float] = {}  # Bytes per second by node. Replaced, never mutated.
@@ -38,23 +41,28 @@ class Bandwidth:
         self._tls = MutualTls.of(context)
         self._server = SideServer(_PURPOSE, _send)
         self._listener: Listener | None = None
-        self._due: dict[str, str] = {}  # Probe address of each node that has not been measured yet.
-        self._quiet = False  # True while the ring is training and must not be disturbed.
+        self._unmeasured: dict[
+            str, str
+        ] = {}  # Probe address of each node that has not been measured yet.
+        self._is_suspended = False  # True while the ring is training and must not be disturbed.
         self._pool = ThreadPoolExecutor(1, thread_name_prefix=_PURPOSE)
 
     def open(self) -> str:
-        """Listen for bandwidth probes and return `host:port`, or an empty string if the job has too few nodes."""
-        own = self._context
-        if self._listener is None and own.max_nodes >= _MIN_NODES:
+        """Listen for bandwidth probes.
+
+        Returns `host:port`, or an empty string if the job has too few nodes.
+        """
+        context = self._context
+        if self._listener is None and context.max_nodes >= _MIN_NODES:
             from reknit.network.links.listener import Listener  # noqa: PLC0415 - It imports NumPy.
 
             with contextlib.suppress(OSError):
                 self._listener = Listener(
-                    own.job,
-                    own.node,
-                    own.secret,
-                    own.host,
-                    self._arrived,
+                    context.job,
+                    context.node,
+                    context.secret,
+                    context.host,
+                    self._accept,
                     share_memory=False,
                     tls=self._tls,
                 )
@@ -63,59 +71,66 @@ class Bandwidth:
     def on_event(self, event: Event) -> None:
         """Track the probe addresses of other nodes, and whether the ring is training."""
         match event:
-            case AgentJoined(run=self._context.run) if (
-                event.probe and event.host != self._context.host
-            ):
-                self._due[event.node] = event.probe
+            case AgentJoined(run=self._context.run):
+                if event.probe and event.host != self._context.host:
+                    self._unmeasured[event.node] = event.probe
             case WorldChanged(mode="ring", run=self._context.run):
-                self._quiet = event.status != "paused"
+                self._is_suspended = event.status != "paused"
 
     def measure(self, nodes: Iterable[str]) -> None:
-        """Start measuring the bandwidth in the background for each given node that has not been measured yet."""
+        """Start to measure, in the background, those of the nodes that have not been measured."""
+        if self._is_suspended:
+            return
         for node in nodes:
-            if not self._quiet and (address := self._due.pop(node, "")):
-                self._pool.submit(
-                    self._probe,
-                    Member(worker=node, incarnation=0, node=node, pid=0, address=address),
-                )
+            if node in self._unmeasured:
+                address = self._unmeasured.pop(node)
+                peer = Member(worker=node, incarnation=0, node=node, pid=0, address=address)
+                self._pool.submit(self._probe, peer)
 
     def close(self) -> None:
         """Cancel pending bandwidth measurements and stop serving bandwidth probes."""
-        self._quiet = True
+        self._is_suspended = True
         self._pool.shutdown(wait=False, cancel_futures=True)
         self._server.close()
         if self._listener is not None:
             self._listener.close()
 
-    def _arrived(self) -> None:
+    def _accept(self) -> None:
         if self._listener is not None:
             self._server.arrived(self._listener)
 
     def _probe(self, peer: Member) -> None:
-        own = self._context
-        hello = Hello(own.job, _PURPOSE, 0, own.node, 0, peer.node)
+        context = self._context
+        hello = Hello(context.job, _PURPOSE, 0, context.node, 0, peer.node)
         with (
             contextlib.suppress(OSError, ReknitError),
             peer_connection.connect(
-                peer, hello, own.secret, cancelled=lambda: self._quiet, made=id, tls=self._tls
+                peer,
+                hello,
+                context.secret,
+                cancelled=lambda: self._is_suspended,
+                made=id,
+                tls=self._tls,
             ) as sock,
         ):
             self.measured = {**self.measured, peer.node: _measure_rate(sock)}
 
 
 def _send(sock: socket.socket) -> None:
-    # Send small pieces, because a TLS record is only readable once it is complete.
-    for _ in range(64):
-        sock.sendall(bytes(BYTES // 64))
+    for _ in range(_PROBE_BYTES // _CHUNK_BYTES):
+        sock.sendall(bytes(_CHUNK_BYTES))
 
 
 def _measure_rate(sock: socket.socket) -> float:
-    piece = memoryview(bytearray(BYTES // 64))
-    # Exclude the peer's scheduling delay from the measurement.
-    peer_connection.receive_into(sock, piece)
+    chunk = memoryview(bytearray(_CHUNK_BYTES))
+    # The first chunk is not timed, because it includes the peer's scheduling delay.
+    peer_connection.receive_into(sock, chunk)
+
     start = time.monotonic()
-    count = 0
-    while not count or (count + len(piece) < BYTES and time.monotonic() - start < SECONDS):
-        peer_connection.receive_into(sock, piece)
-        count += len(piece)
-    return count / (time.monotonic() - start)
+    timed_bytes = 0
+    while timed_bytes < _PROBE_BYTES - _CHUNK_BYTES:
+        peer_connection.receive_into(sock, chunk)
+        timed_bytes += _CHUNK_BYTES
+        if time.monotonic() - start >= _PROBE_SECONDS:
+            break
+    return timed_bytes / (time.monotonic() - start)

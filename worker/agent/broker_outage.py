@@ -25,7 +25,7 @@ _MAX_CONNECTIONS = 32  # Maximum number of concurrent connections.
 
 
 class DeathNotices:
-    """Notifies surviving workers directly when a local worker dies and the control plane does not react in time."""
+    """Notifies the survivors of a local worker's death if the control plane does not react."""
 
     def __init__(self, context: RunContext) -> None:
         self._context = context
@@ -35,28 +35,31 @@ class DeathNotices:
         self._sent: dict[tuple[Member, tuple[ConfirmedExit, ...]], Future[bool]] = {}
         self._pool = ThreadPoolExecutor(_MAX_CONNECTIONS, thread_name_prefix="death-notice")
 
-    def forked(self, worker: str, pid: int, line: LivenessLock | None) -> None:
-        """Start tracking a new worker process, so that its death can be reported to the other workers.
+    def forked(self, worker: str, pid: int, lock: LivenessLock | None) -> None:
+        """Start tracking a new worker process, so that its death can be reported.
 
         A process without a liveness lock is not tracked, because its membership generation is
         unknown.
         """
-        if line is not None:
-            self._living[pid] = worker, line
+        if lock is not None:
+            self._living[pid] = worker, lock
 
     def reaped(self, pid: int, code: int) -> None:
-        """Record the exit of a worker process for reporting to the other workers, unless its exit code is 0."""
-        if (known := self._living.pop(pid, None)) is not None and code != 0:
-            worker, line = known
-            self._dead[ConfirmedExit(worker, pid, line.note)] = time.monotonic()
+        """Record the exit of a worker process. Any exit code but 0 counts as a death."""
+        if pid not in self._living:
+            return
+        worker, lock = self._living.pop(pid)
+        if code != 0:
+            self._dead[ConfirmedExit(worker, pid, lock.note)] = time.monotonic()
 
-    def poll(self, world: WorldChanged | None) -> str:
-        """Notify the other workers of local worker deaths that have not yet caused a membership change.
+    def poll(self, world: WorldChanged | None) -> str | None:
+        """Notify the surviving workers of the deaths that have not caused a membership change.
 
-        Does not block. Returns a message for the console, or an empty string.
+        This method does not block. It returns a message for the console if the notices are new.
         """
         if world is None or not self._dead:
-            return ""
+            return None
+
         self._dead = {
             death: since
             for death, since in self._dead.items()
@@ -66,21 +69,26 @@ class DeathNotices:
             death for death, since in self._dead.items() if time.monotonic() - since >= NOTIFY_AFTER
         )
         dead = bypassed_members(world, due, self._context.min_nodes)
-        before = self._sent
+        survivors = []
+        if dead:
+            survivors = [member for member in world.members if member.worker not in dead]
+
+        previous = self._sent
         self._sent = {}
-        for member in (m for m in world.members if dead and m.worker not in dead):
-            sent = before.get((member, due))
-            if sent is None or (sent.done() and not sent.result()):
-                sent = self._pool.submit(self._notify, member, world.generation, due)
-            self._sent[member, due] = sent
-        for key in before.keys() - self._sent.keys():
-            before[key].cancel()
-        is_new = dead and before.keys().isdisjoint(self._sent)
+        for member in survivors:
+            notice = previous.get((member, due))
+            if notice is None or _has_failed(notice):
+                notice = self._pool.submit(self._notify, member, world.generation, due)
+            self._sent[member, due] = notice
+        for key in previous.keys() - self._sent.keys():
+            previous[key].cancel()
+
+        is_repeated = not previous.keys().isdisjoint(self._sent)
+        if not dead or is_repeated:
+            return None
         return (
             "no membership change arrived; notifying the other workers directly to continue "
             f"without {', '.join(dead)}"
-            if is_new
-            else ""
         )
 
     def close(self) -> None:
@@ -105,3 +113,7 @@ class DeathNotices:
             peer_connection.send(sock, {"deaths": msgpack_codec.encode(deaths)})
             return bool(peer_connection.receive(sock).get("ok"))
         return False
+
+
+def _has_failed(notice: Future[bool]) -> bool:
+    return notice.done() and not notice.result()

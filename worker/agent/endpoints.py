@@ -1,4 +1,4 @@
-"""Request handlers of the agent: health probes, checks for duplicate node names, and worker logs."""
+"""The agent's request handlers: health probes, checks for duplicate node names, and logs."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from reknit._utils.worker_log_tail import service_of
 from reknit.bus.bus import Bus
 from reknit.events.subjects import valid_name
 
-from .decision.state import State
+from .decision.state import State, WorkerRecord
 from .worker_logs import WorkerLogs
 
-# ---------------------------------------------------------------------------------------- Health probes (--health-port)
+# --- Health probes (--health-port) ---
 # Neither probe depends on the broker. Nodes keep training during a broker outage and must not be
 # restarted for it.
 
@@ -39,15 +39,21 @@ def probe_response(state: State, path: str) -> tuple[HTTPStatus, str]:
         return HTTPStatus.NOT_FOUND, "unknown path: use /livez or /readyz"
     if state.mode != "running":
         return HTTPStatus.SERVICE_UNAVAILABLE, state.mode
-    if any(p.phase == "alive" and (p.member or p.leasing) and not p.leaving for p in state.records):
+    if any(_takes_part(record) for record in state.records):
         return HTTPStatus.OK, "takes part"
     return HTTPStatus.SERVICE_UNAVAILABLE, "no worker on this node is a member of the job"
+
+
+def _takes_part(record: WorkerRecord) -> bool:
+    if record.phase != "alive" or record.leaving:
+        return False
+    return record.member or record.leasing
 
 
 async def serve_probes(
     host: str, port: int, state: Callable[[], State], report: Callable[[str], None]
 ) -> None:
-    """Serve the `/livez` and `/readyz` HTTP probes on the agent's event loop, so that a hung agent fails them."""
+    """Serve `/livez` and `/readyz` on the agent's event loop, so that a hung agent fails them."""
 
     async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with (
@@ -55,18 +61,16 @@ async def serve_probes(
             contextlib.suppress(OSError, EOFError, asyncio.LimitOverrunError),
         ):
             request = await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), _PROBE_READ_TIMEOUT)
-            status, text = probe_response(
-                state(), request.decode("latin-1").partition(" ")[2].partition(" ")[0]
-            )
+            _method, _, rest = request.decode("latin-1").partition(" ")
+            path, _, _ = rest.partition(" ")
+            status, text = probe_response(state(), path)
             writer.write(f"HTTP/1.0 {status.value} {status.phrase}\r\n\r\n{text}\n".encode())
 
     try:
         server = await asyncio.start_server(respond, host, port)
     except OSError as error:
-        report(
-            f"failed to serve health probes: {error.strerror or error}; choose a different "
-            "--health-port"
-        )
+        cause = error.strerror or error
+        report(f"failed to serve health probes: {cause}; choose a different --health-port")
         return
     await server.serve_forever()
 
@@ -74,7 +78,7 @@ async def serve_probes(
 async def open_liveness_port(host: str) -> asyncio.Server:
     """Accept TCP connections and close them.
 
-    A refused connection proves to the membership service that we died.
+    A refused connection proves to the membership service that the agent has died.
 
     Raises:
         OSError: If no port can be bound.
@@ -82,7 +86,7 @@ async def open_liveness_port(host: str) -> asyncio.Server:
     return await asyncio.start_server(lambda _reader, writer: writer.close(), host, 0)
 
 
-# ------------------------------------------------------------------------------------------- Ownership of the node name
+# --- Ownership of the node name ---
 # A connected agent replies to requests for its node name, and a new agent sends such a request
 # before it joins. The name is free if there is no responder, or if the responder times out because
 # it is stopped, hung or unreachable. In that case the old agent leaves when it sees the new agent's
@@ -127,7 +131,9 @@ async def check_name_is_free(bus: Bus, job: str, node: str, report: Callable[[st
 async def _owner(bus: Bus, job: str, node: str) -> Owner | None:
     try:
         reply = await bus.ask(_service(job), node, timeout=OWNER_TIMEOUT)
-        return msgspec.json.decode(reply, type=Owner) if reply is not None else None
+        if reply is None:
+            return None
+        return msgspec.json.decode(reply, type=Owner)
     except (ControlPlaneUnreachable, msgspec.MsgspecError):
         return None  # An agent that sends no valid reply loses the name.
 
@@ -142,7 +148,7 @@ async def serve_name(bus: Bus, job: str, node: str, host: str, leaving: Callable
     await bus.serve(_service(job), node, reply)
 
 
-# -------------------------------------------------------------------------------------- Worker output for the dashboard
+# --- Worker output for the dashboard ---
 
 
 async def serve_output(bus: Bus, job: str, node: str, logs: WorkerLogs) -> None:

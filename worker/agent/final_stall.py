@@ -14,7 +14,7 @@ _WAIT_EXPIRES_AFTER = 15.0
 
 
 class FinalStall:
-    """Keeps a rank's latest stall beyond its end, because a collective that fails looks like one that completes."""
+    """Keeps a rank's latest stall beyond its end, because a failed collective looks complete."""
 
     def __init__(self) -> None:
         self._stall: Stall | None = None
@@ -30,20 +30,24 @@ class FinalStall:
         self._collective_count = progress.collective_count
         if has_new_collectives and now - self._reported_at > _CONTINUED_AFTER:
             self._stall = None
+
         stall = progress.stall
         was_in_collective = self.waited_seconds(now) is not None
         if stall is None and not was_in_collective:
             stall = progress.short_stall
-        if stall is None or (self._has_timed_out and not stall.timed_out):
+        if stall is None:
             return
+        if self._has_timed_out and not stall.timed_out:
+            return
+
         # Nearly all ranks of a hung job wait, and their stacks would only enlarge the event log.
-        self._stall = (
-            stall if stall.collective else msgspec.structs.replace(stall, stack=progress.stack)
-        )
+        if not stall.collective:
+            stall = msgspec.structs.replace(stall, stack=progress.stack)
+        self._stall = stall
         self._reported_at = now
 
     def freeze(self, now: float) -> Stall | None:
-        """Return the stall, and ignore all later reports, which only show how the rank shuts down."""
+        """Return the stall, and ignore later reports, which only show how the rank shuts down."""
         is_expired = not self._has_timed_out and now - self._reported_at > _WAIT_EXPIRES_AFTER
         if is_expired and not self._is_frozen:
             self._stall = None
@@ -51,8 +55,10 @@ class FinalStall:
         return self._stall
 
     def waited_seconds(self, now: float) -> float | None:
-        """Return the time since the rank entered the collective in which it was stalled, if there is one."""
-        if self._stall is None or not self._stall.collective or self._stall.open_ended:
+        """Return the time since the rank entered the collective in which it stalled, if any."""
+        if self._stall is None:
+            return None
+        if not self._stall.collective or self._stall.open_ended:
             return None
         return self._stall.seconds + max(0.0, now - self._reported_at)
 

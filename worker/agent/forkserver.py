@@ -50,7 +50,7 @@ class ProcessHandle:
 
 
 class Forkserver:
-    """Controls the forkserver that starts the workers, and its parent process, which kills orphaned workers."""
+    """Controls the forkserver, which starts the workers, and its parent, the orphan guard."""
 
     def __init__(self, will: LastWill | None = None, *, preload_torch: bool = True) -> None:
         self.will = will
@@ -59,29 +59,30 @@ class Forkserver:
         self._context.set_forkserver_preload([_PRELOAD])
         self._stopped = False
         self._shared: dict[tuple[str, ...], SharedForkserver] = {}
-        self._base_pid = 0  # Known once a shared forkserver has been forked.
+        self._base_pid: int | None = None  # Known once a shared forkserver has been forked.
         self.lost = False
         """Whether the forkserver exited unexpectedly."""
 
     @property
-    def guard(self) -> int:
-        """PID of the orphan guard, which is the forkserver's parent; 0 if it has not been started."""
-        return stdlib_internals.forkserver_pid() or 0
+    def guard(self) -> int | None:
+        """PID of the orphan guard, or None if it has not been started."""
+        return stdlib_internals.forkserver_pid()
 
     @property
     def sources(self) -> str:
-        """Path of the saved copy of the training script's source code, in the agent's temporary directory."""
+        """Path of the snapshot of the script's source, in the agent's temporary directory."""
         return str(Path(stdlib_internals.temp_dir(), "sources"))
 
     def ensure_running(self) -> None:
-        """Start the orphan guard and the forkserver if necessary, without waiting for their imports.
+        """Start the orphan guard and the forkserver if necessary, without waiting for them.
 
         Call this from the agent's main thread, because the guard exits with the thread that started
         it.
         """
+        will = "" if self.will is None else self.will.text
         variables = {
             AGENT_PID: str(os.getpid()),
-            AGENT_WILL: self.will.text if self.will is not None else "",
+            AGENT_WILL: will,
             AGENT_SCRATCH: stdlib_internals.temp_dir(),
         }
         if not self._preload_torch and PRELOAD not in os.environ:
@@ -92,9 +93,11 @@ class Forkserver:
             # Make `hash()` of strings, and thus set order, identical on all nodes and after a
             # resume.
             variables["PYTHONHASHSEED"] = "0"
-        variables[TEMPORARY] = ",".join(
-            name for name in variables if name != "PYTHONHASHSEED" or not self._preload_torch
-        )
+        hidden_from_scripts = set(variables)
+        if self._preload_torch:
+            hidden_from_scripts.discard("PYTHONHASHSEED")
+        variables[TEMPORARY] = ",".join(hidden_from_scripts)
+
         os.environ.update(variables)
         try:
             stdlib_internals.start_forkserver()
@@ -160,7 +163,8 @@ class Forkserver:
         Raises the same errors as ``fork``.
         """
         process = self._context.Process(target=main)
-        self._start(process, () if self._preload_torch else TORCH)
+        shared = () if self._preload_torch else TORCH
+        self._start(process, shared)
         return process
 
     def share(self, modules: tuple[str, ...]) -> SharedForkserver:
@@ -168,28 +172,36 @@ class Forkserver:
 
         Raises the errors of ``fork``.
         """
-        if (server := self._shared.get(modules)) is not None and server.is_running:
-            return server
+        if self.has_shared(modules, ready=False):
+            return self._shared[modules]
+
         address = str(Path(stdlib_internals.temp_dir(), f"sock-{secrets.token_hex(6)}"))
-        ours, theirs = self._context.Pipe()
-        with socket.socket(socket.AF_UNIX) as listener, theirs:
+        status, child_status = self._context.Pipe()
+        with socket.socket(socket.AF_UNIX) as listener, child_status:
             listener.bind(address)
             Path(address).chmod(0o600)
             listener.listen()
-            arguments = modules, listener, theirs, stdlib_internals.forkserver_key()
+            arguments = modules, listener, child_status, stdlib_internals.forkserver_key()
             process = self._context.Process(target=shared_forkserver.main, args=arguments)
-            self._start(process, () if modules == TORCH else TORCH)
-        if modules == TORCH and (row := procfs.entry(process.pid or 0)) is not None:
-            self._base_pid = row.parent
-        self._shared[modules] = SharedForkserver(address, process, ours)
+            inherited = () if modules == TORCH else TORCH
+            self._start(process, inherited)
+
+        if modules == TORCH:
+            assert process.pid is not None
+            row = procfs.entry(process.pid)
+            if row is not None:
+                self._base_pid = row.parent
+        self._shared[modules] = SharedForkserver(address, process, status)
         return self._shared[modules]
 
     def has_shared(self, modules: tuple[str, ...], *, ready: bool) -> bool:
-        """Return whether a forkserver for ``modules`` is running, and with ``ready``, has imported them."""
+        """Return whether a forkserver for ``modules`` runs and, if ``ready``, has loaded them."""
+        if not modules:
+            return True
         server = self._shared.get(modules)
-        return not modules or (
-            server is not None and server.is_running and (not ready or server.status.poll())
-        )
+        if server is None or not server.is_running:
+            return False
+        return not ready or server.status.poll()
 
     def _start(self, process: ForkServerProcess, shared: tuple[str, ...]) -> None:
         if not shared:
@@ -206,14 +218,14 @@ class Forkserver:
 
         Only the fork of a worker may recover from that.
         """
-        if self.lost or not self._alive():
+        if self.lost or not self._is_guard_alive():
             raise EOFError("the forkserver has exited")
 
     def fall_back(self) -> bool:
         """Return whether only a shared forkserver was lost. The next fork then replaces it."""
-        if all(server.is_running for server in self._shared.values()) or procfs.is_ending(
-            self._base_pid
-        ):
+        if all(server.is_running for server in self._shared.values()):
+            return False
+        if self._base_pid is None or procfs.is_ending(self._base_pid):
             return False
         self._shared = {
             modules: server for modules, server in self._shared.items() if server.is_running
@@ -222,7 +234,7 @@ class Forkserver:
         return True
 
     def exit_code(self, handle: ProcessHandle) -> int | None:
-        """Return a worker's exit status or negated signal number, or None if the worker is still running.
+        """Return a worker's exit status or negated signal number, or None if it is running.
 
         The exit status can be read only once.
         """
@@ -245,7 +257,7 @@ class Forkserver:
         Call this from the main thread, after `ended`.
         """
         tracker = stdlib_internals.resource_tracker_pid()
-        if not self._alive():
+        if not self._is_guard_alive():
             # A guard that was killed did not clean up, and its orphans have been reparented to the
             # agent.
             sweep(frozenset(pid for pid in (tracker, self.guard) if pid), seconds=1.0)
@@ -256,7 +268,7 @@ class Forkserver:
     def stop(self, seconds: float) -> bool:
         """Stop the orphan guard, the forkserver and their descendants. Returns False on timeout."""
         if self._stopped:
-            return not self._alive()
+            return not self._is_guard_alive()
         self._stopped = True
         if self.guard:
             with suppress(ProcessLookupError):
@@ -270,13 +282,13 @@ class Forkserver:
     def ended(self, seconds: float) -> bool:
         """Wait up to `seconds` for the orphan guard to exit. Returns False on timeout."""
         deadline = monotonic() + seconds
-        while self._alive():
+        while self._is_guard_alive():
             if monotonic() > deadline:
                 return False
             sleep(0.002)
         return True
 
-    def _alive(self) -> bool:
+    def _is_guard_alive(self) -> bool:
         if not self.guard:
             return False
         try:

@@ -23,7 +23,8 @@ from reknit.network.gossip.dissemination import GossipEvent
 from reknit.network.gossip.protocol import Gossip
 from reknit.security.key_file import read_key
 
-_BUFFER = 1 << 20
+_RECEIVE_BUFFER_BYTES = 1 << 20
+_WARNING_INTERVAL = 10.0  # Minimum seconds between two warnings.
 
 _log = log.get("gossip")
 
@@ -48,11 +49,11 @@ class GossipTransport(asyncio.DatagramProtocol):
         self._node = node
         self._preset = preset
         self._seal = PacketCodec(secret)
-        self._changed = changed
+        self._on_change = changed
         self._transport: asyncio.DatagramTransport | None = None
-        self._at: Address = ("", 0)
+        self._local_address: Address = ("", 0)
         self._alarm: asyncio.TimerHandle | None = None
-        self._last_warning = ""
+        self._last_warning: str | None = None
         self._quiet_until = 0.0
 
     def use_key(self, key_file: str, job: str, *, wait: bool = True) -> None:
@@ -63,34 +64,31 @@ class GossipTransport(asyncio.DatagramProtocol):
         """
         if key_file:
             key = read_key(key_file, wait=wait)
-            self._seal.use(*(key.for_job(one.gossip, job) for one in key.credentials))
+            secrets = [key.for_job(credentials.gossip, job) for credentials in key.credentials]
+            self._seal.use(*secrets)
 
     def report(self) -> dict[str, Any]:
         """Return the gossip-related fields of `NodeHeartbeat`."""
         return self.core.report() if self.core is not None else {}
 
-    async def open(self, host: str) -> str:
-        """Bind the UDP socket for the gossip protocol.
-
-        Returns an error message, or an empty string on success.
-        """
+    async def open(self, host: str) -> str | None:
+        """Bind the UDP socket, and return an error message if that has failed."""
         if self._preset is None:
-            return ""
+            return None
         loop = asyncio.get_running_loop()
         try:
             transport, _ = await loop.create_datagram_endpoint(lambda: self, local_addr=(host, 0))
         except OSError as error:
-            return (
-                f"gossip is disabled: failed to bind a UDP socket on {host}: "
-                f"{error.strerror or error}"
-            )
+            cause = error.strerror or error
+            return f"gossip is disabled: failed to bind a UDP socket on {host}: {cause}"
+
         self._transport = transport
         bound: socket.socket = transport.get_extra_info("socket")
         with suppress(OSError):
-            bound.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _BUFFER)
-        self._at = bound.getsockname()[:2]
-        self.address = join(*self._at)
-        return ""
+            bound.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _RECEIVE_BUFFER_BYTES)
+        self._local_address = bound.getsockname()[:2]
+        self.address = join(*self._local_address)
+        return None
 
     def start(self, epoch: int) -> None:
         """Start the gossip protocol.
@@ -101,7 +99,7 @@ class GossipTransport(asyncio.DatagramProtocol):
         if self._transport is None or self._preset is None:
             return
         self.core = Gossip(
-            LocalNode(self._node, epoch, self._at),
+            LocalNode(self._node, epoch, self._local_address),
             preset=self._preset,
             seed=int.from_bytes(os.urandom(8)),
             now=time.monotonic(),
@@ -111,7 +109,7 @@ class GossipTransport(asyncio.DatagramProtocol):
     def meet(self, addresses: Iterable[Address]) -> None:
         """Contact the gossip peers at the given IP addresses and ports."""
         if self.core is not None and self._transport is not None:
-            self.core.join(address for address in addresses if address != self._at)
+            self.core.join(address for address in addresses if address != self._local_address)
             self._flush()
 
     def close(self) -> None:
@@ -124,8 +122,6 @@ class GossipTransport(asyncio.DatagramProtocol):
                 self._send()
             self._transport.close()
             self._transport = None
-
-    # ---------------------------------------------------------------------------------------------------- the loop
 
     def datagram_received(self, data: bytes, addr: tuple[Any, ...]) -> None:
         """Authenticate a received datagram and pass it to the gossip protocol."""
@@ -156,7 +152,7 @@ class GossipTransport(asyncio.DatagramProtocol):
         assert self.core is not None
         self._send()
         for event in self.core.take_events():
-            self._changed(event)
+            self._on_change(event)
         if self._alarm is not None:
             self._alarm.cancel()
         loop = asyncio.get_running_loop()
@@ -173,7 +169,8 @@ class GossipTransport(asyncio.DatagramProtocol):
                 self._warn(f"a datagram to {join(*address)} was not sent: {error}")
 
     def _warn(self, text: str) -> None:
-        """Log a warning with rate limiting, so that an unauthenticated peer cannot flood the log."""
+        """Log a rate-limited warning, so that an unauthenticated peer cannot flood the log."""
         if text != self._last_warning and time.monotonic() >= self._quiet_until:
-            self._last_warning, self._quiet_until = text, time.monotonic() + 10.0
+            self._last_warning = text
+            self._quiet_until = time.monotonic() + _WARNING_INTERVAL
             _log.warning(text, node=self._node)

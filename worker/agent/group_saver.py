@@ -1,4 +1,4 @@
-"""Starts a saver on each node that holds parts of a snapshot, so that the snapshot outlives the agents.
+"""Starts a saver on each node that holds parts of a snapshot, which then outlives the agents.
 
 The agents use their snapshot connections for this, because the broker may have been lost or
 stopped. ``decision/saving.py`` decides when to save. See "Saving without the script" in
@@ -34,18 +34,18 @@ _REPLY_TIMEOUT = 2.0  # Seconds after which the nodes save without an unresponsi
 
 
 class _Probe(msgspec.Struct, frozen=True, tag=True):
-    """Asks whether a node holds snapshots."""
+    """Request for the generation of a node's latest snapshot."""
 
 
 class _Lead(msgspec.Struct, frozen=True, tag=True):
-    """Asks the first of some nodes to start a saver on each of them, unless it has already done so."""
+    """Request that the leader start a saver on each node, unless it has already done so."""
 
     addresses: dict[str, str]  # By node.
     after_failure: bool
 
 
 class _Join(msgspec.Struct, frozen=True, tag=True):
-    """Asks a node to start its saver."""
+    """Request that a node start its saver."""
 
     group: SaverGroup
 
@@ -66,7 +66,7 @@ class _RunningSaver:
 
 
 class GroupSaver(Saver):
-    """Runs this node's saver in restart mode, at the request of this agent or of another one."""
+    """Runs this node's saver in restart mode, at the request of any agent of the job."""
 
     def __init__(
         self,
@@ -88,6 +88,7 @@ class GroupSaver(Saver):
         await self._wait_for_saver()
         if not self._may_need_save(after_failure=after_failure):
             return None
+
         peers = self._snapshots.peers
         generations = await self._request_all(peers.addresses, _Probe())
         if any(generation > peers.generation for generation in generations.values()):
@@ -95,11 +96,11 @@ class GroupSaver(Saver):
         # Another node may have had the snapshot saved in the meantime.
         if not generations or not self._snapshots.is_unsaved(after_failure=after_failure):
             return None
+
         addresses = {node: peers.addresses[node] for node in generations}
         leader = min(addresses)
-        if not await self._request_all(
-            {leader: addresses[leader]}, _Lead(addresses, after_failure), SILENCE
-        ):
+        request = _Lead(addresses, after_failure)
+        if not await self._request_all({leader: addresses[leader]}, request, SILENCE):
             return f"node {leader} failed to start the save on all nodes"
         if self._saver is None and self._snapshots.is_unsaved(after_failure=after_failure):
             return "the save has failed, or has started without this node"
@@ -115,7 +116,7 @@ class GroupSaver(Saver):
     async def _request_all(
         self, addresses: Mapping[str, str], request: _Request, seconds: float = _REPLY_TIMEOUT
     ) -> dict[str, int]:
-        """Send a request to some nodes concurrently, and return the replies of those that accept it in time."""
+        """Send a request to nodes concurrently, and return the replies that accept it in time."""
         threads = ThreadPoolExecutor(max(1, len(addresses)), "reknit-save")
         encoded = msgpack_codec.encode(request)
 
@@ -151,25 +152,29 @@ class GroupSaver(Saver):
             case _Lead():
                 # No requester gets a reply before its own saver has been started.
                 async with self._leading:
-                    if self._saver is None and not await self._lead(request):
-                        return None
+                    if self._saver is None:
+                        has_started = await self._lead(request)
+                        if not has_started:
+                            return None
             case _Join(group=group):
                 # Nodes that disagree about an unresponsive node choose different leaders. The first
                 # name wins.
                 if self._saver is not None and self._saver.leader < group.nodes[0]:
                     return None
-                self._start(group, None)
+                self._start(group, listener=None)
         return latest.generation
 
     async def _lead(self, request: _Lead) -> bool:
-        """Start a saver on each of the requested nodes, and return whether all of them have accepted."""
+        """Start a saver on each requested node, and return whether all nodes have accepted."""
         listener = self._ranks.listen(0)
         store = join(*listener.getsockname()[:2])
         group = SaverGroup(tuple(sorted(request.addresses)), store, request.after_failure)
         task = self._start(group, listener)
         task.add_done_callback(lambda _: listener.close())
-        others = {node: request.addresses[node] for node in group.nodes[1:]}
-        have_joined = len(await self._request_all(others, _Join(group))) == len(others)
+
+        followers = {node: request.addresses[node] for node in group.nodes[1:]}
+        replies = await self._request_all(followers, _Join(group))
+        have_joined = len(replies) == len(followers)
         if not have_joined:
             task.cancel()
             await asyncio.wait([task])
@@ -185,10 +190,13 @@ class GroupSaver(Saver):
         return task
 
     def _on_ended(self, task: asyncio.Task[str | None]) -> None:
-        if self._saver is not None and self._saver.task is task:
-            self._saver = None
-            has_succeeded = not task.cancelled() and task.result() is None
-            self._ranks.announce_saver("succeeded" if has_succeeded else "failed")
+        if self._saver is None or self._saver.task is not task:
+            return
+        self._saver = None
+        if task.cancelled() or task.result() is not None:
+            self._ranks.announce_saver("failed")
+        else:
+            self._ranks.announce_saver("succeeded")
 
     async def _run(self, group: SaverGroup, listener: socket.socket | None) -> str | None:
         request = GroupSave(self._context, group, self._ranks.attachment(), listener)

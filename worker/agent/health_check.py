@@ -37,20 +37,23 @@ class HealthCheck:
             # A background process of the command could keep a pipe open.
             with os.fdopen(memfd.create("reknit-health-check"), "w+b") as file:
                 error = await self._execute(file.fileno())
-                file.seek(max(0, file.seek(0, os.SEEK_END) - _MAX_OUTPUT_BYTES))
+                size = file.seek(0, os.SEEK_END)
+                file.seek(max(0, size - _MAX_OUTPUT_BYTES))
                 output = file.read(_MAX_OUTPUT_BYTES).decode(errors="replace").strip()
         except OSError as cause:
-            error, output = f"could not be run ({cause})", ""
+            return HealthChecked(time.monotonic(), f"could not be run ({cause})")
         return HealthChecked(time.monotonic(), error, output)
 
-    async def _execute(self, output: int) -> str:
-        process = self._process = await asyncio.create_subprocess_shell(
+    async def _execute(self, output: int) -> str | None:
+        """Run the command with its output in a file, and return how it has failed, if it has."""
+        process = await asyncio.create_subprocess_shell(
             self._command,
             stdin=asyncio.subprocess.DEVNULL,
             stdout=output,
             stderr=output,
             start_new_session=True,
         )
+        self._process = process
         try:
             code = await asyncio.wait_for(process.wait(), self._timeout)
         except TimeoutError:
@@ -60,4 +63,9 @@ class HealthCheck:
             # driver may never exit.
             with suppress(ProcessLookupError, PermissionError):
                 os.killpg(process.pid, signal.SIGKILL)
-        return ("was " if code < 0 else "") + describe_exit_code(code) if code else ""
+
+        if code == 0:
+            return None
+        if code < 0:
+            return f"was {describe_exit_code(code)}"
+        return describe_exit_code(code)

@@ -1,10 +1,10 @@
 """The last-will message of an agent: its guard process publishes `node.left` if the agent dies.
 
-    agent:  will = LastWill.write(endpoint, job, node)   ── in the environment ──►   guard:  read_will(agent, text)
-            will.arrived(seq)                                                                WillPublisher(…).start()
+The agent creates a `LastWill`, and passes it to the guard in an environment variable. The guard
+decodes it with `read_will`, and starts a `WillPublisher`.
 
 The kernel closes the sockets of a killed process only after freeing its memory, so TCP probes of
-the agent and its workers are not refused at once. The guard waits on the agent's liveness lock
+the agent and its workers are not refused immediately. The guard waits on the agent's liveness lock
 instead. As soon as the lock is released, it publishes that the node is gone and kills the node's
 remaining processes.
 """
@@ -35,19 +35,19 @@ class WillMessage(msgspec.Struct, frozen=True, kw_only=True):
     endpoint: Endpoint
     job: str
     node: str
-    line: int
+    lock_fd: int
     """The agent's file descriptor of its liveness lock."""
 
 
 class LastWill:
-    """Prepares the `node.left` event that is published on the agent's behalf if it dies (a last will, as in MQTT).
+    """Prepares the `node.left` event that is published if the agent dies, as in MQTT.
 
     Create this object in the agent's main thread, which holds the liveness lock.
     """
 
-    def __init__(self, text: WillMessage, line: LivenessLock) -> None:
-        self._text = text
-        self._line = line
+    def __init__(self, message: WillMessage, lock: LivenessLock) -> None:
+        self._message = message
+        self._lock = lock
 
     @classmethod
     def write(cls, endpoint: Endpoint, job: str, node: str) -> Self | None:
@@ -56,20 +56,20 @@ class LastWill:
         Returns None if liveness locks are not supported.
         """
         try:
-            line = LivenessLock.make()
-            line.hold()
+            lock = LivenessLock.make()
+            lock.hold()
         except OSError:
             return None
-        return cls(WillMessage(endpoint=endpoint, job=job, node=node, line=line.fileno()), line)
+        return cls(WillMessage(endpoint=endpoint, job=job, node=node, lock_fd=lock.fileno()), lock)
 
-    def arrived(self, seq: int) -> None:
-        """Enable the agent's last-will message, given the sequence number of its `node.joined` event."""
-        self._line.note = seq
+    def enable(self, seq: int) -> None:
+        """Enable the last will, given the sequence number of the agent's `node.joined` event."""
+        self._lock.note = seq
 
     @property
     def text(self) -> str:
-        """The agent's last-will message as JSON, to be passed to the orphan guard in an environment variable."""
-        return msgspec.json.encode(self._text).decode()
+        """The last-will message as JSON, for the environment of the orphan guard."""
+        return msgspec.json.encode(self._message).decode()
 
 
 def read_will(agent: int, text: str) -> tuple[WillMessage, LivenessLock] | None:
@@ -79,14 +79,14 @@ def read_will(agent: int, text: str) -> tuple[WillMessage, LivenessLock] | None:
     """
     try:
         will = msgspec.json.decode(text, type=WillMessage)
-        line = LivenessLock(os.open(f"/proc/{agent}/fd/{will.line}", os.O_RDWR | os.O_CLOEXEC))
+        lock = LivenessLock(os.open(f"/proc/{agent}/fd/{will.lock_fd}", os.O_RDWR | os.O_CLOEXEC))
     except (OSError, msgspec.MsgspecError):
         return None
-    line.sent()
-    return will, line
+    lock.sent()
+    return will, lock
 
 
-# ----------------------------------------------------------------------------------------------------- The guard's side
+# --- The guard's side ---
 
 
 _WAIT_TIMEOUT = 10.0
@@ -94,8 +94,8 @@ _WAIT_TIMEOUT = 10.0
 
 The agent's death ends the wait immediately.
 """
-_CONNECT = 2.0
-_PAUSE = 0.2
+_CONNECT_TIMEOUT = 2.0
+_FIRST_PAUSE = 0.2
 _LONGEST_PAUSE = 5.0
 """Initial and maximum backoff, in seconds, between attempts to connect to the broker."""
 _PUBLISH_TIMEOUT = 1.0
@@ -111,15 +111,11 @@ class WillPublisher:
     its parent dies.
     """
 
-    def __init__(self, will: WillMessage, line: LivenessLock, agent: int) -> None:
-        """Create the publisher of the agent's last-will message.
-
-        `line` is a lock that is released when the agent dies.
-        """
+    def __init__(self, will: WillMessage, lock: LivenessLock, agent: int) -> None:
         self._will = will
-        self._line = line
+        self._lock = lock
         self._agent = agent
-        self._thread = threading.Thread(target=self._run, name="executor", daemon=True)
+        self._thread = threading.Thread(target=self._run, name="last-will", daemon=True)
 
     def start(self) -> None:
         """Start a thread that connects to the broker and waits for the agent's death."""
@@ -135,7 +131,7 @@ class WillPublisher:
             bus = self._connect()
             if bus is None:
                 return
-            while not self._line.broken(_WAIT_TIMEOUT):
+            while not self._lock.broken(_WAIT_TIMEOUT):
                 pass
             if procfs.is_ending(self._agent):  # An exec also releases the lock.
                 self._publish(bus)
@@ -148,20 +144,20 @@ class WillPublisher:
         from reknit.bus.bus_thread import BusThread  # noqa: PLC0415 - It would delay the start of the forkserver.
 
         pause = 0.0
-        while not self._line.broken(pause):
+        while not self._lock.broken(pause):
             bus = BusThread(self._will.endpoint, source=f"guard/{self._will.node}")
             try:
-                bus.start(timeout=_CONNECT)
+                bus.start(timeout=_CONNECT_TIMEOUT)
             except Unauthorized:
                 return None
             except ReknitError:
-                pause = min(max(2 * pause, _PAUSE), _LONGEST_PAUSE)
+                pause = min(max(2 * pause, _FIRST_PAUSE), _LONGEST_PAUSE)
             else:
                 return bus
         return None
 
     def _publish(self, bus: BusThread) -> None:
-        joined = self._line.note
+        joined = self._lock.note
         if not joined:
             return  # The node never joined.
         node = self._will.node

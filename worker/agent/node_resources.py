@@ -38,24 +38,33 @@ def available_memory(pids: Collection[int], limit: int) -> int:
     The arguments are those of `measure_resources`.
     """
     free = free_memory()
-    # 0 would mean unknown.
-    return min(free, max(limit - sum(map(resident_bytes, pids)), 1)) if limit else free
+    if not limit:
+        return free
+    used = sum(resident_bytes(pid) for pid in pids)
+    remaining = max(limit - used, 1)  # In a heartbeat, 0 would mean unknown.
+    return min(free, remaining)
 
 
 def worker_capacity(threads: int) -> int:
-    """Return the node's worker capacity: one worker per GPU, or without GPUs one per `threads` cores."""
-    gpus = sum(path.name[6:].isdecimal() for path in Path("/dev").glob("nvidia*"))
-    return gpus or max(1, usable_cores() // max(1, threads))
+    """Return how many workers fit on the node: one per GPU, or else one per `threads` cores."""
+    devices = Path("/dev").glob("nvidia*")
+    gpus = [path for path in devices if path.name.removeprefix("nvidia").isdecimal()]
+    if gpus:
+        return len(gpus)
+    return max(1, usable_cores() // max(1, threads))
 
 
 def pressure(directory: Path = _PRESSURE) -> dict[str, float]:
-    """Return the fraction of the last ten seconds in which all tasks were stalled on memory and on I/O (Linux PSI)."""
-    found: dict[str, float] = {}
+    """Return Linux's pressure stall information for memory and I/O.
+
+    Each value is the fraction of the last ten seconds in which all tasks were stalled.
+    """
+    fractions: dict[str, float] = {}
     for resource in ("memory", "io"):
         try:
             fields = (directory / resource).read_text().partition("full ")[2].split()
         except OSError:  # The kernel does not support pressure stall information.
             continue
         if fields and fields[0].startswith("avg10="):
-            found[resource] = float(fields[0].removeprefix("avg10=")) / 100
-    return found
+            fractions[resource] = float(fields[0].removeprefix("avg10=")) / 100
+    return fractions

@@ -1,4 +1,4 @@
-"""The orphan guard: the parent process of the forkserver, which kills the remaining workers when the agent exits.
+"""The orphan guard: the forkserver's parent, which kills the workers when the agent exits.
 
 The guard adopts and reaps orphaned descendants (PR_SET_CHILD_SUBREAPER). When the agent or the
 forkserver dies, the guard kills all of its descendants. It also publishes the `node.left` event if
@@ -46,11 +46,16 @@ _WATCHED = {
 }
 
 
-def start_guard(agent: int, will: str = "", scratch: str = "") -> None:
+def start_guard(agent: int, will: str | None, scratch: str | None) -> None:
     """Fork into a cleanup process and the forkserver.
 
     The child returns and becomes the forkserver. The parent never returns: it becomes the orphan
     guard, which kills all workers when the agent or the forkserver dies.
+
+    Args:
+        agent: The agent's PID.
+        will: The agent's last-will message as JSON.
+        scratch: The agent's temporary directory.
     """
     with suppress(PermissionError):  # The process is already a session leader.
         os.setsid()
@@ -62,15 +67,16 @@ def start_guard(agent: int, will: str = "", scratch: str = "") -> None:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, _WATCHED)
         die_with_parent(guard)
         return
+
     try:
         # Inherited descriptors would keep the forkserver's sockets and the agent's pipes open after
         # their owners exit.
         os.closerange(3, os.sysconf("SC_OPEN_MAX"))
-        executor = _start_will_publisher(agent, will) if will else None
+        publisher = _start_will_publisher(agent, will) if will else None
         _watch(agent, forkserver)
         sweep()
-        if executor is not None:
-            executor.finish()
+        if publisher is not None:
+            publisher.finish()
         if scratch and os.getppid() != agent:
             shutil.rmtree(scratch, ignore_errors=True)
     finally:
@@ -82,10 +88,11 @@ def _start_will_publisher(agent: int, will: str) -> WillPublisher | None:
     try:
         import_nats_without_websockets()
         last_will = import_module(".last_will", __package__)
-        if (found := last_will.read_will(agent, will)) is None:
+        decoded = last_will.read_will(agent, will)
+        if decoded is None:
             return None
-        text, line = found
-        publisher: WillPublisher = last_will.WillPublisher(text, line, agent)
+        message, lock = decoded
+        publisher: WillPublisher = last_will.WillPublisher(message, lock, agent)
         publisher.start()
     except Exception:  # noqa: BLE001 - The last will is optional, and the guard must keep running.
         return None
@@ -101,17 +108,17 @@ def _watch(agent: int, forkserver: int) -> None:
 
 
 def sweep(spared: frozenset[int] = frozenset(), seconds: float = 10.0) -> None:
-    """Kill and reap all descendants of this process except `spared`, until none is left or `seconds` have passed."""
+    """Kill and reap all descendants of this process except `spared`, for at most `seconds`."""
     deadline = time.monotonic() + seconds
     while time.monotonic() < deadline:
         rows = table()
-        left = descendants(rows, [os.getpid()]) - spared - descendants(rows, spared)
-        if not left:
+        remaining = descendants(rows, [os.getpid()]) - spared - descendants(rows, spared)
+        if not remaining:
             return
-        for pid in left:
+        for pid in remaining:
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
-        for pid in left:
+        for pid in remaining:
             with suppress(ChildProcessError):
                 os.waitpid(pid, os.WNOHANG)
         time.sleep(0.002)

@@ -1,4 +1,4 @@
-"""Handles the output of workers: shows it on the console, writes it to log files, and keeps its last lines."""
+"""Shows the output of workers on the console, writes it to logs, and keeps its last lines."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from reknit._utils.non_utf8_text import BYTES
 if TYPE_CHECKING:  # The agent imports asyncio only after it has started the forkserver.
     from .worker_logs import WorkerLogs
 
-# ---------------------------------------------------------------------------------------------------------- The console
+# --- The console ---
 # A blocked reader (Ctrl-S, a full pipe) must not delay heartbeats or training. Lines that do not
 # fit in the buffer are dropped and counted. The workers' log files still contain all lines.
 
@@ -25,18 +25,20 @@ _MAX_QUEUED_BYTES = 16 << 20
 
 
 class Console:
-    """Writes prefixed lines to stdout and stderr from a background thread, preserving their order."""
+    """Writes prefixed lines to stdout and stderr, in order, from a background thread."""
 
     def __init__(self, out: BinaryIO | None = None, err: BinaryIO | None = None) -> None:
-        self._files = {False: out or sys.stdout.buffer, True: err or sys.stderr.buffer}
+        self._stdout = out or sys.stdout.buffer
+        self._stderr = err or sys.stderr.buffer
         self._writer = BackgroundWriter("console", _MAX_QUEUED_BYTES)
         self._dropped = 0
         self._reported_dropped = 0
 
     def line(self, source: str, text: bytes, *, error: bool) -> None:
-        """Queue one line for the console, prefixed with the name of the worker or node that produced it."""
-        whole = b"[%s] %s\n" % (source.encode(), text)
-        if not self._writer.offer(lambda: self._write(self._files[error], whole), len(whole)):
+        """Queue a line, prefixed with the name of the worker or node that produced it."""
+        data = b"[%s] %s\n" % (source.encode(), text)
+        file = self._stderr if error else self._stdout
+        if not self._writer.offer(lambda: self._write(file, data), len(data)):
             self._dropped += 1
 
     def report(self, source: str, text: str) -> None:
@@ -48,17 +50,16 @@ class Console:
         """Wait up to `seconds` for the queued output to be written."""
         self._writer.flush(seconds)
 
-    def _write(self, file: BinaryIO, whole: bytes) -> None:
-        self._write_one(file, whole)
+    def _write(self, file: BinaryIO, data: bytes) -> None:
+        self._write_one(file, data)
         if unreported := self._dropped - self._reported_dropped:
             self._reported_dropped += unreported
-            self._write_one(
-                self._files[True], b"[reknit] %d lines not shown, see the logs\n" % unreported
-            )
+            notice = b"[reknit] %d lines not shown, see the logs\n" % unreported
+            self._write_one(self._stderr, notice)
 
-    def _write_one(self, file: BinaryIO, whole: bytes) -> None:
+    def _write_one(self, file: BinaryIO, data: bytes) -> None:
         try:
-            file.write(whole)
+            file.write(data)
             file.flush()
         except (OSError, ValueError):
             # The terminal was closed or the launcher was killed. Training continues, and the log
@@ -66,17 +67,13 @@ class Console:
             return
 
 
-# ------------------------------------------------------------------------------------------ Deduplication of tracebacks
+# --- Deduplication of tracebacks ---
 # Repeated tracebacks are shortened on the console. Repeated "reknit: " warnings are dropped,
 # because every worker and every replacement prints them. The workers' log files contain everything.
-#
-#     seen = SeenTracebacks()                     one per node
-#     stream = TracebackFilter(seen)              one per output stream
-#     for line in …: show(*stream.take(line))
-#     show(*stream.rest())                        at the end of the stream
+# A node has one `SeenTracebacks`, and each output stream has one `TracebackFilter`.
 
 
-_HEAD = b"Traceback (most recent call last):"
+_TRACEBACK_HEADER = b"Traceback (most recent call last):"
 _REKNIT_PREFIX = b"reknit: "
 _MAX_TRACEBACK_LINES = 2000
 """Maximum number of traceback lines to buffer.
@@ -92,17 +89,17 @@ class SeenTracebacks:
     """The set of tracebacks that have been printed, ignoring memory addresses in them."""
 
     def __init__(self) -> None:
-        self._known: dict[bytes, None] = {}
+        self._tracebacks: dict[bytes, None] = {}
 
-    def note(self, whole: bytes) -> bool:
+    def note(self, data: bytes) -> bool:
         """Record a traceback, and return whether it is new."""
-        key = _ADDRESS.sub(b"0x", whole)
-        new = key not in self._known
-        self._known.pop(key, None)
-        self._known[key] = None
-        if len(self._known) > _MAX_TRACEBACKS:
-            del self._known[next(iter(self._known))]
-        return new
+        key = _ADDRESS.sub(b"0x", data)
+        is_new = key not in self._tracebacks
+        self._tracebacks.pop(key, None)
+        self._tracebacks[key] = None
+        if len(self._tracebacks) > _MAX_TRACEBACKS:
+            del self._tracebacks[next(iter(self._tracebacks))]
+        return is_new
 
 
 class TracebackFilter:
@@ -110,56 +107,53 @@ class TracebackFilter:
 
     def __init__(self, seen: SeenTracebacks) -> None:
         self._seen = seen
-        self._held: list[bytes] = []
+        self._buffered: list[bytes] = []
 
     def take(self, line: bytes) -> list[bytes]:
         """Process the next line of a worker's output, and return the lines to print.
 
         The lines of a traceback are buffered until the traceback is complete.
         """
-        if not self._held:
-            if line != _HEAD:
-                return (
-                    [line] if not line.startswith(_REKNIT_PREFIX) or self._seen.note(line) else []
-                )
-            self._held = [line]
-            return []
-        if line == _HEAD:
-            held = self._held
-            self._held = [line]
-            return held
-        self._held.append(line)
+        if line == _TRACEBACK_HEADER:
+            incomplete = self.rest()
+            self._buffered = [line]
+            return incomplete
+        if not self._buffered:
+            is_repeated_warning = line.startswith(_REKNIT_PREFIX) and not self._seen.note(line)
+            return [] if is_repeated_warning else [line]
+
+        self._buffered.append(line)
         # Stack frames are indented. The exception line is not, and it ends the traceback.
         if line and not line.startswith(b" "):
-            return self._ended(line)
-        return self.rest() if len(self._held) >= _MAX_TRACEBACK_LINES else []
+            return self._deduplicate(line)
+        if len(self._buffered) >= _MAX_TRACEBACK_LINES:
+            return self.rest()
+        return []
 
     def rest(self) -> list[bytes]:
         """Return and clear the buffered lines of an incomplete traceback."""
-        held = self._held
-        self._held = []
-        return held
+        buffered = self._buffered
+        self._buffered = []
+        return buffered
 
-    def _ended(self, error: bytes) -> list[bytes]:
-        whole = self.rest()
+    def _deduplicate(self, error: bytes) -> list[bytes]:
+        lines = self.rest()
+        if self._seen.note(b"\n".join(lines)):
+            return lines
         # The summary at the end of the run reports the number of occurrences across all nodes.
-        return (
-            whole
-            if self._seen.note(b"\n".join(whole))
-            else [error + b" (same error again; see the log)"]
-        )
+        return [error + b" (same error again; see the log)"]
 
 
-# ---------------------------------------------------------------------------------------------------------------- Pipes
+# --- Pipes ---
 
 
 TAIL_LINES = 40
-_TAIL_LINE = 500
+_MAX_TAIL_LINE_BYTES = 500
 """Maximum length in bytes of a line in the stderr tail."""
-_LONGEST_LINE = 64 * 1024
-_MAX_READ = 256 * 1024
+_MAX_LINE_BYTES = 64 * 1024
+_MAX_READ_BYTES = 256 * 1024
 """Maximum number of bytes to read from one pipe before returning to the event loop."""
-_PIPE = 1024 * 1024
+_MAX_PIPE_BYTES = 1024 * 1024
 """Maximum capacity of a pipe in bytes, which bounds the unread output of a process that has
 exited.
 """
@@ -173,7 +167,7 @@ class Output:
         fd: int,
         source: str,
         logs: WorkerLogs,
-        display: Console,
+        console: Console,
         *,
         error: bool,
         seen: SeenTracebacks | None = None,
@@ -186,10 +180,12 @@ class Output:
         """
         self._source = source
         self._logs = logs
-        self._display = display
-        self._error = error
-        self._rest = b""
-        self._tracebacks = TracebackFilter(seen if seen is not None else SeenTracebacks())
+        self._console = console
+        self._is_stderr = error
+        self._partial_line = b""
+        if seen is None:
+            seen = SeenTracebacks()
+        self._tracebacks = TracebackFilter(seen)
         self._tail: deque[bytes] = deque(maxlen=TAIL_LINES)
 
     @property
@@ -202,8 +198,9 @@ class Output:
 
         Set `everything` to drain it after the worker has exited.
         """
-        taken = 0
-        while not self.ended and taken < (_PIPE if everything else _MAX_READ):
+        bytes_read = 0
+        limit = _MAX_PIPE_BYTES if everything else _MAX_READ_BYTES
+        while not self.ended and bytes_read < limit:
             try:
                 data = os.read(self.fd, 64 * 1024)
             except BlockingIOError:
@@ -214,7 +211,7 @@ class Output:
                 self.ended = True
                 self._end()
                 return
-            taken += len(data)
+            bytes_read += len(data)
             self._logs.write(self._source, data)
             if self.forward is not None:
                 self.forward(data)
@@ -228,18 +225,19 @@ class Output:
 
     def _split(self, data: bytes) -> None:
         # Treat \r as a line break. Otherwise a progress bar would not appear until it has finished.
-        lines = (self._rest + data.replace(b"\r\n", b"\n").replace(b"\r", b"\n")).split(b"\n")
-        self._rest = lines.pop()
+        data = data.replace(b"\r\n", b"\n").replace(b"\r", b"\n")
+        lines = (self._partial_line + data).split(b"\n")
+        self._partial_line = lines.pop()
         for line in lines:
-            self._take(line)
-        if len(self._rest) > _LONGEST_LINE:
+            self._on_line(line)
+        if len(self._partial_line) > _MAX_LINE_BYTES:
             self._flush()
 
     def _flush(self) -> None:
-        if self._rest:
-            rest = self._rest
-            self._rest = b""
-            self._take(rest)
+        if self._partial_line:
+            rest = self._partial_line
+            self._partial_line = b""
+            self._on_line(rest)
 
     def _end(self) -> None:
         self._flush()
@@ -247,12 +245,12 @@ class Output:
         if self.forward is not None:
             self.forward(b"")
 
-    def _take(self, line: bytes) -> None:
+    def _on_line(self, line: bytes) -> None:
         if self.forward is None:
             self._show(self._tracebacks.take(line))
-        if self._error:
-            self._tail.append(line[:_TAIL_LINE])
+        if self._is_stderr:
+            self._tail.append(line[:_MAX_TAIL_LINE_BYTES])
 
     def _show(self, lines: list[bytes]) -> None:
         for line in lines:
-            self._display.line(self._source, line, error=self._error)
+            self._console.line(self._source, line, error=self._is_stderr)

@@ -17,6 +17,7 @@ from importlib import import_module
 from reknit._compat import torch_internals
 from reknit._utils import process_title
 from reknit.worker.process import sigterm
+from reknit.worker.process.script_misuse import print_notice
 
 from .orphan_guard import AGENT_PID, AGENT_SCRATCH, AGENT_WILL, start_guard
 
@@ -43,45 +44,47 @@ WARM = (
 )
 
 
-def _enter() -> None:
-    agent, will, scratch = (
-        os.environ.get(name, "") for name in (AGENT_PID, AGENT_WILL, AGENT_SCRATCH)
-    )
-    if agent != str(os.getppid()):
+def _set_up_forkserver() -> None:
+    agent = os.getppid()
+    if os.environ.get(AGENT_PID) != str(agent):
         return  # This process is not an agent's forkserver.
     if sys.path and sys.path[0] == "":
         # `python -c` searches the working directory first, where a user's queue.py would shadow the
         # standard library.
         del sys.path[0]
+
     process_title.set_title("reknit guard: cleans up after the agent")
-    start_guard(int(agent), will, scratch)
+    start_guard(agent, os.environ.get(AGENT_WILL), os.environ.get(AGENT_SCRATCH))
     sigterm.ignore_in_parent()
+
     process_title.set_title("reknit forkserver: importing modules")
-    override = os.environ.get(PRELOAD)
+    modules = list(WARM)
+    if PRELOAD in os.environ:
+        modules = os.environ[PRELOAD].replace(",", " ").split()
     for name in os.environ.pop(TEMPORARY, "").split(","):
         os.environ.pop(name, None)
+
     gc.disable()  # Imports create little garbage, and collecting it repeatedly slows them down.
-    for name in WARM if override is None else override.replace(",", " ").split():
+    for name in modules:
         _preload_module(name)
     # Freeze the imported objects, so that garbage collection in workers does not trigger
     # copy-on-write.
     gc.freeze()
     gc.enable()
+
     process_title.set_title("reknit forkserver: parent of this node's workers")
     threads = len(os.listdir("/proc/self/task"))  # noqa: PTH208
     if threads > 1:
-        print(
-            f"reknit: {threads - 1} extra threads are running in the forkserver; workers may hang",
-            file=sys.stderr,
-        )  # noqa: T201
+        print_notice(f"{threads - 1} extra threads are running in the forkserver; workers may hang")
 
 
 def _preload_module(name: str) -> None:
     try:
         import_module(name)
     except Exception as error:  # noqa: BLE001 - A worker that needs the module raises the same error.
-        if not (isinstance(error, ModuleNotFoundError) and error.name == name):
-            print(f"reknit: failed to preload {name}: {error}", file=sys.stderr)  # noqa: T201
+        is_not_installed = isinstance(error, ModuleNotFoundError) and error.name == name
+        if not is_not_installed:
+            print_notice(f"failed to preload {name}: {error}")
 
 
-_enter()
+_set_up_forkserver()

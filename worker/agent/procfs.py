@@ -14,7 +14,13 @@ from .decision.frozen_process import ProcessSample
 _PROC = Path("/proc")
 _CGROUP = Path("/sys/fs/cgroup")
 _PF_EXITING = 0x4
-_SIGKILL = 1 << (signal.SIGKILL - 1)
+
+# Positions in /proc/PID/stat, counted from the field after the command name. See proc_pid_stat(5).
+_STATE = 0
+_PARENT = 1
+_SESSION = 3
+_FLAGS = 6
+_START_TIME = 19
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,33 +34,52 @@ class Entry:
     state: str  # The kernel's state letter, such as R, S or Z.
 
 
+Table = Mapping[int, Entry]
+
+
+@dataclass(frozen=True, slots=True)
+class OomKills:
+    """The number of processes that the OOM killer has killed so far."""
+
+    cgroup: int = 0  # In the cgroup of this process.
+    machine: int = 0
+
+
 def pids() -> set[int]:
     """Return the PIDs of all processes on the machine."""
     return {int(name) for name in os.listdir(_PROC) if name.isdecimal()}  # noqa: PTH208 - Only the names are needed.
 
 
 def table() -> dict[int, Entry]:
-    """Return all processes of the machine, by pid."""
-    return {pid: row for pid in sorted(pids()) if (row := entry(pid)) is not None}
+    """Return all processes of the machine, by PID."""
+    return entries(pids())
+
+
+def entries(selected: Iterable[int]) -> dict[int, Entry]:
+    """Return those of the selected processes that exist, by PID."""
+    rows = {pid: entry(pid) for pid in sorted(selected)}
+    return {pid: row for pid, row in rows.items() if row is not None}
 
 
 def entry(pid: int) -> Entry | None:
     """Return the process table entry for a PID, or None if the process does not exist."""
-    text = _read(f"{_PROC}/{pid}/stat")
-    # The command name in parentheses can contain any character, including parentheses.
-    fields = text[text.rfind(")") + 2 :].split(maxsplit=20)
-    if len(fields) < 20:
+    fields = _stat_fields(pid)
+    if fields is None:
         return None
     return Entry(
-        parent=int(fields[1]), session=int(fields[3]), started=int(fields[19]), state=fields[0]
+        parent=int(fields[_PARENT]),
+        session=int(fields[_SESSION]),
+        started=int(fields[_START_TIME]),
+        state=fields[_STATE],
     )
 
 
 def is_ending(pid: int) -> bool:
     """Return whether the main thread of a process is exiting, or the process no longer exists."""
-    text = _read(f"{_PROC}/{pid}/stat")
-    fields = text[text.rfind(")") + 2 :].split()
-    return len(fields) < 7 or fields[0] in "ZX" or bool(int(fields[6]) & _PF_EXITING)
+    fields = _stat_fields(pid)
+    if fields is None or fields[_STATE] in "ZX":
+        return True
+    return bool(int(fields[_FLAGS]) & _PF_EXITING)
 
 
 def has_other_threads(pid: int) -> bool:
@@ -62,57 +87,55 @@ def has_other_threads(pid: int) -> bool:
 
     The last thread to exit releases its devices.
     """
-    return (
-        int(_read(_PROC / str(pid) / "status").partition("\nThreads:")[2].partition("\n")[0] or 0)
-        > 1
-    )
+    threads = _status(pid, "Threads").get("Threads", "0")
+    return int(threads) > 1
 
 
 def is_terminating(pid: int) -> bool:
     """Return whether a process is exiting or has a pending SIGKILL."""
-    for line in _read(_PROC / str(pid) / "status").splitlines():
-        if line.startswith(("SigPnd:", "ShdPnd:")) and int(line.split()[1], 16) & _SIGKILL:
-            return True
-    return is_ending(pid)
+    return _is_in_signal_mask(pid, signal.SIGKILL, ("SigPnd", "ShdPnd")) or is_ending(pid)
 
 
 def handles_signal(pid: int, number: int) -> bool:
-    """Return whether a process catches or blocks a signal, so that the signal does not terminate it."""
-    masks = [
-        line
-        for line in _read(_PROC / str(pid) / "status").splitlines()
-        if line.startswith(("SigCgt:", "SigBlk:"))
-    ]
-    return any(int(line.split()[1], 16) >> (number - 1) & 1 for line in masks)
+    """Return whether a process catches or blocks a signal, and therefore survives it."""
+    return _is_in_signal_mask(pid, number, ("SigCgt", "SigBlk"))
 
 
 def resident_bytes(pid: int) -> int:
     """Return the resident memory of a process, or 0 if it has exited."""
     fields = _read(f"{_PROC}/{pid}/statm").split()
-    return int(fields[1]) * os.sysconf("SC_PAGE_SIZE") if fields else 0
+    if not fields:
+        return 0
+    return int(fields[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
 def sample(pid: int) -> ProcessSample | None:
-    """Return the scheduling state of a process's main thread, or None if the process does not exist."""
-    text = _read(f"{_PROC}/{pid}/status")
-    letter = text.partition("\nState:")[2].lstrip()[:1]
-    switches = sum(
-        int(rest.partition("\n")[0]) for rest in text.partition("\n")[2].split("ctxt_switches:")[1:]
-    )
-    return ProcessSample(letter, switches) if letter else None
+    """Return the scheduling state of a process's main thread, if the process exists."""
+    counters = ("voluntary_ctxt_switches", "nonvoluntary_ctxt_switches")
+    status = _status(pid, "State", *counters)
+    if "State" not in status:
+        return None
+    switches = sum(int(status.get(name, "0")) for name in counters)
+    return ProcessSample(letter=status["State"][0], switches=switches)
 
 
-def environment_of(pid: int, name: str) -> str:
-    """Return a variable from the initial environment of a process, or an empty string if it is not set."""
+def sample_all(workers: Mapping[str, int]) -> dict[str, ProcessSample]:
+    """Return the scheduling state of each worker whose process exists, given PIDs by worker ID."""
+    samples = {worker: sample(pid) for worker, pid in workers.items()}
+    return {worker: state for worker, state in samples.items() if state is not None}
+
+
+def environment_of(pid: int, name: str) -> str | None:
+    """Return a variable from the initial environment of a process, if it is set."""
     for pair in _read(_PROC / str(pid) / "environ").split("\0"):
         key, _, value = pair.partition("=")
         if key == name:
             return value
-    return ""
+    return None
 
 
-def oom_kills() -> int:
-    """Return the number of OOM kills in this process's cgroup, or 0 if the kernel does not report it."""
+def oom_kills() -> OomKills:
+    """Return the OOM kill counters. A counter that the kernel does not report is 0."""
     count = 0
     for line in _read(_PROC / "self" / "cgroup").splitlines():
         number, _, rest = line.partition(":")
@@ -123,12 +146,31 @@ def oom_kills() -> int:
             count += _counter(
                 _CGROUP / "memory" / path.lstrip("/") / "memory.oom_control", "oom_kill"
             )
-    return count
+    return OomKills(cgroup=count, machine=_counter(_PROC / "vmstat", "oom_kill"))
 
 
-def machine_oom_kills() -> int:
-    """Return the number of OOM kills on the whole machine since boot."""
-    return _counter(_PROC / "vmstat", "oom_kill")
+def _stat_fields(pid: int) -> list[str] | None:
+    # The command name in parentheses can contain any character, including parentheses.
+    _, _, text = _read(f"{_PROC}/{pid}/stat").rpartition(")")
+    fields = text.split(maxsplit=_START_TIME + 1)
+    return fields if len(fields) > _START_TIME else None
+
+
+def _status(pid: int, *names: str) -> dict[str, str]:
+    """Return those of the named fields that /proc/PID/status contains."""
+    text = _read(f"{_PROC}/{pid}/status")
+    fields = {}
+    for name in names:
+        _, label, rest = text.partition(f"\n{name}:")
+        if label:
+            value, _, _ = rest.partition("\n")
+            fields[name] = value.strip()
+    return fields
+
+
+def _is_in_signal_mask(pid: int, number: int, masks: tuple[str, ...]) -> bool:
+    bit = 1 << (number - 1)
+    return any(int(mask, 16) & bit for mask in _status(pid, *masks).values())
 
 
 def _counter(file: Path, key: str) -> int:
@@ -148,19 +190,16 @@ def _read(file: Path | str) -> str:
         return ""
 
 
-Table = Mapping[int, Entry]
-
-
 def descendants(table: Table, roots: Iterable[int]) -> set[int]:
     """Return the PIDs of all descendants of `roots`, excluding the roots themselves."""
     children: dict[int, list[int]] = {}
     for pid, row in table.items():
         children.setdefault(row.parent, []).append(pid)
-    found: set[int] = set()
+    visited: set[int] = set()
     todo = list(roots)
     while todo:
         for pid in children.get(todo.pop(), ()):
-            if pid not in found:
-                found.add(pid)
+            if pid not in visited:
+                visited.add(pid)
                 todo.append(pid)
-    return found
+    return visited

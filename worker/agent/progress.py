@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import collections
 from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 import msgspec
 
@@ -20,6 +21,11 @@ _WINDOW = 10.0  # Seconds over which a rate is averaged.
 _ASSUMED_SETUP = 60.0
 
 
+class _Observation(NamedTuple):
+    at: float
+    value: int
+
+
 class RateMeter:
     """Measures how fast a counter has recently increased.
 
@@ -27,7 +33,7 @@ class RateMeter:
     """
 
     def __init__(self) -> None:
-        self._points: collections.deque[tuple[float, int]] = collections.deque()
+        self._points: collections.deque[_Observation] = collections.deque()
         self.first_at: float | None = None
         """The time of the first observation."""
         self.changed_at = 0.0
@@ -41,12 +47,12 @@ class RateMeter:
         points = self._points
         if self.first_at is None:
             self.first_at = at
-        if not points or count != points[-1][1]:
-            self.changed_at = at
-        if points and count < points[-1][1]:
+        if points and count < points[-1].value:
             points.clear()
-        points.append((at, count))
-        while len(points) > 2 and at - points[1][0] >= _WINDOW:
+        if not points or count != points[-1].value:
+            self.changed_at = at
+        points.append(_Observation(at, count))
+        while len(points) > 2 and at - points[1].at >= _WINDOW:
             points.popleft()
 
     @property
@@ -54,9 +60,11 @@ class RateMeter:
         """The increase per second, or None if it is not known yet."""
         if not self._points:
             return None
-        (start, first) = self._points[0]
-        (end, last) = self._points[-1]
-        return (last - first) / (end - start) if end > start else None
+        first = self._points[0]
+        last = self._points[-1]
+        if last.at <= first.at:
+            return None
+        return (last.value - first.value) / (last.at - first.at)
 
 
 class RankProgress:
@@ -65,7 +73,8 @@ class RankProgress:
     def __init__(self) -> None:
         self.counter = Reading()
         self.metrics: Mapping[str, LoggedValue] = {}
-        self.steps, self.collectives = RateMeter(), RateMeter()
+        self.steps = RateMeter()
+        self.collectives = RateMeter()
         self._loop_started_at: float | None = None
         self._checked_at = 0.0
         self._idle_seconds = 0.0
@@ -81,7 +90,7 @@ class RankProgress:
     def observe_report(
         self, now: float, collectives: int | None, metrics: Mapping[str, LoggedValue]
     ) -> None:
-        """Record the rank's number of collectives and its metrics, which were received at a monotonic time."""
+        """Record the rank's number of collectives and its metrics at a monotonic time."""
         self.metrics = metrics
         if collectives is not None:
             self.collectives.observe(now, collectives)
@@ -94,15 +103,17 @@ class RankProgress:
             self._loop_started_at = now
 
     def worked_seconds(self, lifetime: float) -> float:
-        """Return how much of the rank's lifetime it has spent training, as opposed to starting or hanging."""
+        """Return how much of its lifetime the rank has spent training, not starting or hanging."""
         uses_state = self.counter.step != UNKNOWN
         meter = self.steps if uses_state else self.collectives
         if meter.first_at is not None:
             return meter.changed_at - meter.first_at
-        return 0.0 if uses_state else max(0.0, lifetime - _ASSUMED_SETUP)
+        if uses_state:
+            return 0.0
+        return max(0.0, lifetime - _ASSUMED_SETUP)
 
     def with_idle_time(self, stall: Stall | None, now: float, stall_after: float) -> Stall | None:
-        """Add the time without a step or a collective to the rank's own report, once it exceeds ``stall_after``.
+        """Add the time without a step or collective to ``stall``, from ``stall_after`` seconds.
 
         The agent calls this for each heartbeat. The time for which the whole node is suspended does
         not count.
@@ -110,6 +121,7 @@ class RankProgress:
         if self._loop_started_at is None or self.counter.is_saving:
             self._idle_seconds = 0.0
             return stall
+
         active_at = max(self._loop_started_at, self.counter.step_at, self.collectives.changed_at)
         observed = min(now - self._checked_at, MAX_SAMPLE_GAP)
         idle = min(now - active_at, self._idle_seconds + observed)
@@ -117,22 +129,28 @@ class RankProgress:
         self._checked_at = now
         if idle < stall_after:
             return stall
+
+        if stall is None:
+            stall = Stall(seconds=idle)
         first_step = self.counter.step_at < self._loop_started_at
-        return msgspec.structs.replace(
-            stall or Stall(seconds=idle), idle_seconds=idle, first_step=first_step
-        )
+        return msgspec.structs.replace(stall, idle_seconds=idle, first_step=first_step)
 
 
 def node_progress(ranks: Sequence[RankProgress]) -> NodeProgress | None:
-    """Return the progress of a node, given its running ranks in order, or None if there are none."""
+    """Return the progress of a node, given its running ranks in order, if there are any."""
     if not ranks:
         return None
     counter = ranks[0].counter
     steps_per_second = ranks[0].steps.per_second
+    step_seconds = 1 / steps_per_second if steps_per_second else None
     return NodeProgress(
-        step=None if counter.step == UNKNOWN else counter.step,
-        step_seconds=1 / steps_per_second if steps_per_second else None,
-        snapshot_step=None if counter.snapshot_step == UNKNOWN else counter.snapshot_step,
+        step=_known_step(counter.step),
+        step_seconds=step_seconds,
+        snapshot_step=_known_step(counter.snapshot_step),
         collective_rate=ranks[0].collectives.per_second,
         metrics=merge_metrics(rank.metrics for rank in ranks),
     )
+
+
+def _known_step(step: int) -> int | None:
+    return None if step == UNKNOWN else step

@@ -1,4 +1,4 @@
-"""The agent's I/O in restart mode: the ports, control sockets and output of the ranks, and their TCPStore.
+"""The agent's I/O in restart mode: the ports and control sockets of the ranks.
 
 ``decision/ranks.py`` decides when ranks start and stop.
 """
@@ -10,17 +10,13 @@ import dataclasses
 import os
 import signal
 import socket
-import tempfile
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from pathlib import Path
 
 import msgspec
 
-from reknit._compat import stdlib_internals
 from reknit.checkpoint.manifest import generation_of, run_of
-from reknit.config.address import join
 from reknit.config.child_process_env import AgentContext
 from reknit.events import (
     CheckpointCommitted,
@@ -33,7 +29,6 @@ from reknit.events import (
     NodeProgress,
     NumericalChecks,
     NumericalFaultReported,
-    RankError,
     ReductionServerJoined,
     ReductionServerLeft,
     SizeLimited,
@@ -44,15 +39,13 @@ from reknit.events import (
 )
 from reknit.job.run import history
 from reknit.worker.process import agent_channel, step_counter
-from reknit.worker.process.agent_channel import Progress
-from reknit.worker.restart import numa_binding, output
+from reknit.worker.restart import numa_binding
 from reknit.worker.restart.environment import (
     lasting_environment,
     rank_environment,
     uses_agent_store,
 )
 
-from . import procfs
 from .decision.state import (
     Blocked,
     Connecting,
@@ -62,53 +55,15 @@ from .decision.state import (
     RestartRequested,
     SnapshotsChanged,
 )
-from .final_stall import FinalStall
-from .progress import RankProgress, node_progress
+from .progress import node_progress
+from .rank_handle import RankProcess
+from .rank_output import STDIN, RankOutput
 from .snapshot_store import SnapshotStore
 from .standbys import Role
 from .worker_process import WorkerProcess
 
 _LISTEN_BACKLOG = 4096
 _STACKS_PER_HEARTBEAT = 2  # The rank that waits least may be rank 0 during an evaluation.
-
-
-@dataclasses.dataclass(slots=True)
-class RankProcess:
-    """The agent's handle of one restart-mode process, which is either idle or running a rank."""
-
-    channel: socket.socket
-    port: socket.socket  # Reserved for the store of rank 0, or for TensorFlow's server.
-    incarnation: int
-    started_at: float | None = None  # Monotonic time at which the script was started.
-    progress: Progress | None = None
-    training: RankProgress = dataclasses.field(default_factory=RankProgress)
-    final_stall: FinalStall = dataclasses.field(default_factory=FinalStall)
-    error: RankError | None = None
-    replication_error: str | None = None
-    unsaved_result: str | None = None  # Why the final checkpoint is not durable.
-    stop_requested: bool = False
-    attached: bool = False  # The script uses `reknit.State`.
-    step_counter: int | None = None  # The file descriptor of the step counter of `reknit.State`.
-    looping: bool = False  # The script is in `state.loop()`, and can save before it stops.
-    # `State` defers a SIGTERM that would otherwise end the process at once.
-    replaces_sigterm: bool = False
-    # The script's signal handler must not save, for example before a rollback.
-    awaits_kill: bool = False
-    is_saving: bool = False  # It is writing a final checkpoint.
-    ready_to_stop: bool = False  # It has saved, and waits for the signal.
-    deferred_signal: int = 0  # Sent once the rank has saved.
-
-    @property
-    def address(self) -> str:
-        """The address of the port that is reserved for this rank process, as ``host:port``."""
-        return join(*self.port.getsockname()[:2])
-
-    def close(self) -> None:
-        """Close the control socket to the rank process, and release its reserved port and its step counter."""
-        self.channel.close()
-        self.port.close()
-        if self.step_counter is not None:
-            os.close(self.step_counter)
 
 
 class Ranks:
@@ -130,14 +85,16 @@ class Ranks:
         dispatch: Callable[[Input], None],
         post: Callable[[Post], None],
     ) -> None:
+        self.output = RankOutput(context.ranks)
         self._context = context
         self._options = context.ranks
         self._running = running
         self._dispatch = dispatch
         self._post = post
         self._snapshots = snapshots
-        self._generation, self._spec = 0, JobSubmitted(run="", script="")
-        self._first_run = ""
+        self._generation = 0
+        self._spec = JobSubmitted(run="", script="")
+        self._first_run: str | None = None
         self._reached_step = 0
         self._event_log = ""
         self._history = History()
@@ -152,12 +109,7 @@ class Ranks:
         self._servers: dict[str, ReductionServerJoined] = {}
         self._resume_tests: dict[str, agent_channel.ResumeTestProgress] = {}  # By worker.
         self._master_port: socket.socket | None = None
-        self._console = context.ranks.console or (0, 1, 2)
-        self._log_directory: Path | None = None
-        self._log_directory_error: OSError | None = None
-        self._writer = output.Writer()
         self._cpus: list[tuple[int, ...]] = []  # By GPU.
-        self._warnings: set[str] = set()  # Every rank of every attempt sends the same ones.
 
     def __contains__(self, worker: str) -> bool:
         return worker in self._processes
@@ -169,7 +121,8 @@ class Ranks:
             OSError: If the port cannot be bound.
         """
         if self._options.master_port and worker == f"{self._context.node}-0":
-            self._master_port = self._master_port or self.listen(self._options.master_port)
+            if self._master_port is None:
+                self._master_port = self.listen(self._options.master_port)
             return self._master_port.dup()
         return self.listen(0)
 
@@ -181,55 +134,20 @@ class Ranks:
         if self._options.numa_binding != "off":
             self._cpus = await numa_binding.find_cpus(self._options.numa_binding)
 
-    async def create_log_directory(self) -> None:
-        """Create the directory for the ranks' error files and redirected output.
-
-        As in torchrun, it defaults to TMPDIR.
-
-        A failure is reported when the ranks start, so that the job's other nodes see it.
-        """
-        options = self._options
-        if options.log_dir == os.devnull:
-            return
-        is_redirected = any(options.redirects.values()) or any(options.tee.values())
-        # The agent removes its own temporary directory when it exits, but redirected output must
-        # remain.
-        default = tempfile.gettempdir() if is_redirected else stdlib_internals.temp_dir()
-        try:
-            root = options.log_dir or default
-            self._log_directory = await asyncio.to_thread(
-                output.create_log_directory, root, options.run_id
-            )
-        except OSError as error:
-            self._log_directory_error = error
-            return
-        if is_redirected and not options.log_dir:
-            notice = (
-                f"reknit: the ranks' log files are in {self._log_directory}; set --log-dir to "
-                "change that\n"
-            )
-            self._writer.write(self._console[2], os.fsencode(notice))
-
-    def _directory_of(self, restart_count: int, local_rank: int) -> Path | None:
-        if self._log_directory_error is not None:
-            raise self._log_directory_error
-        if self._log_directory is None:
-            return None
-        return self._log_directory / f"attempt_{restart_count}" / str(local_rank)
-
     def roles(self, nodes: Sequence[str], workers: Sequence[str]) -> dict[str, Role]:
-        """Return the settings of this node's ``workers`` that do not depend on the attempt, given each rank's node."""
+        """Return the settings of the local ``workers`` that do not depend on the attempt.
+
+        ``nodes`` has the node of each rank.
+        """
         ranks = (rank for rank, node in enumerate(nodes) if node == self._context.node)
         limit = self._context.max_restarts
-        return {
-            worker: Role(
-                lasting_environment(
-                    nodes, rank, self._options, max_restarts=limit, inherited=os.environ
-                ),
-                cpus=numa_binding.cpus_of(self._cpus, local_rank),
+        roles = {}
+        for local_rank, (worker, rank) in enumerate(zip(workers, ranks, strict=False)):
+            environment = lasting_environment(
+                nodes, rank, self._options, max_restarts=limit, inherited=os.environ
             )
-            for local_rank, (worker, rank) in enumerate(zip(workers, ranks, strict=False))
-        }
+            roles[worker] = Role(environment, cpus=numa_binding.cpus_of(self._cpus, local_rank))
+        return roles
 
     def add(self, worker: str, process: RankProcess) -> None:
         """Start receiving control messages from a newly forked rank process."""
@@ -238,36 +156,33 @@ class Ranks:
         asyncio.get_running_loop().add_reader(process.channel, self._receive, worker)
 
     def on_event(self, event: Event) -> None:
-        """Track the highest step that training has reached, and forward requests and reduction servers to the ranks."""
+        """Track the progress of the run, and forward the events that concern the ranks."""
         self._history = history.with_event(self._history, self._context.run, event)
-        if isinstance(event, JobSubmitted) and (event.first_run or event.run) != self._first_run:
-            self._first_run = event.first_run or event.run
-            self._reached_step = 0
-        elif isinstance(event, HistoryChanged) and event.request.rollback_to is not None:
-            self._reached_step = event.request.rollback_to
-        elif isinstance(event, LastStepReported) and event.step is not None:
-            self._reached_step = max(self._reached_step, event.step)
-        elif (
-            isinstance(event, CheckpointCommitted) and run_of(event.checkpoint) == self._context.run
-        ):
-            self._latest_checkpoint = generation_of(event.checkpoint), event.step
-            self._release_superseded(generation_of(event.checkpoint))
-        elif isinstance(event, CheckpointRequested):
-            self._send_to_attached(agent_channel.SaveRequested(event.at_step))
-        elif isinstance(event, NumericalFaultReported):
-            self._prepare_rollback(event)
-        elif (
-            isinstance(event, UsableSizesReported | SizeLimited) and event.run == self._context.run
-        ):
-            self._on_size_event(event)
-        elif (
-            isinstance(event, ReductionServerJoined | ReductionServerLeft)
-            and event.run == self._context.run
-        ):
-            self._on_server_event(event)
+        run = self._context.run
+        match event:
+            case JobSubmitted():
+                first_run = event.first_run or event.run
+                if first_run != self._first_run:
+                    self._first_run = first_run
+                    self._reached_step = 0
+            case HistoryChanged() if event.request.rollback_to is not None:
+                self._reached_step = event.request.rollback_to
+            case LastStepReported() if event.step is not None:
+                self._reached_step = max(self._reached_step, event.step)
+            case CheckpointCommitted() if run_of(event.checkpoint) == run:
+                self._latest_checkpoint = generation_of(event.checkpoint), event.step
+                self._release_superseded(generation_of(event.checkpoint))
+            case CheckpointRequested():
+                self._send_to_attached(agent_channel.SaveRequested(event.at_step))
+            case NumericalFaultReported() if event.run == run:
+                self._prepare_rollback(event)
+            case UsableSizesReported() | SizeLimited() if event.run == run:
+                self._on_size_event(event)
+            case ReductionServerJoined() | ReductionServerLeft() if event.run == run:
+                self._on_server_event(event)
 
     def _release_superseded(self, checkpoint_generation: int) -> None:
-        """On a spare, free the snapshots once an attempt without this node has committed a checkpoint."""
+        """On a spare node, free the snapshots once a later attempt has committed a checkpoint."""
         if self._context.mode == "restart" and checkpoint_generation > self._generation:
             for name in self._snapshots.paths():
                 self._snapshots.release(name)
@@ -300,7 +215,7 @@ class Ranks:
         self._send_to_attached(agent_channel.EventLogReplaced(event_log))
 
     def announce_saver(self, status: agent_channel.SaverStatus) -> None:
-        """Tell the ranks that a saver has started or ended, and keep the agent from exiting before it has ended."""
+        """Notify the ranks that a saver has started or ended. The agent outlives the saver."""
         self._send_to_attached(agent_channel.SaverChanged(status))
         if status == "running":
             self._report_snapshots()
@@ -317,9 +232,11 @@ class Ranks:
                     agent_channel.send(process.channel, message)
 
     def store_socket(self, world: WorldChanged) -> socket.socket | None:
-        """Return a duplicate of the listening socket for the TCPStore, or ``None`` if this node does not host it."""
+        """Return a duplicate of the TCPStore's listening socket, if this node hosts the store."""
+        if self._options.tf_config or not uses_agent_store(world):
+            return None
         master = self._processes.get(world.members[0].worker)
-        if master is None or self._options.tf_config or not uses_agent_store(world):
+        if master is None:
             return None
         return master.port.dup()
 
@@ -343,79 +260,53 @@ class Ranks:
         self._snapshot_spares = world.snapshot_spares
         self._is_resize_deferred = False
         self._reported.clear()
-        local = [
-            (rank, m.worker) for rank, m in enumerate(world.members) if m.node == self._context.node
-        ]
-        self._in_rank_order = [worker for _, worker in local]
+
+        ranks = [rank for rank, node in enumerate(self._nodes) if node == self._context.node]
+        self._in_rank_order = [world.members[rank].worker for rank in ranks]
         if not keep_ports:
-            for _, worker in local:
+            for worker in self._in_rank_order:
                 self._processes[worker].port.close()
             if self._master_port is not None and not uses_agent_store(world):
                 self._master_port.close()
                 self._master_port = None
-        for local_rank, (rank, worker) in enumerate(local):
-            directory = self._directory_of(world.restarts, local_rank)
-            environment = rank_environment(
-                world,
-                rank,
-                self._options,
-                max_restarts=self._context.max_restarts,
-                inherited=os.environ,
-            )
-            environment["TORCHELASTIC_ERROR_FILE"] = (
-                str(directory / "error.json") if directory else ""
-            )
-            streams = (0, *self._route_output(self._running[worker], rank, local_rank, directory))
-            start = agent_channel.Start(
-                environment,
-                local_rank,
-                streams,
-                self._stall_after,
-                spec.require_hang_detection,
-                numa_binding.cpus_of(self._cpus, local_rank),
-            )
-            process = self._processes[worker]
-            process.started_at = time.monotonic()
-            with suppress(ConnectionError):  # The process has died, and its exit will be reported.
-                agent_channel.send(
-                    process.channel, start, [self._console[stream] for stream in streams]
-                )
+        for local_rank, rank in enumerate(ranks):
+            self._start_rank(world, rank, local_rank)
+
+    def _start_rank(self, world: WorldChanged, rank: int, local_rank: int) -> None:
+        worker = world.members[rank].worker
+        directory = self.output.directory_of(world.restarts, local_rank)
+        environment = rank_environment(
+            world,
+            rank,
+            self._options,
+            max_restarts=self._context.max_restarts,
+            inherited=os.environ,
+        )
+        environment["TORCHELASTIC_ERROR_FILE"] = str(directory / "error.json") if directory else ""
+        streams = (STDIN, *self.output.route(self._running[worker], rank, local_rank, directory))
+        start = agent_channel.Start(
+            environment=environment,
+            local_rank=local_rank,
+            streams=streams,
+            stall_after=self._stall_after,
+            require_hang_detection=self._spec.require_hang_detection,
+            cpus=numa_binding.cpus_of(self._cpus, local_rank),
+        )
+
+        process = self._processes[worker]
+        process.started_at = time.monotonic()
+        descriptors = [self.output.console[stream] for stream in streams]
+        with suppress(ConnectionError):  # The process has died, and its exit will be reported.
+            agent_channel.send(process.channel, start, descriptors)
 
     @property
     def _stall_after(self) -> float:
         # Reporting a stall is slow, so a rank waits for half of the shortest hang timeout before it
         # reports one.
-        spec = self._spec
-        return min(spec.hang_alert_after, spec.stuck_after or spec.hang_alert_after) / 2
-
-    def _route_output(
-        self, running: WorkerProcess, rank: int, local_rank: int, directory: Path | None
-    ) -> list[int]:
-        """Route a rank's stdout and stderr to the console and to log files.
-
-        Returns the streams (1 or 2) that the rank should write directly to the terminal.
-        """
-        options = self._options
-        prefix = output.line_prefix(options, rank, local_rank, os.environ)
-        direct = []
-        for stream, pipe, filters in (
-            (1, running.out, options.duplicate_stdout_filters),
-            (2, running.err, options.duplicate_stderr_filters),
-        ):
-            route = output.route(options, local_rank, stream)
-            console = self._console[stream] if route.console else None
-            file = (
-                directory / f"{output.STREAM_NAMES[stream]}.log"
-                if route.file and directory
-                else None
-            )
-            pipe.forward = output.RankStream(self._writer.write, console, file, prefix, filters)
-            # Progress bars and debuggers behave differently unless they write to the terminal
-            # themselves.
-            if console is not None and file is None and os.isatty(console):
-                direct.append(stream)
-        running.is_congested = lambda: self._writer.full
-        return direct
+        timeout = self._spec.hang_alert_after
+        if self._spec.stuck_after:
+            timeout = min(timeout, self._spec.stuck_after)
+        return timeout / 2
 
     def stop(
         self, worker: str, number: int, request: agent_channel.StopRequested, *, graceful: bool
@@ -434,7 +325,7 @@ class Ranks:
         process.stop_requested = True
         process.final_stall.freeze(time.monotonic())
         process.deferred_signal = number
-        if graceful and process.looping and not process.awaits_kill:
+        if graceful and process.can_save:
             with suppress(ConnectionError):
                 agent_channel.send(process.channel, request)
         else:
@@ -449,39 +340,20 @@ class Ranks:
             self._send_deferred_signal(worker)
 
     def _send_deferred_signal(self, worker: str) -> None:
-        process = self._processes[worker]
-        number = process.deferred_signal
-        process.deferred_signal = 0
-        if not number:
-            return
-        running = self._running[worker]
-        if process.awaits_kill:
-            number = signal.SIGKILL
-        else:
-            with suppress(OSError):
-                agent_channel.send(process.channel, agent_channel.Terminating())
-        try:
-            os.killpg(running.handle.pid, number)
-        except ProcessLookupError:  # The process has not created its group yet, or has exited.
-            running.signal(number)
-        if number == signal.SIGTERM and process.replaces_sigterm:
-            # A rank that is blocked in a collective would not run the handler.
-            running.signal(signal.SIGKILL)
-        if process.ready_to_stop:
-            with suppress(ConnectionError):
-                agent_channel.send(process.channel, agent_channel.SignalSent())
+        self._processes[worker].send_deferred_signal(self._running[worker])
 
     def exited(self, exited: Exited) -> Exited:
-        """Close the sockets of a rank process that has exited, and add its error and last step to ``exited``."""
+        """Remove a rank process that has exited, and add its error and last step to ``exited``."""
         self._receive_all(exited.worker)
         counter = step_counter.read(self._processes[exited.worker].step_counter)
         process = self._remove(exited.worker)
-        if exited.code == 0 and process.started_at is not None and not process.attached:
+        has_completed = exited.code == 0 and process.started_at is not None
+        if has_completed and not process.attached:
             for flag in _flags_that_need_state(self._spec):
-                self._warn_once(
+                self.output.warn_once(
                     f"{flag} had no effect, because the script has not run a loop of reknit.State"
                 )
-        stack = process.progress.stack if process.progress is not None else ""
+
         stall = process.final_stall.freeze(exited.now)
         idle_seconds = process.final_stall.waited_seconds(exited.now)
         step = None
@@ -507,7 +379,7 @@ class Ranks:
             worked_seconds=process.training.worked_seconds(lifetime),
             error=process.error,
             unsaved_result=process.unsaved_result,
-            stack=stack,
+            stack=process.stack,
             stall=stall,
             step=counter.step,
             in_first_accumulation=bool(counter.in_first_accumulation),
@@ -522,67 +394,42 @@ class Ranks:
         for worker, process in self._processes.items():
             if process.started_at is None:
                 continue
-            stall = process.progress.stall if process.progress is not None else None
-            process.training.observe_counter(step_counter.read(process.step_counter))
-            stall = process.training.with_idle_time(stall, time.monotonic(), self._stall_after)
-            if stall is not None and process.progress is not None:
-                stall = msgspec.structs.replace(stall, stack=process.progress.stack)
-            heartbeats.append(
-                WorkerHeartbeat(
-                    worker=worker,
-                    incarnation=process.incarnation,
-                    generation=0,
-                    step=0,
-                    committed=0,
-                    phase="user",
-                    in_phase=time.monotonic() - process.started_at,
-                    rss=procfs.resident_bytes(self._running[worker].handle.pid),
-                    stall=stall,
-                    waits=waits.get(worker),
-                    replication_error=process.replication_error,
-                    saving_seconds=process.training.counter.saving_before,
-                )
-            )
+            pid = self._running[worker].handle.pid
+            heartbeats.append(process.heartbeat(worker, pid, waits.get(worker), self._stall_after))
         return tuple(heartbeats)
 
     def progress(self) -> NodeProgress | None:
         """Return the step and the metrics of the running ranks, or None if no rank is running."""
-        processes = (self._processes.get(worker) for worker in self._in_rank_order)
-        running = [
-            process
-            for process in processes
-            if process is not None and process.started_at is not None
-        ]
+        running = []
+        for worker in self._in_rank_order:
+            process = self._processes.get(worker)
+            if process is not None and process.started_at is not None:
+                running.append(process)
         if running:
             running[0].training.observe_counter(step_counter.read(running[0].step_counter))
         return node_progress([process.training for process in running])
 
     async def close(self) -> None:
-        """Stop serving state snapshots to other nodes, and wait until all output of the ranks has been written."""
+        """Stop serving snapshots to other nodes, and wait until the ranks' output is written."""
         await asyncio.to_thread(self._snapshots.close)
-        await asyncio.to_thread(self._writer.flush)
+        await self.output.flush()
 
     def _waits(self) -> dict[str, Waits]:
         """Return each worker's time in collectives.
 
         Stacks are large, so only the likeliest stragglers keep theirs.
         """
-        waits = {
-            w: p.progress.waits
-            for w, p in self._processes.items()
-            if p.progress and p.progress.waits
-        }
-        ordered = sorted(
-            waits, key=lambda worker: sum(window.waiting for window in waits[worker].windows)
-        )
-        return waits | {
-            worker: Waits(waits[worker].windows) for worker in ordered[_STACKS_PER_HEARTBEAT:]
-        }
+        waits: dict[str, Waits] = {}
+        for worker, process in self._processes.items():
+            if process.progress is not None and process.progress.waits is not None:
+                waits[worker] = process.progress.waits
 
-    def _warn_once(self, warning: str) -> None:
-        if warning not in self._warnings:
-            self._warnings.add(warning)
-            self._writer.write(self._console[2], f"reknit: warning: {warning}\n".encode())
+        def total_wait(worker: str) -> float:
+            return sum(window.waiting for window in waits[worker].windows)
+
+        for worker in sorted(waits, key=total_wait)[_STACKS_PER_HEARTBEAT:]:
+            waits[worker] = Waits(waits[worker].windows)
+        return waits
 
     def listen(self, port: int) -> socket.socket:
         """Return a listening socket for a TCPStore. Port 0 selects a free port."""
@@ -600,7 +447,7 @@ class Ranks:
         while self._receive(worker):
             pass
 
-    def _receive(self, worker: str) -> bool:  # noqa: C901, PLR0912, PLR0915 - One case for each message.
+    def _receive(self, worker: str) -> bool:
         """Handle one control message from a rank process.
 
         Returns False if no message was available.
@@ -613,19 +460,20 @@ class Ranks:
         except EOFError:
             asyncio.get_running_loop().remove_reader(process.channel)
             return False
+        self._handle(worker, message, descriptors)
+        return True
+
+    def _handle(self, worker: str, message: agent_channel.Message, descriptors: list[int]) -> None:  # noqa: C901, PLR0912 - There is one case for each message.
+        process = self._processes[worker]
         match message:
             case agent_channel.Progress():
-                process.progress = message
-                process.final_stall.observe(time.monotonic(), message)
-                process.training.observe_report(
-                    time.monotonic(), message.collective_count, message.metrics
-                )
+                process.observe_progress(message, time.monotonic())
                 # Only a report after the signal counts, because the rank may have left the
                 # collective since the last.
-                if message.blocked and process.stop_requested and not process.deferred_signal:
+                if message.blocked and process.was_signaled:
                     self._dispatch_soon(Blocked(worker, time.monotonic()))
             case agent_channel.FeatureDisabled(warning=warning):
-                self._warn_once(warning)
+                self.output.warn_once(warning)
             case agent_channel.Raised() if not process.stop_requested:
                 process.error = message.error
                 process.final_stall.freeze(time.monotonic())
@@ -648,17 +496,10 @@ class Ranks:
                 self._report_snapshots()
             case agent_channel.ReleaseFile(name=name):
                 self._snapshots.release(name)
-            case agent_channel.CheckpointEnded(event=event):
-                self._post(Post(event, f"{event.checkpoint}-{type(event).__name__}"))
             case agent_channel.ReplicationChanged():
                 process.replication_error = message.error
             case agent_channel.ResultChanged():
                 process.unsaved_result = message.error
-            case agent_channel.SpikesChanged(event=changed):
-                spikes = "-".join(f"{spike.step}-{spike.has_recovered}" for spike in changed.spikes)
-                self._post(Post(changed, f"spikes-{changed.run}-{self._generation}-{spikes}"))
-            case agent_channel.ResumeCompared(event=checked):
-                self._post(Post(checked, f"resume-{checked.run}-{checked.generation}"))
             case agent_channel.SizesRestricted():
                 self._report_sizes(worker, message)
             case agent_channel.ResizeAllowed():
@@ -667,18 +508,6 @@ class Ranks:
                 )
             case agent_channel.FaultFound():
                 self._report_fault(message)
-            case agent_channel.MilestonePassed(event=reached):
-                self._post(
-                    Post(
-                        reached, f"milestone-{reached.run}-{reached.generation}-{reached.milestone}"
-                    )
-                )
-            case agent_channel.HistoryDecided(event=decided):
-                self._post(
-                    Post(decided, f"history-{decided.run}-{decided.request.id}-{self._generation}")
-                )
-            case agent_channel.ServersSelected(event=selected):
-                self._post(Post(selected, f"servers-{self._generation}-{time.monotonic_ns()}"))
             case agent_channel.ResumeTestProgress() as progress:
                 self._advance_resume_test(worker, progress)
             case agent_channel.Looping():
@@ -686,15 +515,36 @@ class Ranks:
             case agent_channel.ReadyToStop():
                 process.ready_to_stop = True
                 self._set_looping(worker, agent_channel.Looping(looping=False))
-        return True
+            case _:
+                self._publish_event_of(message)
+
+    def _publish_event_of(self, message: agent_channel.Message) -> None:
+        """Publish the event that a rank's message carries, if any."""
+        match message:
+            case agent_channel.CheckpointEnded(event=ended):
+                message_id = f"{ended.checkpoint}-{type(ended).__name__}"
+            case agent_channel.SpikesChanged(event=changed):
+                spikes = "-".join(f"{spike.step}-{spike.has_recovered}" for spike in changed.spikes)
+                message_id = f"spikes-{changed.run}-{self._generation}-{spikes}"
+            case agent_channel.ResumeCompared(event=checked):
+                message_id = f"resume-{checked.run}-{checked.generation}"
+            case agent_channel.MilestonePassed(event=reached):
+                message_id = f"milestone-{reached.run}-{reached.generation}-{reached.milestone}"
+            case agent_channel.HistoryDecided(event=decided):
+                message_id = f"history-{decided.run}-{decided.request.id}-{self._generation}"
+            case agent_channel.ServersSelected():
+                message_id = f"servers-{self._generation}-{time.monotonic_ns()}"
+            case _:
+                return
+        self._post(Post(message.event, message_id))
 
     def _set_looping(self, worker: str, message: agent_channel.Looping) -> None:
         process = self._processes[worker]
         process.looping = message.looping
         process.replaces_sigterm = message.replaces_sigterm
         process.training.observe_looping(time.monotonic(), looping=message.looping)
-        if message.sigterm_pending:
-            process.deferred_signal = process.deferred_signal or signal.SIGTERM
+        if message.sigterm_pending and process.deferred_signal is None:
+            process.deferred_signal = signal.SIGTERM
         if not process.looping:
             self._send_deferred_signal(worker)
 
@@ -708,7 +558,7 @@ class Ranks:
             )
 
     def _report_sizes(self, worker: str, message: agent_channel.SizesRestricted) -> None:
-        """Publish the report of rank 0, or of any rank that has stopped, because rank 0 may be waiting for it."""
+        """Publish the report of rank 0, or of a stopped rank, for which rank 0 may be waiting."""
         report = UsableSizesReported(
             self._context.run, self._generation, message.source, message.usable
         )
@@ -721,11 +571,11 @@ class Ranks:
         elif is_rank_zero:
             self._post(Post(report, f"{message_id}-{time.monotonic_ns()}"))
 
-    def _report_fault(self, found: agent_channel.FaultFound) -> None:
-        fault = found.fault
+    def _report_fault(self, message: agent_channel.FaultFound) -> None:
+        fault = message.fault
         if fault.rank is not None and fault.node is None:
             fault = msgspec.structs.replace(fault, node=self._nodes[fault.rank])
-        report = NumericalFaultReported(self._context.run, self._generation, found.outcome, fault)
+        report = NumericalFaultReported(self._context.run, self._generation, message.outcome, fault)
         message_id = (
             f"fault-{report.run}-{report.generation}-{report.outcome}-{fault.kind}-{fault.step}"
         )
@@ -744,11 +594,8 @@ class Ranks:
         return True
 
     def _prepare_rollback(self, report: NumericalFaultReported) -> None:
-        """Replace the stop signal of ranks that have a suspect state with SIGKILL, so that they cannot save it."""
-        if report.ends_attempt and (report.run, report.generation) == (
-            self._context.run,
-            self._generation,
-        ):
+        """Stop ranks that have a suspect state with SIGKILL, so that they cannot save it."""
+        if report.ends_attempt and report.generation == self._generation:
             self._stop_with_sigkill()
 
     def _stop_with_sigkill(self) -> None:
@@ -762,19 +609,18 @@ class Ranks:
         asyncio.get_running_loop().call_soon(self._dispatch, trigger)
 
     def attachment(self) -> agent_channel.Attached:
-        """Return this node's snapshot files and the settings for checkpoints, for a rank or a saver."""
+        """Return this node's snapshot files and checkpoint settings, for a rank or a saver."""
         return agent_channel.Attached(
-            self._generation,
-            self._snapshots.paths(),
-            self._snapshots.listen(),
-            self._spec.checkpoint_every_steps,
-            self._spec.checkpoint_every_seconds,
-            tuple(self._servers.values()),
-            self._spec.on_resume_mismatch,
-            self._spec.test_resume,
-            agent_channel.ResumeTestProgress(),
-            self._reached_step,
-            self._event_log,
+            generation=self._generation,
+            files=self._snapshots.paths(),
+            address=self._snapshots.listen(),
+            checkpoint_steps=self._spec.checkpoint_every_steps,
+            checkpoint_seconds=self._spec.checkpoint_every_seconds,
+            servers=tuple(self._servers.values()),
+            on_resume_mismatch=self._spec.on_resume_mismatch,
+            test_resume=self._spec.test_resume,
+            reached_step=self._reached_step,
+            event_log=self._event_log,
             latest_checkpoint=self._latest_checkpoint,
             history=self._history,
             test_resume_at=self._spec.test_resume_at or None,

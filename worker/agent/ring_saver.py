@@ -21,10 +21,10 @@ from .snapshot_store import SnapshotStore
 
 
 class RingSaver(Saver):
-    """Runs this node's saver in ring mode, if neither a checkpoint nor another node has the steps of its snapshot.
+    """Saves this node's snapshot if neither a checkpoint nor another node has its steps.
 
     Args:
-        known: Returns what the agent knows about the run.
+        world: Returns the latest membership of the run.
         event_log: Returns the ID of the event log, which fences the commit.
     """
 
@@ -48,18 +48,16 @@ class RingSaver(Saver):
     def on_event(self, event: Event) -> None:
         """Follow the checkpoints of the run."""
         self._saved = observe(self._saved, event, self._context.run)
-        if isinstance(event, WorkerRegistered) and (event.run, event.node) == (
-            self._context.run,
-            self._context.node,
-        ):
-            self._terms = event.terms
+        match event:
+            case WorkerRegistered(run=self._context.run, node=self._context.node):
+                self._terms = event.terms
 
     def on_heartbeat(self, heartbeat: WorkerHeartbeat, now: float) -> None:
         """Follow the activity of a local worker."""
         self._saved = note_heartbeat(self._saved, heartbeat, now)
 
     def poll(self, workers: Collection[str], now: float) -> SnapshotsChanged | None:
-        """Return an input for the reducer if there is an unsaved snapshot, and it or the workers' activity is new."""
+        """Return a reducer input if an unsaved snapshot or the workers' activity has changed."""
         step = self._snapshot_step()
         are_saving = are_workers_saving(self._saved, workers, now)
         if step <= self._saved.step or (step, are_saving) == self._reported:
@@ -68,15 +66,16 @@ class RingSaver(Saver):
         return SnapshotsChanged(now, are_saving)
 
     async def _try_to_save(self, *, after_failure: bool) -> str | None:
-        if not self._may_need_save(after_failure=after_failure):
+        context = self._context
+        if not context.checkpoint_dir or not self._may_need_save(after_failure=after_failure):
             return None
         world = self._world()
-        context = self._context
         terms = self._terms
-        if not context.checkpoint_dir or world is None or terms is None:
+        if world is None or terms is None:
             return None
         if not would_lose_steps(self._saved, self._snapshot_step(), world, context.node):
             return None
+
         request = RingSave(
             context=context,
             memory=self._snapshots.shared_paths(),

@@ -1,4 +1,4 @@
-"""Runs the process that writes the latest snapshot as a checkpoint, so that the snapshot outlives the agents.
+"""Runs the process that writes the latest snapshot as a checkpoint before the agent exits.
 
 ``decision/saving.py`` decides when to save. See "Saving without the script" in
 docs/design/state.md.
@@ -94,18 +94,20 @@ class Saver(abc.ABC):
         A cancellation kills the process.
         """
         latest = self._snapshots.latest()
-        ours, theirs = agent_channel.pair()
+        channel, child_channel = agent_channel.pair()
         process = None
         try:
-            with theirs:
-                process = await self._fork(functools.partial(saver_process.main, request, theirs))
-            problem = await self._receive_result(ours)
+            with child_channel:
+                process = await self._fork(
+                    functools.partial(saver_process.main, request, child_channel)
+                )
+            problem = await self._receive_result(channel)
         except EOFError:
             return "the saver process exited unexpectedly"
         except OSError as error:
             return f"failed to start the saver process: {error}"
         finally:
-            ours.close()
+            channel.close()
             if process is not None:
                 process.kill()
         if problem is None and latest is not None:
@@ -115,7 +117,8 @@ class Saver(abc.ABC):
     async def _receive_result(self, channel: socket.socket) -> str | None:
         while True:
             await readable(channel)
-            match agent_channel.receive(channel)[0]:
+            message, _ = agent_channel.receive(channel)
+            match message:
                 case agent_channel.CheckpointEnded(event=event):
                     self._post(Post(event, f"{event.checkpoint}-ended"))
                 case agent_channel.SaverEnded(problem=problem):

@@ -1,4 +1,4 @@
-"""The entry point of the saver, the process that writes the latest snapshot as a checkpoint without the script."""
+"""The saver process, which writes the latest snapshot as a checkpoint without the script."""
 
 from __future__ import annotations
 

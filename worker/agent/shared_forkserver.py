@@ -26,9 +26,9 @@ from . import procfs
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class SharedForkserver:
-    """The agent's handle of a forkserver that another one has forked."""
+    """The agent's handle of a forkserver that is the child of another forkserver."""
 
-    address: str  # It accepts connections at once, and serves them after its imports.
+    address: str  # It accepts connections immediately, and serves them after its imports.
     process: ForkServerProcess
     # Becomes readable when the imports are complete. Closing it stops the forkserver.
     status: Connection
@@ -36,7 +36,8 @@ class SharedForkserver:
     @property
     def is_running(self) -> bool:
         """Whether the process exists and is not terminating."""
-        return not procfs.is_ending(self.process.pid or 0)
+        assert self.process.pid is not None
+        return not procfs.is_ending(self.process.pid)
 
 
 def main(

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
 # After a restart, every rank of a DDP job reads from every node at the same time.
 _MAX_CONNECTIONS = 16_384
+_NO_SNAPSHOT = -1  # The value of `NodeHeartbeat.copied` without a complete snapshot.
 
 
 class SnapshotMetrics(TypedDict):
@@ -35,7 +36,7 @@ class SnapshotMetrics(TypedDict):
 
 
 class SnapshotStore:
-    """Keeps in-memory snapshots of the training state in the agent, so that they outlive the workers.
+    """Keeps snapshots of the training state in the agent, so that they outlive the workers.
 
     Each snapshot is an anonymous shared memory file. The kernel frees it when the agent and the
     workers have exited. In restart mode, each rank creates its own files. In ring mode, all workers
@@ -86,7 +87,7 @@ class SnapshotStore:
         return self._listener.address if self._listener is not None else ""
 
     def paths(self) -> dict[str, str]:
-        """Return the path at which a rank on this node can open each snapshot file, by file name."""
+        """Return the path at which a local rank can open each snapshot file, by file name."""
         with self._lock:
             return {name: _path(descriptor) for name, descriptor in self._files.items()}
 
@@ -100,7 +101,7 @@ class SnapshotStore:
         return {name: part for name, part in headers.items() if part is not None}
 
     def mark_saved(self, snapshot: SnapshotId | None, *, after_failure: bool = False) -> None:
-        """Record the latest snapshot that needs no further checkpoint, or with None that all of them may."""
+        """Record the latest snapshot that needs no further checkpoint, if there is one."""
         self._saved = snapshot
         self._saved_after_failure = after_failure
 
@@ -108,12 +109,14 @@ class SnapshotStore:
         """Return whether this node holds a part of a snapshot that may need a checkpoint."""
         if (latest := self.latest()) is None:
             return False
+        if latest.snapshot != self._saved:
+            return True
         # After a failure, the checkpoint at the end of a loop does not suffice, because the last
         # step must be repeated.
-        return latest.snapshot != self._saved or (after_failure and not self._saved_after_failure)
+        return after_failure and not self._saved_after_failure
 
     def shared_paths(self) -> tuple[str, ...]:
-        """Return the paths of the files that all workers of this node share, which exist only in ring mode."""
+        """Return the paths of the files that all local workers share in ring mode."""
         if self._context.mode != "ring":
             return ()
         if not self._files:
@@ -126,22 +129,24 @@ class SnapshotStore:
         return tuple(self.paths().values())
 
     def heartbeat_fields(self) -> SnapshotMetrics:
-        """Return the step of the latest snapshot, the memory of all files, and the ranks whose parts they hold."""
+        """Return the latest snapshot's step, and the total size and the owners of the files."""
         # In restart mode, the parts on one node do not show that a snapshot is complete, so the
         # ranks report its step.
         latest = self.latest() if self._context.mode == "ring" else None
+        step = _NO_SNAPSHOT if latest is None else latest.step
+        address = None if self._listener is None else self._listener.address
         with self._lock:
             owners = {header.owner_of(name) for name in self._files}
             size = header.allocated_bytes(self._files.values())
         return SnapshotMetrics(
             snapshot_parts=tuple(owner for owner in owners if owner is not None),
-            snapshot_address=None if self._listener is None else self._listener.address,
-            copied=-1 if latest is None else latest.step,
+            snapshot_address=address,
+            copied=step,
             copied_bytes=size,
         )
 
     def hold(self, name: str, descriptor: int) -> None:
-        """Take ownership of a snapshot's file descriptor, replacing any earlier snapshot file with the same name."""
+        """Take ownership of a snapshot file, which replaces any earlier file of that name."""
         os.set_inheritable(descriptor, False)
         self._replace(name, descriptor)
 

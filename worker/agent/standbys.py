@@ -1,4 +1,4 @@
-"""Keeps a standby process for each worker of a node, and the records from which they know what to import."""
+"""Keeps a standby process for each worker of a node, and the records of what it must import."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import os
 import signal
 import socket
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 
 from reknit._utils import msgpack_codec
@@ -73,9 +73,9 @@ class Standbys:
     :meth:`expect` has named.
     """
 
-    def __init__(self, context: AgentContext, host: Host) -> None:
+    def __init__(self, context: AgentContext, agent: Host) -> None:
         self._context = context
-        self._host = host
+        self._agent = agent
         self._recordings: dict[str, _Recording] = {}
         self._published: ImportRecord | None = None
         self._common: ImportRecord | None = None
@@ -86,10 +86,14 @@ class Standbys:
         self._failed: set[str] = set()
         self._exiting: list[int] = []
         self._retry_at = 0.0
-        self._publishes = self._has_published = self._has_announced = False
+        self._publishes = False
+        self._has_published = False
+        self._has_announced = False
         self._started_at = time.monotonic()
         runs_python = not context.ranks.no_python and not os.environ.get("PYTHON_EXEC")
-        self.status: StandbyStatus = "preparing" if context.preload and runs_python else "off"
+        self.status: StandbyStatus = "off"
+        if context.preload and runs_python:
+            self.status = "preparing"
 
     @property
     def shared_modules(self) -> tuple[str, ...]:
@@ -100,32 +104,35 @@ class Standbys:
         # Libraries size their thread pools when they are loaded.
         if self._context.ranks.numa_binding != "off":
             return ()
-        return record.shared_modules(self._common_record() or ImportRecord())
+        common = self._common_record()
+        if common is None:
+            return ()
+        return record.shared_modules(common)
 
     @property
     def depends_on_rank(self) -> bool:
-        """Whether a change of the ranks would make a restart slower, unless :meth:`expect` precedes it."""
+        """Whether a change of the ranks slows a restart down unless :meth:`expect` precedes it."""
         common = self._common_record()
-        return (
-            self.status != "off"
-            and common is not None
-            and record.may_read_rank(self._select(common))
-        )
+        if self.status == "off" or common is None:
+            return False
+        return record.may_read_rank(self._select(common))
 
     def on_event(self, event: Event) -> None:
-        """Learn the script's imports from another node, and forget them when an operator restarts the ranks."""
-        if isinstance(event, JobRestartRequested) and event.run == self._context.run:
-            self._reset()
-        if (
-            isinstance(event, ImportsRecorded)
-            and event.run == self._context.run
-            and self._context.preload
-        ):
-            with suppress(WireError):  # The other node has another version of reknit.
-                theirs: ImportRecord = msgpack_codec.decode(event.imports, ImportRecord)
-                self._published = record.common(self._published or theirs, theirs)
-                if not self._recordings:  # Otherwise the local records may still be growing.
-                    self._host.share(self.shared_modules)
+        """Adopt the imports that another node publishes, and drop them on a requested restart."""
+        match event:
+            case JobRestartRequested(run=self._context.run):
+                self._reset()
+            case ImportsRecorded(run=self._context.run) if self._context.preload:
+                with suppress(WireError):  # The other node has another version of reknit.
+                    self._adopt(msgpack_codec.decode(event.imports, ImportRecord))
+
+    def _adopt(self, published: ImportRecord) -> None:
+        if self._published is None:
+            self._published = published
+        else:
+            self._published = record.common(self._published, published)
+        if not self._recordings:  # Otherwise the local records may still be growing.
+            self._agent.share(self.shared_modules)
 
     def start_recording(
         self, worker: str, role: Role, connection: socket.socket, *, publish: bool = False
@@ -138,9 +145,10 @@ class Standbys:
             worker: The worker ID.
             role: The role with which the script starts.
             connection: The worker's import channel.
-            publish: Whether this node tells the others what the script imports.
+            publish: Whether this node publishes the script's imports for the other nodes.
         """
-        recording = self._recordings[worker] = _Recording(role, self._record_for(worker, role))
+        recording = _Recording(role, self._record_for(worker, role))
+        self._recordings[worker] = recording
         self._roles[worker] = role
         self._expected = None
         self._publishes |= publish
@@ -152,12 +160,12 @@ class Standbys:
             connection, self._receive_imports, recording, connection
         )
 
-    def keep_only(self, workers: Callable[[str], bool]) -> None:
-        """Forget the roles of the workers that no longer have one. :meth:`maintain` stops their standbys."""
-        self._roles = {worker: role for worker, role in self._roles.items() if workers(worker)}
+    def keep_only(self, has_role: Callable[[str], bool]) -> None:
+        """Forget the workers that no longer have a role. :meth:`maintain` stops their standbys."""
+        self._roles = {worker: role for worker, role in self._roles.items() if has_role(worker)}
 
     def expect(self, roles: Mapping[str, Role] | None) -> None:
-        """Prepare the standbys for the roles of a planned resize, or with ``None`` again for the current roles."""
+        """Prepare standbys for the roles of a planned resize, or with None for the current ones."""
         if roles != self._expected and self.status != "off":
             self._expected = roles
             self.status = "preparing"
@@ -175,10 +183,8 @@ class Standbys:
             }
         if (standby := self._standbys.get(worker)) is None:
             return None
-        if procfs.is_ending(standby.process.handle.pid) or device not in (
-            None,
-            standby.role.device,
-        ):
+        has_wrong_device = device is not None and device != standby.role.device
+        if has_wrong_device or procfs.is_ending(standby.process.handle.pid):
             self._discard(worker)
             return None
         asyncio.get_running_loop().remove_reader(standby.process.imports)
@@ -189,54 +195,73 @@ class Standbys:
         if self.status == "off":
             return
         roles = self._roles if self._expected is None else self._expected
-        outdated = [
-            worker
-            for worker, standby in self._standbys.items()
-            if standby.role != roles.get(worker)
-        ]
-        for worker in outdated:
-            self._discard(worker)
-        is_starting = self._expected is None and not all(
-            self._recordings[one].has_started_up for one in roles
-        )
-        # They still hold memory.
-        self._exiting = [pid for pid in self._exiting if procfs.resident_bytes(pid)]
-        if is_starting or self._exiting or self._common_record() is None:
+        self._discard_outdated(roles)
+        if not self._can_start_standbys():
             self.status = "preparing"
             return
+
         self._publish()
-        self._host.share(self.shared_modules)
-        wanted = {
-            worker: self._select(self._record_for(worker, role)) for worker, role in roles.items()
-        }
-        missing = {
-            worker: imports
-            for worker, imports in wanted.items()
-            if imports and worker not in self._standbys
-        }
+        self._agent.share(self.shared_modules)
+        missing = self._missing_standbys(roles)
         free_bytes = measure_free_bytes()
-        needed = sum(one.resident_bytes for imports in missing.values() for one in imports)
-        if (self._standbys and is_short(free_bytes, total_bytes)) or (
-            missing and not has_room(free_bytes, total_bytes, needed)
-        ):
+        if self._lacks_memory(missing, free_bytes, total_bytes):
             self._turn_off(free_bytes)
             return
-        is_shared = self._host.is_shared(self.shared_modules)
-        if is_shared and time.monotonic() >= self._retry_at:
+        if not self._agent.is_shared(self.shared_modules):
+            self.status = "preparing"
+            return
+
+        if time.monotonic() >= self._retry_at:
             for worker, imports in missing.items():
                 await self._start(worker, roles[worker], imports)
-        is_ready = (
-            is_shared
-            and not missing
-            and all(standby.is_ready for standby in self._standbys.values())
-        )
-        self.status = "ready" if is_ready else "preparing"
-        if is_ready and not self._has_announced and (self._standbys or self.shared_modules):
+        if missing or not all(standby.is_ready for standby in self._standbys.values()):
+            self.status = "preparing"
+        else:
+            self.status = "ready"
+            self._announce_once()
+
+    def _discard_outdated(self, roles: Mapping[str, Role]) -> None:
+        for worker, standby in list(self._standbys.items()):
+            if standby.role != roles.get(worker):
+                self._discard(worker)
+        self._exiting = [pid for pid in self._exiting if procfs.resident_bytes(pid)]
+
+    def _can_start_standbys(self) -> bool:
+        if self._exiting:  # Discarded standbys still hold memory.
+            return False
+        if self._expected is None and not self._have_workers_started_up():
+            return False
+        return self._common_record() is not None
+
+    def _have_workers_started_up(self) -> bool:
+        return all(self._recordings[worker].has_started_up for worker in self._roles)
+
+    def _missing_standbys(self, roles: Mapping[str, Role]) -> dict[str, tuple[Import, ...]]:
+        """Return the imports of each standby that should be started, by worker."""
+        missing = {}
+        for worker, role in roles.items():
+            imports = self._select(self._record_for(worker, role))
+            if imports and worker not in self._standbys:
+                missing[worker] = imports
+        return missing
+
+    def _lacks_memory(
+        self, missing: Mapping[str, Iterable[Import]], free_bytes: int, total_bytes: int
+    ) -> bool:
+        if self._standbys and is_short(free_bytes, total_bytes):
+            return True
+        if not missing:
+            return False
+        needed = sum(entry.resident_bytes for imports in missing.values() for entry in imports)
+        return not has_room(free_bytes, total_bytes, needed)
+
+    def _announce_once(self) -> None:
+        if self._has_announced:
+            return
+        if self._standbys or self.shared_modules:
             self._has_announced = True
-            self._host.report(
-                f"ready for fast restarts, {time.monotonic() - self._started_at:.0f} s after the "
-                "start"
-            )
+            seconds = time.monotonic() - self._started_at
+            self._agent.report(f"ready for fast restarts, {seconds:.0f} s after the start")
 
     def close(self) -> None:
         """Stop all standbys, and start no more."""
@@ -245,7 +270,7 @@ class Standbys:
             self._discard(worker)
 
     def _reset(self) -> None:
-        """Start the next ranks like the first ones, because the script or its packages may have changed."""
+        """Forget all records, because the script or its packages may have changed."""
         for worker in list(self._standbys):
             self._discard(worker)
         self._recordings = {}
@@ -260,22 +285,32 @@ class Standbys:
     def _common_record(self) -> ImportRecord | None:
         """Return what all ranks import.
 
-        The agent asks several times per second, so the result is cached.
+        The agent needs it several times per second, so the result is cached.
         """
         sources = [self._published, *(recording.record for recording in self._recordings.values())]
         if sources != self._common_sources:
             records = [
                 record.for_any_rank(recording.record) for recording in self._recordings.values()
             ]
-            records += [] if self._published is None else [self._published]
-            self._common_sources, self._common = sources, functools.reduce(record.common, records)
+            if self._published is not None:
+                records.append(self._published)
+            self._common = functools.reduce(record.common, records)
+            self._common_sources = sources
         return self._common
 
     def _record_for(self, worker: str, role: Role) -> ImportRecord:
-        if (own := self._recordings.get(worker)) is not None:
-            return own.record if own.role == role else record.for_any_rank(own.record)
-        started = [one.record for one in self._recordings.values() if one.has_started_up]
-        return self._published or record.for_any_rank(started[0] if started else ImportRecord())
+        """Return the most specific record that is valid for a worker in a role."""
+        if worker in self._recordings:
+            recording = self._recordings[worker]
+            if recording.role == role:
+                return recording.record
+            return record.for_any_rank(recording.record)
+        if self._published is not None:
+            return self._published
+        for recording in self._recordings.values():
+            if recording.has_started_up:
+                return record.for_any_rank(recording.record)
+        return ImportRecord()
 
     def _select(self, recorded: ImportRecord) -> tuple[Import, ...]:
         packages = self._context.preload_packages.replace(",", " ").split()
@@ -284,25 +319,22 @@ class Standbys:
         )
 
     def _publish(self) -> None:
+        if not self._publishes or self._has_published:
+            return
         # All nodes keep only what the published records have in common, so an incomplete one would
         # last for the run.
-        if not self._roles or not all(
-            self._recordings[worker].has_started_up for worker in self._roles
-        ):
+        if not self._roles or not self._have_workers_started_up():
             return
-        if (
-            self._publishes
-            and not self._has_published
-            and (common := self._common_record()) is not None
-        ):
+        common = self._common_record()
+        if common is not None:
             self._has_published = True
-            self._host.publish(
+            self._agent.publish(
                 ImportsRecorded(run=self._context.run, imports=msgpack_codec.encode(common))
             )
 
     async def _start(self, worker: str, role: Role, imports: tuple[Import, ...]) -> None:
         try:
-            process = await self._host.fork(
+            process = await self._agent.fork(
                 worker, role, StandbyPlan(imports, role.environment, role.cpus)
             )
         except (OSError, EOFError):  # The next fork of a worker reports the cause.
@@ -322,7 +354,7 @@ class Standbys:
 
     def _turn_off(self, free_bytes: int) -> None:
         self.close()
-        self._host.report(
+        self._agent.report(
             f"standby processes are turned off, because only {free_bytes >> 20} MiB of memory are "
             "free; restarts will import the script's packages again"
         )
@@ -342,7 +374,7 @@ class Standbys:
     def _note_failure(self, module: str, error: str) -> None:
         if module not in self._failed:
             self._failed.add(module)
-            self._host.report(
+            self._agent.report(
                 f"restarts will be slower, because a standby process cannot import {module}: "
                 f"{error}"
             )
@@ -351,10 +383,10 @@ class Standbys:
         match channel.receive(connection):
             case channel.Inherited(modules=modules):
                 recording.record = record.extend(recording.record, shared=modules)
-            case channel.Imported(recorded=one):
-                recording.record = record.extend(recording.record, [one])
+            case channel.Imported(recorded=entry):
+                recording.record = record.extend(recording.record, [entry])
             case channel.ImportingTorch():
-                self._host.share(record.TORCH)
+                self._agent.share(record.TORCH)
             # The standby was activated while it was importing.
             case channel.Failed(module=module, error=error):
                 self._note_failure(module, error)

@@ -15,7 +15,7 @@ import sys
 from reknit._compat import stdlib_internals
 from reknit._utils import log, state_files
 from reknit._utils.errors import ReknitError
-from reknit._utils.formatting import format_names
+from reknit._utils.formatting import format_count, format_names
 from reknit._utils.prctl import adopt_orphans
 from reknit._utils.startup import import_nats_without_websockets
 from reknit.config import socket_directory
@@ -26,6 +26,8 @@ from .forkserver import Forkserver
 from .last_will import LastWill
 from .output import Console
 
+_SHUTDOWN_TIMEOUT = 2.0
+
 
 def main() -> None:
     """Run the agent in this process and exit with its exit code."""
@@ -33,9 +35,10 @@ def main() -> None:
         context = from_env(AGENT, AgentContext)
         code = _run_agent(context)
     except ReknitError as error:
-        print(
-            f"reknit agent: {error}" + (f"\n  {error.hint}" if error.hint else ""), file=sys.stderr
-        )  # noqa: T201
+        message = f"reknit agent: {error}"
+        if error.hint:
+            message += f"\n  {error.hint}"
+        print(message, file=sys.stderr)  # noqa: T201
         code = error.exit_code
     sys.stdout.flush()
     sys.stderr.flush()
@@ -48,8 +51,9 @@ def _run_agent(context: AgentContext) -> int:
     os.environ.pop(AGENT, None)
     log.setup("agent", node=context.node)
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
-    display = Console()
-    threads = _prepare_environment(context, display)
+    console = Console()
+    threads = _prepare_environment(context, console)
+
     adopt_orphans()
     stdlib_internals.set_temp_dir(socket_directory.make())
     forkserver = Forkserver(
@@ -57,6 +61,7 @@ def _run_agent(context: AgentContext) -> int:
         preload_torch=context.mode == "ring",
     )
     forkserver.ensure_running()
+
     import_nats_without_websockets()
     import asyncio
 
@@ -69,37 +74,37 @@ def _run_agent(context: AgentContext) -> int:
     )
     try:
         with log.non_blocking():
-            return asyncio.run(supervise(context, forkserver, display, threads))
+            return asyncio.run(supervise(context, forkserver, console, threads))
     finally:
-        forkserver.stop(2.0)
+        forkserver.stop(_SHUTDOWN_TIMEOUT)
         telemetry.flush()
-        display.close(2.0)
+        console.close(_SHUTDOWN_TIMEOUT)
         state_files.writer.flush(state_files.FLUSH_TIMEOUT)
 
 
-def _prepare_environment(context: AgentContext, display: Console) -> int:
-    """Set up the environment that all workers inherit, and return the number of threads per worker."""
+def _prepare_environment(context: AgentContext, console: Console) -> int:
+    """Set up the environment that all workers inherit, and return their number of threads."""
     if context.mode != "ring":
         return _prepare_rank_environment(context)
-    found = foreign_variables(os.environ)
-    for name in found:
+
+    foreign = foreign_variables(os.environ)
+    for name in foreign:
         del os.environ[name]
-    if found:
-        display.report(
+    if foreign:
+        console.report(
             context.node,
             "removed another launcher's variables from the workers' environment: "
-            f"{format_names(found, 8)}",
+            f"{format_names(foreign, 8)}",
         )
+
     threads = choose_threads(context.threads, os.environ)
     # The libraries read these variables once, when the forkserver imports them.
     os.environ["OMP_NUM_THREADS"] = str(threads.number)
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     # Request transparent huge pages, because every step traverses all weights and gradients.
     os.environ.setdefault("GLIBC_TUNABLES", "glibc.malloc.hugetlb=1")
-    display.report(
-        context.node,
-        f"{threads.number} intra-op thread{'s' * (threads.number > 1)} per worker ({threads.why})",
-    )
+    count = format_count(threads.number, "intra-op thread")
+    console.report(context.node, f"{count} per worker ({threads.reason})")
     return threads.number
 
 
@@ -110,7 +115,6 @@ def _prepare_rank_environment(context: AgentContext) -> int:
         os.environ["OMP_NUM_THREADS"] = str(threads)
     elif context.nproc > 1:
         os.environ.setdefault("OMP_NUM_THREADS", "1")
-    os.environ["TORCHELASTIC_SIGNALS_TO_HANDLE"] = ",".join(
-        signal.Signals(n).name for n in context.ranks.stop_signals
-    )
+    stop_signals = [signal.Signals(number).name for number in context.ranks.stop_signals]
+    os.environ["TORCHELASTIC_SIGNALS_TO_HANDLE"] = ",".join(stop_signals)
     return threads

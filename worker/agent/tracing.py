@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import time
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from reknit import telemetry
 from reknit.bus.bus import Bus
@@ -17,74 +18,79 @@ from reknit.job.status.exit_status import describe_exit_code
 
 from .decision.state import Post
 
-Process = tuple[str, int]
-"""A worker ID and a PID."""
+
+class _Process(NamedTuple):
+    worker: str
+    pid: int
 
 
 @dataclass(frozen=True, slots=True)
 class _ExitRecord:
     start_ns: int
-    ended: int
+    end_ns: int
     description: str
 
 
 class TracingPublisher:
-    """Publishes the agent's events, and records spans for the starts and exits of this node's workers."""
+    """Publishes the agent's events, and records spans for the starts and exits of its workers."""
 
     def __init__(self, node: str, run: str) -> None:
         self._node = node
         self._run = run
-        self._arrival = ""
+        self._node_trace: str | None = None
         """The traceparent that the node's initial workers share, until one of them has joined."""
-        self._settled = False
+        self._has_node_joined = False
         self._startup_traces: dict[str, str] = {}
         """The traceparent of each worker's startup, by worker ID."""
-        self._members: set[Process] = set()
-        self._removal_traces: dict[Process, str] = {}
+        self._members: set[_Process] = set()
+        self._removal_traces: dict[_Process, str] = {}
         """For each former member, the traceparent of the membership change that removed it."""
-        self._dying: dict[Process, int] = {}
-        self._ends: dict[Process, _ExitRecord] = {}
+        self._dying: dict[_Process, int] = {}
+        self._ends: dict[_Process, _ExitRecord] = {}
 
     def startup_trace(self, worker: str) -> str:
-        """Return the W3C `traceparent` under which the startup of a new worker process is traced."""
-        if self._settled:
+        """Return the W3C `traceparent` for the startup of a new worker process."""
+        if self._has_node_joined:
             trace = _start_trace("worker.started", {"worker": worker})
         else:
-            trace = self._arrival = self._arrival or _start_trace(
-                "node.started", {"node": self._node}
-            )
+            if self._node_trace is None:
+                self._node_trace = _start_trace("node.started", {"node": self._node})
+            trace = self._node_trace
         self._startup_traces[worker] = trace
         return trace
 
     def on_event(self, event: Event, trace: str) -> None:
-        """Track which local workers are members, and which membership change removed each former member."""
-        if (
-            isinstance(event, WorldChanged)
-            and event.run == self._run
-            and event.status != "finished"
-        ):
-            inside = {(m.worker, m.pid) for m in event.members if m.node == self._node}
-            self._settled = self._settled or (bool(inside) and event.status == "running")
-        elif isinstance(event, JobFinished) and event.run == self._run:
-            inside = set()
-        else:
-            return
-        for process in self._members - inside:
+        """Track the local members, and the membership change that removed each former member."""
+        match event:
+            case WorldChanged(run=self._run) if event.status != "finished":
+                members = {
+                    _Process(member.worker, member.pid)
+                    for member in event.members
+                    if member.node == self._node
+                }
+                if members and event.status == "running":
+                    self._has_node_joined = True
+            case JobFinished(run=self._run):
+                members = set()
+            case _:
+                return
+
+        for process in self._members - members:
             self._removal_traces[process] = trace
             self._record_exit_span(process)
-        self._members = inside
+        self._members = members
 
     def post(self, bus: Bus, job: str, action: Post) -> None:
-        """Queue an event for publishing, and record a trace span if the event reports an unexpected worker exit."""
+        """Queue an event for publishing, and record a span if it reports an unexpected exit."""
         trace = ""
         match action.event:
             case WorkerDying(worker=worker, pid=pid):
-                self._dying[worker, pid] = time.time_ns()
+                self._dying[_Process(worker, pid)] = time.time_ns()
             case WorkerExited(worker=worker, pid=pid) as event:
-                trace = self._record_exit((worker, pid), event)
+                trace = self._record_exit(_Process(worker, pid), event)
         bus.post(job, action.event, id=action.id, trace=trace)
 
-    def _record_exit(self, process: Process, event: WorkerExited) -> str:
+    def _record_exit(self, process: _Process, event: WorkerExited) -> str:
         """Record a worker's exit for tracing.
 
         Returns the `traceparent` of its startup if it never joined the job.
@@ -100,22 +106,22 @@ class TracingPublisher:
             self._removal_traces.pop(process, None)
             return ""
         self._ends[process] = end
-        never = process not in self._members and process not in self._removal_traces
-        if never:
+        has_joined = process in self._members or process in self._removal_traces
+        if not has_joined:
             self._removal_traces[process] = startup_trace
         self._record_exit_span(process)
-        return startup_trace if never else ""
+        return "" if has_joined else startup_trace
 
-    def _record_exit_span(self, process: Process) -> None:
+    def _record_exit_span(self, process: _Process) -> None:
         if process in self._ends and process in self._removal_traces:
             end = self._ends.pop(process)
             trace = self._removal_traces.pop(process)
-            attributes: dict[str, telemetry.Value] = {"worker": process[0], "pid": process[1]}
+            attributes: dict[str, telemetry.Value] = {"worker": process.worker, "pid": process.pid}
             telemetry.add(
                 trace,
                 "agent.worker_exited",
                 end.start_ns,
-                end.ended,
+                end.end_ns,
                 error=end.description,
                 attributes=attributes,
             )

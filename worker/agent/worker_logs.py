@@ -1,4 +1,4 @@
-"""Keeps copies of the workers' output in the state directory, as long as that directory has space for them."""
+"""Keeps copies of the workers' output in the state directory, as long as it has space for them."""
 
 from __future__ import annotations
 
@@ -49,7 +49,9 @@ class WorkerLogs:
     def path(self, worker: str) -> Path | None:
         """Return a worker's log file, or None if its output is not being copied."""
         file = self._files.get(worker)
-        return None if file is None or self._is_full else file.path
+        if file is None or self._is_full:
+            return None
+        return file.path
 
     def write(self, worker: str, data: bytes) -> None:
         """Append output to a worker's log file, which all processes with that worker ID share."""
@@ -76,7 +78,7 @@ class WorkerLogs:
         )
 
     def refresh(self) -> None:
-        """Start to test the directory and to measure its free space, unless the previous test is still running."""
+        """Start to test the directory and measure its free space, unless a test is running."""
         if self._probing is None or self._probing.done():
             self._probing = state_files.writer.call(self._probe)
 

@@ -1,4 +1,4 @@
-"""The agent's handle for a worker process, including its arguments, exit detection and output pipes."""
+"""The agent's handle of a worker process: its arguments, exit detection and output pipes."""
 
 from __future__ import annotations
 
@@ -57,22 +57,22 @@ def worker_spec(
         local_workers=max(1, agent_context.nproc),
     )
     return WorkerSpec(
-        action.worker,
-        to_env(context),
-        agent_context.script,
-        agent_context.args,
-        agent_context.module,
-        threads,
+        worker=action.worker,
+        context=to_env(context),
+        script=agent_context.script,
+        args=agent_context.args,
+        module=agent_context.module,
+        threads=threads,
         low_priority=action.low_priority,
     )
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ForkedProcess:
-    """A process that has been forked as a worker or a standby, with the agent's ends of its connections."""
+    """A forked worker or standby, with the agent's ends of its connections."""
 
     handle: ProcessHandle
-    line: LivenessLock | None
+    lock: LivenessLock | None
     channel: socket.socket | None  # The channel of a rank.
     imports: socket.socket
     shared: tuple[str, ...]  # The modules that it has inherited.
@@ -82,7 +82,7 @@ class ForkedProcess:
         for connection in (
             self.handle.stdout,
             self.handle.stderr,
-            self.line,
+            self.lock,
             self.channel,
             self.imports,
         ):
@@ -90,7 +90,7 @@ class ForkedProcess:
                 connection.close()
 
 
-# ------------------------------------------------------------------------------------------- Early detection of a death
+# --- Early detection of a death ---
 # Create an `ExitWatcher` for each process, and start it once the worker is known to be running. Its
 # thread invokes the callback at most once, as soon as the kernel starts to tear down the process.
 # Always stop it after reaping the process.
@@ -104,33 +104,35 @@ The worker's death ends the wait immediately.
 
 
 class LivenessLocks:
-    """Creates the locks through which the agent detects worker deaths early, and warns once if they are unsupported."""
+    """Creates the liveness locks of workers, and warns once if they are unsupported."""
 
     def __init__(self, report: Callable[[str], None]) -> None:
         self._report = report
-        self._possible = True
+        self._is_supported = True
 
     def make(self) -> LivenessLock | None:
-        """Return a lock that the kernel releases when the new worker dies, or None if such locks are unsupported."""
-        if self._possible:
+        """Return a lock that the kernel releases when its worker dies, if that is supported."""
+        if self._is_supported:
             try:
                 return LivenessLock.make()
             except OSError as error:
-                self.missing(str(error))
+                self.disable(str(error))
         return None
 
-    def missing(self, why: str) -> None:
+    def disable(self, reason: str) -> None:
         """Disable liveness locks, and warn that the deaths of workers will be detected later."""
-        if self._possible:
-            self._possible = False
-            self._report(f"worker deaths will only be detected when the process is reaped: {why}")
+        if self._is_supported:
+            self._is_supported = False
+            self._report(
+                f"worker deaths will only be detected when the process is reaped: {reason}"
+            )
 
 
 class ExitWatcher:
-    """Waits in a thread for a worker process to terminate, using the agent's end of the worker's liveness lock."""
+    """Waits on a worker's liveness lock in a thread, until the worker terminates."""
 
-    def __init__(self, line: LivenessLock | None, pid: int) -> None:
-        self._line = line
+    def __init__(self, lock: LivenessLock | None, pid: int) -> None:
+        self._lock = lock
         self._pid = pid
         self._stopped = False
         self._thread: threading.Thread | None = None
@@ -140,12 +142,12 @@ class ExitWatcher:
 
         Returns False if the worker does not hold the liveness lock that the thread would wait on.
         """
-        if self._stopped or self._line is None:
+        if self._stopped or self._lock is None:
             return False
-        if self._thread is None and self._line.holder == self._pid:
+        if self._thread is None and self._lock.holder == self._pid:
             self._thread = threading.Thread(
                 target=self._watch,
-                args=(self._line, on_death),
+                args=(self._lock, on_death),
                 name=f"deathwatch-{self._pid}",
                 daemon=True,
             )
@@ -155,13 +157,13 @@ class ExitWatcher:
     def end(self) -> None:
         """Stop watching a worker process that has been reaped, and close its liveness lock."""
         self._stopped = True
-        if self._thread is None and self._line is not None:
-            self._line.close()
-        self._line = None
+        if self._thread is None and self._lock is not None:
+            self._lock.close()
+        self._lock = None
 
-    def _watch(self, line: LivenessLock, on_death: Callable[[], None]) -> None:
+    def _watch(self, lock: LivenessLock, on_death: Callable[[], None]) -> None:
         try:
-            while not line.broken(_WAIT_TIMEOUT):
+            while not lock.broken(_WAIT_TIMEOUT):
                 if self._stopped:
                     return
             # An exec also releases the lock. The process then keeps running without being watched.
@@ -170,10 +172,10 @@ class ExitWatcher:
         except OSError:
             return  # The exit is still detected when the process is reaped.
         finally:
-            line.close()
+            lock.close()
 
 
-# ---------------------------------------------------------------------------------------------------------- The process
+# --- The process ---
 
 
 _CONGESTION_PAUSE = 0.05
@@ -189,24 +191,23 @@ class WorkerProcess:
         watch: ExitWatcher,  # Detects the death of the process before it is reaped.
         logs: WorkerLogs,
         *,
-        display: Console,
+        console: Console,
         seen: SeenTracebacks,
     ) -> None:
         self.handle = handle
         self.watch = watch
         self._worker = worker
         self._logs = logs
-        self.out = Output(handle.stdout.fileno(), worker, logs, display, error=False, seen=seen)
-        self.err = Output(handle.stderr.fileno(), worker, logs, display, error=True, seen=seen)
+        self.out = Output(handle.stdout.fileno(), worker, logs, console, error=False, seen=seen)
+        self.err = Output(handle.stderr.fileno(), worker, logs, console, error=True, seen=seen)
         self.step = -1  # Latest step in the worker's heartbeats; -1 before the first one.
-        # OOM kill counters of the cgroup and of the machine at the time of the fork.
-        self.oom_kills = 0, 0
+        self.oom_kills = procfs.OomKills()  # The counters at the time of the fork.
         self.ended = False  # Whether the process has been reaped.
         # While true, the output is left in the pipes.
         self.is_congested: Callable[[], bool] = lambda: False
         self._loop: AbstractEventLoop | None = None
 
-    def hook(self, loop: AbstractEventLoop, exited: Callable[[], object]) -> None:
+    def attach(self, loop: AbstractEventLoop, exited: Callable[[], object]) -> None:
         """Register the worker's output pipes and its exit callback with an event loop."""
         self._loop = loop
 
@@ -227,8 +228,8 @@ class WorkerProcess:
             loop.add_reader(stream.fd, read, stream)
         loop.add_reader(self.handle.process.sentinel, exited)
 
-    def unhook(self) -> None:
-        """Remove an exited worker from the event loop, and drain its output pipes without waiting for EOF."""
+    def detach(self) -> None:
+        """Remove an exited worker from the event loop, and drain its pipes without blocking."""
         self.ended = True
         self.watch.end()
         if self._loop is not None:
@@ -241,18 +242,22 @@ class WorkerProcess:
 
         Call this after its output has been drained.
         """
-        killed = code == -signal.SIGKILL
+        oom_kills = self.oom_kills
+        if code == -signal.SIGKILL:
+            oom_kills = procfs.oom_kills()
+        path = self._logs.path(worker)
+        log = "" if path is None else str(path)
         return Exited(
             worker=worker,
             pid=self.handle.pid,
             code=code,
             now=now,
-            out_of_memory=killed and procfs.oom_kills() > self.oom_kills[0],
-            machine_short=killed and procfs.machine_oom_kills() > self.oom_kills[1],
+            out_of_memory=oom_kills.cgroup > self.oom_kills.cgroup,
+            machine_short=oom_kills.machine > self.oom_kills.machine,
             orphaned=orphaned,
             stderr_tail=self.err.tail,
             step=self.step,
-            log=str(self._logs.path(worker) or ""),
+            log=log,
         )
 
     def signal(self, number: int) -> None:

@@ -1,4 +1,4 @@
-"""Reads values from an accelerator with few synchronizations and little traffic, through ``torch.accelerator``.
+"""Reads values through ``torch.accelerator`` with few synchronizations and little traffic.
 
 All functions also accept CPU tensors, so that callers have one code path for all devices.
 """
@@ -15,16 +15,16 @@ HOST = torch.device("cpu")
 
 
 def common_device(tensors: Iterable[torch.Tensor]) -> torch.device:
-    """Return the device that holds all of the tensors, or the CPU if they are on different devices."""
+    """Return the device that holds all of the tensors, or the CPU if their devices differ."""
     devices = {tensor.device for tensor in tensors}
     return devices.pop() if len(devices) == 1 else HOST
 
 
 def side_streams(tensors: Iterable[torch.Tensor]) -> list[torch.Stream]:
-    """Return a stream for each accelerator that holds one of the tensors, ordered after this thread's queued kernels.
+    """Return a side stream for each accelerator that holds one of the tensors.
 
-    A background thread that selects these streams can read the tensors without delaying the kernels
-    of the training.
+    Each stream is ordered after this thread's queued kernels. A background thread that selects
+    these streams can read the tensors without delaying the kernels of the training.
     """
     streams = []
     for device in {tensor.device for tensor in tensors} - {HOST}:
@@ -64,22 +64,23 @@ class Downloads:
         return tensor.to(HOST, non_blocking=True)
 
     def start_into(self, out: torch.Tensor, tensor: torch.Tensor) -> None:
-        """Start to copy a tensor from an accelerator into ``out``, which is valid after :meth:`wait`."""
+        """Start to copy a device tensor into ``out``, which is valid after :meth:`wait`."""
         self._devices.add(tensor.device)
         out.copy_(tensor, non_blocking=True)
 
     def snapshot(self, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
-        """Return the current values of tensors that may change, for a callback that is passed to :meth:`then` next."""
+        """Return the current values of tensors that may change, for the next :meth:`then`."""
         copies = [self.start(tensor) for tensor in tensors]
         if not self._devices:
             return copies
-        return [
-            copy.clone() if copy is tensor else copy
-            for copy, tensor in zip(copies, tensors, strict=True)
-        ]
+        # The callback will be deferred, and `start` has not copied the CPU tensors.
+        for index, tensor in enumerate(tensors):
+            if tensor.device == HOST:
+                copies[index] = tensor.clone()
+        return copies
 
     def then(self, callback: Callable[[], None]) -> None:
-        """Call a function when the copies that were started are complete: in :meth:`wait`, or now if there are none."""
+        """Call a function in :meth:`wait`, or immediately if no copies are pending."""
         if self._devices:
             self._callbacks.append(callback)
         else:

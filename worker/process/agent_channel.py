@@ -36,10 +36,11 @@ from reknit.events import (
 from reknit.job.run.resume_test_plan import ResumeTestPlan
 
 _MAX_MESSAGE_BYTES = 128 * 1024
+_MAX_DESCRIPTORS = 3  # `Start` carries the most: one for each standard stream.
 
 
 class Start(msgspec.Struct, frozen=True, tag=True):
-    """Message from the agent that tells an idle rank process to run the training script."""
+    """From the agent: the idle rank process must run the training script."""
 
     environment: dict[str, str]  # Added to the environment of the process.
     local_rank: int
@@ -51,11 +52,11 @@ class Start(msgspec.Struct, frozen=True, tag=True):
 
 
 class Connecting(msgspec.Struct, frozen=True, tag=True):
-    """Message that tells the agent that a rank's script has called ``init_process_group()``."""
+    """To the agent: the script has called ``init_process_group()``."""
 
 
 class Progress(msgspec.Struct, frozen=True, tag=True):
-    """Periodic message that gives the agent a rank's Python stack and metrics, and whether the rank is stalled."""
+    """To the agent, periodically: the rank's Python stack, metrics and stall, if any."""
 
     stack: str  # Python stack of the main thread.
     stall: Stall | None = None
@@ -72,19 +73,19 @@ class Progress(msgspec.Struct, frozen=True, tag=True):
 
 
 class FeatureDisabled(msgspec.Struct, frozen=True, tag=True):
-    """Message that asks the agent to warn that a feature does not work with the installed torch."""
+    """To the agent: warn that a feature does not work with the installed torch."""
 
     warning: str
 
 
 class Raised(msgspec.Struct, frozen=True, tag=True):
-    """Message that tells the agent that a rank's script raised an exception and is about to exit."""
+    """To the agent: the script has raised an exception and is about to exit."""
 
     error: RankError
 
 
 class Attach(msgspec.Struct, frozen=True, tag=True):
-    """Message that tells the agent that a rank's script uses ``reknit.State``.
+    """To the agent: the script uses ``reknit.State``.
 
     The reply is ``Attached``.
 
@@ -102,14 +103,14 @@ class ResumeTest(msgspec.Struct, frozen=True):
 
 
 class ResumeTestProgress(msgspec.Struct, frozen=True, tag=True):
-    """Message with the progress of a rank's resume tests, which the agent passes to the rank's next attempt."""
+    """To the agent: the progress of the resume tests, to be passed to the rank's next attempt."""
 
     plan: ResumeTestPlan | None = None
     running: ResumeTest | None = None  # If it is set, the agent restarts the ranks.
 
 
 class Attached(msgspec.Struct, frozen=True, tag=True):
-    """Message from the agent that gives a rank the snapshot files and checkpoint settings for ``reknit.State``."""
+    """From the agent: the snapshot files and checkpoint settings for ``reknit.State``."""
 
     generation: int  # The generation of this attempt.
     files: dict[str, str]  # The path of each snapshot file on this node, by name.
@@ -134,7 +135,7 @@ class Attached(msgspec.Struct, frozen=True, tag=True):
     snapshot_spares: tuple[tuple[str, str], ...] = ()  # See `WorldChanged`. A saver gets none.
 
     def with_history(self, history: History) -> Attached:
-        """Return this message with another history, and without the progress that its rollback has abandoned."""
+        """Return a copy with a new history, without the progress that its rollback abandons."""
         attached = msgspec.structs.replace(self, history=history)
         if history.rollback is None:
             return attached
@@ -149,73 +150,73 @@ class Attached(msgspec.Struct, frozen=True, tag=True):
 
 
 class HistoryDecided(msgspec.Struct, frozen=True, tag=True):
-    """Message with which rank 0 makes the agent publish that a rollback or a skip was applied or refused."""
+    """To the agent, from rank 0: publish that a rollback or a skip was applied or refused."""
 
     event: HistoryChanged | HistoryChangeRefused
 
 
 class EventLogReplaced(msgspec.Struct, frozen=True, tag=True):
-    """Message from the agent that gives a rank that uses ``reknit.State`` the new value of ``Attached.event_log``."""
+    """From the agent: the new value of ``Attached.event_log``."""
 
     event_log: str
 
 
 class ServerChanged(msgspec.Struct, frozen=True, tag=True):
-    """Message from the agent that tells a rank that uses ``reknit.State`` about a reduction server."""
+    """From the agent: a reduction server has joined or left."""
 
     event: ReductionServerJoined | ReductionServerLeft
 
 
 class ServersSelected(msgspec.Struct, frozen=True, tag=True):
-    """Message that asks the agent to publish which reduction servers the ranks use."""
+    """To the agent: publish which reduction servers the ranks use."""
 
     event: ReductionSelected
 
 
 class HoldFile(msgspec.Struct, frozen=True, tag=True):
-    """Message that asks the agent to keep the attached snapshot file open, so that it survives a restart."""
+    """To the agent: keep the attached snapshot file open, so that it survives a restart."""
 
     name: str
 
 
 class ReleaseFile(msgspec.Struct, frozen=True, tag=True):
-    """Message that tells the agent that a rank no longer needs a snapshot file."""
+    """To the agent: the rank no longer needs a snapshot file."""
 
     name: str
 
 
 class SaveRequested(msgspec.Struct, frozen=True, tag=True):
-    """Message from the agent that forwards a user's request for a checkpoint with at least ``step`` steps."""
+    """From the agent: a user has requested a checkpoint with at least ``step`` steps."""
 
     step: int
 
 
 class CheckpointEnded(msgspec.Struct, frozen=True, tag=True):
-    """Message that asks the agent to publish that a checkpoint was committed or has failed."""
+    """To the agent: publish that a checkpoint was committed or has failed."""
 
     event: CheckpointCommitted | CheckpointFailed
 
 
 class ReplicationChanged(msgspec.Struct, frozen=True, tag=True):
-    """Message that reports to the agent why a rank's snapshots do not reach another node, or that they do again."""
+    """To the agent: why the rank's snapshots do not reach another node, or None if they do."""
 
     error: str | None
 
 
 class ResultChanged(msgspec.Struct, frozen=True, tag=True):
-    """Message that reports to the agent whether the job would lack its final checkpoint if the rank exited now."""
+    """To the agent: why the job would lack its final checkpoint if the rank exited now, or None."""
 
     error: str | None
 
 
 class ResumeCompared(msgspec.Struct, frozen=True, tag=True):
-    """Message that asks the agent to publish whether the steps that were repeated after a restart were identical."""
+    """To the agent: publish whether the steps that were repeated after a restart were identical."""
 
     event: ResumeChecked
 
 
 class FaultFound(msgspec.Struct, frozen=True, tag=True):
-    """Message with which every rank reports the same numerical fault to its agent.
+    """To the agent: a numerical fault, which all ranks report identically.
 
     See ``NumericalFaultReported``.
     """
@@ -225,7 +226,7 @@ class FaultFound(msgspec.Struct, frozen=True, tag=True):
 
 
 class SizesRestricted(msgspec.Struct, frozen=True, tag=True):
-    """Message with which every rank reports the same usable world sizes.
+    """To the agent: the usable world sizes, which all ranks report identically.
 
     See ``UsableSizesReported``.
     """
@@ -236,43 +237,43 @@ class SizesRestricted(msgspec.Struct, frozen=True, tag=True):
 
 
 class ResizeDeferred(msgspec.Struct, frozen=True, tag=True):
-    """Message from the agent that states whether only temporary restrictions keep the job from being resized."""
+    """From the agent: whether only temporary restrictions keep the job from being resized."""
 
     is_deferred: bool
 
 
 class ResizeAllowed(msgspec.Struct, frozen=True, tag=True):
-    """Message with which rank 0 requests the planned restart for a deferred resize."""
+    """To the agent, from rank 0: restart the ranks for the deferred resize."""
 
 
 class SpikesChanged(msgspec.Struct, frozen=True, tag=True):
-    """Message with the spikes of the loss, which the agent publishes."""
+    """To the agent: publish the spikes of the loss."""
 
     event: LossSpikesChanged
 
 
 class MilestonePassed(msgspec.Struct, frozen=True, tag=True):
-    """Message that asks the agent to publish that a part of a start or restart is complete."""
+    """To the agent: publish that a part of a start or restart is complete."""
 
     event: MilestoneReached
 
 
 class Looping(msgspec.Struct, frozen=True, tag=True):
-    """Message that tells the agent whether a rank is inside ``state.loop()``, where it can save before stopping."""
+    """To the agent: whether the rank is in ``state.loop()``, where it can save before it stops."""
 
     looping: bool
-    # SIGTERM would end the rank at once, if `State` did not defer that signal.
+    # SIGTERM would end the rank immediately, if `State` did not defer that signal.
     replaces_sigterm: bool = False
     # The rank has left the loop with a deferred SIGTERM, which the agent sends again.
     sigterm_pending: bool = False
 
 
 class Terminating(msgspec.Struct, frozen=True, tag=True):
-    """Message from the agent that precedes a stop signal, which a rank inside ``state.loop()`` must not defer."""
+    """From the agent: a stop signal follows, which ``state.loop()`` must not defer."""
 
 
 class StopRequested(msgspec.Struct, frozen=True, tag=True):
-    """Message from the agent that asks a rank to save at a step boundary and then reply with ``ReadyToStop``."""
+    """From the agent: save at a step boundary, and then reply with ``ReadyToStop``."""
 
     leaving: bool  # This node leaves the job.
     deadline: float  # The monotonic time at which the rank is killed.
@@ -280,18 +281,18 @@ class StopRequested(msgspec.Struct, frozen=True, tag=True):
 
 
 class Peers(msgspec.Struct, frozen=True, tag=True):
-    """Message that reports to the agent where the nodes of an attempt serve their snapshot files."""
+    """To the agent: the addresses at which the nodes of an attempt serve their snapshot files."""
 
     generation: int
     addresses: dict[str, str]  # By node, including this one.
 
 
 class FinalSaveStarted(msgspec.Struct, frozen=True, tag=True):
-    """Message that notifies the agent that the ranks are saving for a stop or after a loop, so no saver is needed."""
+    """To the agent: the ranks are saving for a stop or after a loop, so no saver is needed."""
 
 
 class FinalSaveEnded(msgspec.Struct, frozen=True, tag=True):
-    """Message that follows ``FinalSaveStarted``."""
+    """To the agent: the save that ``FinalSaveStarted`` announced has ended."""
 
     # The latest snapshot in memory, if a checkpoint is at least as new.
     saved: tuple[int, int] | None
@@ -301,33 +302,62 @@ SaverStatus = Literal["running", "succeeded", "failed"]
 
 
 class SaverChanged(msgspec.Struct, frozen=True, tag=True):
-    """Message from the agent that notifies a rank that a saver has started or ended."""
+    """From the agent: a saver has started or ended."""
 
     status: SaverStatus
 
 
 class SaverEnded(msgspec.Struct, frozen=True, tag=True):
-    """The last message of a saver to its agent."""
+    """To the agent, from a saver: the result of the save."""
 
     problem: str | None  # None if the latest complete snapshot needs no further checkpoint.
 
 
 class ReadyToStop(msgspec.Struct, frozen=True, tag=True):
-    """Message that tells the agent that a rank has saved its state and is waiting for the stop signal."""
+    """To the agent: the rank has saved its state and is waiting for the stop signal."""
 
 
 class SignalSent(msgspec.Struct, frozen=True, tag=True):
-    """Message from the agent that tells a rank that its stop signal has been sent."""
+    """From the agent: the stop signal has been sent."""
 
 
 Message = (
-    Start | Connecting | Progress | FeatureDisabled | Raised
-    | Attach | Attached | HoldFile | ReleaseFile | CheckpointEnded | Looping | StopRequested | ReadyToStop | SignalSent
-    | ServerChanged | ServersSelected | ResumeCompared | ResumeTestProgress | Terminating | MilestonePassed
-    | EventLogReplaced | ResultChanged | SaveRequested | ReplicationChanged | FaultFound
-    | HistoryDecided | SpikesChanged | SizesRestricted | ResizeDeferred | ResizeAllowed
-    | Peers | FinalSaveStarted | FinalSaveEnded | SaverChanged | SaverEnded
-)  # fmt: skip
+    Start
+    | Connecting
+    | Progress
+    | FeatureDisabled
+    | Raised
+    | Attach
+    | Attached
+    | HoldFile
+    | ReleaseFile
+    | CheckpointEnded
+    | Looping
+    | StopRequested
+    | ReadyToStop
+    | SignalSent
+    | ServerChanged
+    | ServersSelected
+    | ResumeCompared
+    | ResumeTestProgress
+    | Terminating
+    | MilestonePassed
+    | EventLogReplaced
+    | ResultChanged
+    | SaveRequested
+    | ReplicationChanged
+    | FaultFound
+    | HistoryDecided
+    | SpikesChanged
+    | SizesRestricted
+    | ResizeDeferred
+    | ResizeAllowed
+    | Peers
+    | FinalSaveStarted
+    | FinalSaveEnded
+    | SaverChanged
+    | SaverEnded
+)
 
 # By process ID, because forked children must not use the channel.
 _to_agent: dict[int, socket.socket] = {}
@@ -345,24 +375,25 @@ signal.
 
 
 def set_agent(channel: socket.socket | None) -> None:
-    """Set the socket through which this rank communicates with its agent, or clear it with ``None``."""
+    """Set the socket to this rank's agent, or clear it with ``None``."""
     _to_agent.clear()
     if channel is not None:
         _to_agent[os.getpid()] = channel
 
 
 def to_agent() -> socket.socket | None:
-    """Return the socket to this rank's agent, or ``None`` if this process is not a rank in restart mode."""
+    """Return the socket to the agent, or ``None`` if this process is not a restart-mode rank."""
     return _to_agent.get(os.getpid())
 
 
 def attach(channel: socket.socket, step_counter: int) -> Attached:
-    """Tell the agent that this rank uses ``reknit.State``, pass it a step counter, and return its reply."""
+    """Register this rank's ``reknit.State`` and step counter, and return the agent's reply."""
     send(channel, Attach(), [step_counter])
-    while isinstance(reply := receive(channel)[0], Terminating):
-        pass
-    assert isinstance(reply, Attached)
-    return reply
+    while True:
+        reply, _ = receive(channel)
+        if not isinstance(reply, Terminating):
+            assert isinstance(reply, Attached)
+            return reply
 
 
 def pair() -> tuple[socket.socket, socket.socket]:
@@ -399,13 +430,11 @@ def receive(channel: socket.socket, *, wait: bool = True) -> tuple[Message, list
             false.
     """
     descriptors = array.array("i")
+    ancillary_bytes = socket.CMSG_LEN(_MAX_DESCRIPTORS * descriptors.itemsize)
+    flags = 0 if wait else socket.MSG_DONTWAIT
     try:
         # `socket.recv_fds` ignores its flags.
-        data, ancillary, _, _ = channel.recvmsg(
-            _MAX_MESSAGE_BYTES,
-            socket.CMSG_LEN(3 * descriptors.itemsize),
-            0 if wait else socket.MSG_DONTWAIT,
-        )
+        data, ancillary, _, _ = channel.recvmsg(_MAX_MESSAGE_BYTES, ancillary_bytes, flags)
     except ConnectionResetError:
         # The peer exited without reading our last message. The messages that it sent can still be
         # read.

@@ -20,7 +20,7 @@ from .script_misuse import warn_once
 
 
 def check_process_groups(device: torch.device | None) -> None:
-    """Raise ``DistBackendError`` if a collective has failed in any of the script's process groups."""
+    """Raise ``DistBackendError`` if a collective has failed in any process group."""
     try:
         for name, backend in torch_internals.accelerator_backends():
             check_backend(backend, device, f"process group {name}")
@@ -52,7 +52,7 @@ def check_backend(backend: Any, device: torch.device | None, name: str) -> None:
 
 
 def invalidates_results(error: str | None, *, watchdog_only_logs: bool) -> bool:
-    """Decide whether kernels may have run on incomplete data, given the name of a backend's ``ErrorType``."""
+    """Return whether kernels may have run on incomplete data, given a backend's ``ErrorType``."""
     if watchdog_only_logs:
         # After a timeout, the collective still succeeds when the late rank arrives.
         return error == "COMM_ERROR"

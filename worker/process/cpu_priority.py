@@ -16,10 +16,11 @@ import os
 import resource
 import threading
 from pathlib import Path
+from typing import NamedTuple
 
 import psutil
 
-BY = 10
+_DEFAULT_INCREMENT = 10
 """Niceness increment for background work, which then gets about a tenth of the normal CPU share."""
 WHILE_LOADING = 5
 """Niceness increment for the imports of a standby, which then gets about a third of the normal CPU
@@ -32,10 +33,18 @@ MAX_LOW_PRIORITY_SECONDS = 10.0
 are busy.
 """
 _CAP_SYS_NICE = 23
+_MIN_NICE = -20
 _MAX_NICE = 19
+_NICE_LIMIT_BASE = 20  # The lowest permitted niceness is this number minus RLIMIT_NICE.
 _AUTOGROUP = Path("/proc/self/autogroup")
 
-_change: tuple[int, int] | None = None  # The normal and the lowered niceness.
+
+class _Niceness(NamedTuple):
+    normal: int
+    lowered: int
+
+
+_change: _Niceness | None = None
 _timer: threading.Timer | None = None
 _lock = threading.Lock()
 
@@ -44,26 +53,32 @@ def lower_thread_priority() -> None:
     """Permanently lower the CPU priority of the calling thread."""
     thread = threading.get_native_id()
     with contextlib.suppress(OSError):
-        os.setpriority(os.PRIO_PROCESS, thread, _lowered(os.getpriority(os.PRIO_PROCESS, thread)))
+        nice = os.getpriority(os.PRIO_PROCESS, thread)
+        os.setpriority(os.PRIO_PROCESS, thread, _clamp(nice + _DEFAULT_INCREMENT))
 
 
 def can_restore_priority(nice: int) -> bool:
-    """Return whether this process is permitted to restore its niceness to `nice` after raising it."""
+    """Return whether this process may restore its niceness to `nice` after raising it."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NICE)
-    if soft == resource.RLIM_INFINITY or 20 - soft <= nice:
+    if soft == resource.RLIM_INFINITY or _NICE_LIMIT_BASE - soft <= nice:
         return True
     try:
         status = Path("/proc/self/status").read_text()
     except OSError:
         return False
-    capable = next(
-        (line.split()[1] for line in status.splitlines() if line.startswith("CapEff:")), "0"
-    )
-    return bool(int(capable, 16) >> _CAP_SYS_NICE & 1)
+    for line in status.splitlines():
+        name, _, value = line.partition(":")
+        if name == "CapEff":
+            return bool(int(value, 16) & (1 << _CAP_SYS_NICE))
+    return False
 
 
-def lower(by: int = BY, *, seconds: float | None = MAX_LOW_PRIORITY_SECONDS) -> bool:
-    """Lower the CPU priority of this process and its children, until :func:`restore` or for at most ``seconds``.
+def lower(
+    increment: int = _DEFAULT_INCREMENT, *, seconds: float | None = MAX_LOW_PRIORITY_SECONDS
+) -> bool:
+    """Lower the CPU priority of this process and its children.
+
+    The change lasts until :func:`restore` is called, or for at most ``seconds``.
 
     Does nothing and returns False if the process lacks the permission to restore its priority.
     """
@@ -72,8 +87,8 @@ def lower(by: int = BY, *, seconds: float | None = MAX_LOW_PRIORITY_SECONDS) -> 
     if not can_restore_priority(nice):
         return False
     with _lock:
-        _change = nice, min(_MAX_NICE, nice + by)
-        _set(*_change)
+        _change = _Niceness(normal=nice, lowered=_clamp(nice + increment))
+        _renice(old=_change.normal, new=_change.lowered)
         if seconds is not None:
             _timer = threading.Timer(seconds, restore)
             _timer.daemon = True
@@ -83,27 +98,28 @@ def lower(by: int = BY, *, seconds: float | None = MAX_LOW_PRIORITY_SECONDS) -> 
 
 def restore() -> None:
     """Restore the CPU priority of this process. Does nothing if the priority was not lowered."""
-    global _change
+    global _change  # noqa: PLW0603 - The niceness is process-wide state.
     with _lock:
-        change, _change = _change, None
+        change = _change
+        _change = None
         if _timer is not None:
             _timer.cancel()
     if change is not None:
-        _set(*reversed(change))
+        _renice(old=change.lowered, new=change.normal)
 
 
-def _lowered(nice: int) -> int:
-    return min(_MAX_NICE, nice + BY)
+def _clamp(nice: int) -> int:
+    return max(_MIN_NICE, min(_MAX_NICE, nice))
 
 
-def _shift_group(by: int) -> None:
-    """Adjust the niceness of the session's autogroup, which the kernel tracks separately from that of its threads."""
+def _shift_group(increment: int) -> None:
+    """Adjust the niceness of the session's autogroup, which is separate from its threads'."""
     with contextlib.suppress(OSError, ValueError, IndexError):
-        now = int(_AUTOGROUP.read_text().split()[-1])
-        _AUTOGROUP.write_text(str(max(-_MAX_NICE - 1, min(_MAX_NICE, now + by))))
+        nice = int(_AUTOGROUP.read_text().split()[-1])
+        _AUTOGROUP.write_text(str(_clamp(nice + increment)))
 
 
-def _set(old: int, new: int) -> None:
+def _renice(old: int, new: int) -> None:
     """Change the niceness from `old` to `new` for all threads of this process and its children."""
     _shift_group(new - old)
     processes = [psutil.Process()]
@@ -111,10 +127,12 @@ def _set(old: int, new: int) -> None:
         processes += processes[0].children(recursive=True)
     for process in processes:
         with contextlib.suppress(OSError):
-            threads = [int(p.name) for p in Path(f"/proc/{process.pid}/task").iterdir()]
-            for thread in threads:
-                with contextlib.suppress(OSError):
-                    # Skip threads whose priority was lowered permanently. They have a different
-                    # niceness.
-                    if os.getpriority(os.PRIO_PROCESS, thread) == old:
-                        os.setpriority(os.PRIO_PROCESS, thread, new)
+            for task in Path(f"/proc/{process.pid}/task").iterdir():
+                _renice_thread(int(task.name), old, new)
+
+
+def _renice_thread(thread: int, old: int, new: int) -> None:
+    with contextlib.suppress(OSError):
+        # A thread whose priority was lowered permanently has a different niceness.
+        if os.getpriority(os.PRIO_PROCESS, thread) == old:
+            os.setpriority(os.PRIO_PROCESS, thread, new)

@@ -42,15 +42,18 @@ class ActiveSession(Protocol):
         """Publish an event that reports an exception raised by the training script."""
 
     def drain(self, reason: str) -> None:
-        """Ask this worker to leave the job gracefully, after the current training step or leased shard."""
+        """Make this worker leave the job gracefully, after the current step or leased shard."""
 
 
 _current: ActiveSession | None = None
-_joined = _trained = _left = _asked_to_leave = False
+_joined = False
+_trained = False
+_left = False
+_asked_to_leave = False
 
 
 def require_ring_mode(call: str) -> None:
-    """Raise ``UsageError`` if ``reknit run`` started this process, or one of its ancestors, in restart mode."""
+    """Raise ``UsageError`` if this process or an ancestor was started in restart mode."""
     if os.environ.get(WORKER) and from_env(WORKER, WorkerContext).mode != "ring":
         raise UsageError(
             f"{call} needs ring mode; start the script with `reknit run --ring [FLAGS] "
@@ -71,7 +74,8 @@ def set_current(session: ActiveSession | None) -> None:
     """Set or clear the session of this process."""
     global _current, _joined  # noqa: PLW0603 - A process has one session.
     _current = session
-    _joined = _joined or session is not None
+    if session is not None:
+        _joined = True
 
 
 def has_joined() -> bool:
@@ -91,12 +95,12 @@ def mark_training_started() -> None:
 
 
 def has_left() -> bool:
-    """Return whether this worker has left the job gracefully, after which its script may run to the end."""
+    """Return whether this worker has left the job gracefully, so that its script may finish."""
     return _left
 
 
 def mark_left() -> None:
-    """Record that the session ended because the worker was asked to leave or the run was stopped."""
+    """Record that the session ended because the worker was drained or the run was stopped."""
     global _left  # noqa: PLW0603
     _left = True
 
@@ -108,7 +112,7 @@ def mark_asked_to_leave() -> None:
 
 
 def was_asked_to_leave() -> bool:
-    """Return whether this process received SIGTERM before it had a session, even if the script ignored it."""
+    """Return whether SIGTERM arrived before the session existed, even if the script ignored it."""
     return _asked_to_leave
 
 

@@ -55,5 +55,8 @@ def _hide_other_gpus(lease: int, torch: ModuleType) -> None:
     if count < 2 or torch.cuda.is_initialized():
         return
     visible = os.environ.get(_VISIBLE_GPUS)
-    gpus = visible.split(",")[:count] if visible else [str(index) for index in range(count)]
+    if visible:
+        gpus = visible.split(",")[:count]
+    else:
+        gpus = [str(index) for index in range(count)]
     os.environ[_VISIBLE_GPUS] = gpus[lease % len(gpus)].strip()

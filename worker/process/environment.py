@@ -1,11 +1,11 @@
-"""Configures the environment of a worker: its number of threads, and the inherited variables to remove."""
+"""Chooses a worker's number of threads, and the inherited environment variables to remove."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
-# ----------------------------------------------------------------------------------------------------- Intra-op threads
+# --- Intra-op threads ---
 
 
 @dataclass(frozen=True, slots=True)
@@ -13,11 +13,11 @@ class Threads:
     """A worker's number of intra-op threads, and an explanation of how it was chosen."""
 
     number: int
-    why: str
+    reason: str
 
 
 def choose_threads(requested: int, environ: Mapping[str, str]) -> Threads:
-    """Choose a worker's number of intra-op threads: the requested number, else OMP_NUM_THREADS, else 1.
+    """Choose the number of intra-op threads: the requested one, else OMP_NUM_THREADS, else 1.
 
     Gradients are only bitwise reproducible with the same thread count. The default must therefore
     not depend on the number of cores or workers.
@@ -35,10 +35,10 @@ def choose_threads(requested: int, environ: Mapping[str, str]) -> Threads:
     )
 
 
-# -------------------------------------------------- Rank variables of an outer launcher, such as torchrun, MPI or Slurm
+# --- Rank variables of an outer launcher, such as torchrun, MPI or Slurm ---
 
 
-_NAMES = frozenset(
+_RANK_VARIABLES = frozenset(
     {
         "RANK",
         "WORLD_SIZE",
@@ -54,8 +54,8 @@ _NAMES = frozenset(
         "MASTER_PORT",
     }
 )
-_PREFIXES = ("TORCHELASTIC_", "SLURM_", "PMI_", "PMIX_", "OMPI_COMM_", "MV2_COMM_")
-_KEPT = frozenset(
+_LAUNCHER_PREFIXES = ("TORCHELASTIC_", "SLURM_", "PMI_", "PMIX_", "OMPI_COMM_", "MV2_COMM_")
+_KEPT_VARIABLES = frozenset(
     {
         # These describe the job and its directories, not ranks.
         "SLURM_JOB_ID",
@@ -72,7 +72,11 @@ _KEPT = frozenset(
 
 
 def foreign_variables(names: Iterable[str]) -> tuple[str, ...]:
-    """Return, sorted, the variable names that belong to an outer launcher and must be hidden from workers."""
-    return tuple(
-        sorted(n for n in names if n in _NAMES or (n.startswith(_PREFIXES) and n not in _KEPT))
-    )
+    """Return the sorted names of an outer launcher's variables, which workers must not see."""
+    return tuple(sorted(name for name in names if _is_foreign(name)))
+
+
+def _is_foreign(name: str) -> bool:
+    if name in _KEPT_VARIABLES:
+        return False
+    return name in _RANK_VARIABLES or name.startswith(_LAUNCHER_PREFIXES)

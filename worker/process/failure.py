@@ -1,4 +1,4 @@
-"""Builds the failure report that a worker publishes when the training script raises an exception."""
+"""Builds the report that a worker publishes when the training script raises an exception."""
 
 from __future__ import annotations
 
@@ -28,22 +28,22 @@ class Interrupted(KeyboardInterrupt):
     """
 
 
-_NOT_THE_SCRIPT = (RefusedByJob, ControlPlaneUnreachable, StaleGeneration)
+_INFRASTRUCTURE_ERRORS = (RefusedByJob, ControlPlaneUnreachable, StaleGeneration)
 """Errors that are caused by the job or the network rather than by the user's script."""
 
 
 def is_script_error(error: BaseException) -> bool:
-    """Return whether an exception is a failure of the user's script, rather than an exit or an infrastructure error."""
-    return not isinstance(error, (SystemExit, Interrupted, *_NOT_THE_SCRIPT))
+    """Return whether an exception is the script's fault, not an exit or an infrastructure error."""
+    return not isinstance(error, (SystemExit, Interrupted, *_INFRASTRUCTURE_ERRORS))
 
 
 def is_communication_error(error: BaseException) -> bool:
-    """Return whether an exception comes from a collective that failed, typically because a peer has died."""
+    """Return whether a failed collective has raised an exception, typically because a peer died."""
     distributed_error = getattr(sys.modules.get("torch.distributed"), "DistError", ())
+    if isinstance(error, distributed_error):
+        return True
     # gloo has no exception type of its own. It raises a RuntimeError that names its source file.
-    return isinstance(error, distributed_error) or (
-        type(error) is RuntimeError and "gloo/transport/" in str(error)
-    )
+    return type(error) is RuntimeError and "gloo/transport/" in str(error)
 
 
 def failure(
@@ -73,6 +73,7 @@ def one_line(error: BaseException) -> str:
     """Return the type and the message of an exception, excluding its notes."""
     notes = getattr(error, "__notes__", ())  # Notes hold the hints that follow the message.
     lines = [without_cuda_advice(line).strip() for line in traceback.format_exception_only(error)]
-    return next(
-        (line for line in reversed(lines) if line and line not in notes), type(error).__name__
-    )
+    for line in reversed(lines):
+        if line and line not in notes:
+            return line
+    return type(error).__name__

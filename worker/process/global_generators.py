@@ -1,4 +1,4 @@
-"""Seeds and preserves the global random number generators of torch, its accelerator, NumPy and ``random``."""
+"""Seeds and preserves the global generators of torch, its accelerator, NumPy and ``random``."""
 
 from __future__ import annotations
 
@@ -25,35 +25,36 @@ def seed_all(seed: int) -> None:
 
 @contextmanager
 def preserve_rng() -> Iterator[None]:
-    """Restore the global RNG states of torch, its accelerator, NumPy and ``random`` when the context exits."""
+    """Restore the global RNG states of torch, its accelerator, NumPy and ``random`` on exit."""
     module = _accelerator_module()
+    device_states = []
     # Reading a state would initialize an accelerator that the script has not used.
-    is_readable = hasattr(module, "get_rng_state") and _is_initialized(module)
-    device_states = (
-        [module.get_rng_state(index) for index in range(module.device_count())]
-        if is_readable
-        else []
-    )
-    states = torch.get_rng_state(), np.random.get_state(), random.getstate()
+    if hasattr(module, "get_rng_state") and _is_initialized(module):
+        device_states = [module.get_rng_state(index) for index in range(module.device_count())]
+    torch_state = torch.get_rng_state()
+    numpy_state = np.random.get_state()
+    python_state = random.getstate()
     try:
         yield
     finally:
-        torch.set_rng_state(states[0])
-        np.random.set_state(states[1])
-        random.setstate(states[2])
+        torch.set_rng_state(torch_state)
+        np.random.set_state(numpy_state)
+        random.setstate(python_state)
         for index, state in enumerate(device_states):
             module.set_rng_state(state, index)
 
 
 def _accelerator_module() -> Any:
-    """Return the module of the accelerator, such as ``torch.cuda``, or None if the machine has no such device."""
+    """Return the accelerator's module, such as ``torch.cuda``, or None without such a device."""
     accelerator = torch.accelerator.current_accelerator()
     if accelerator is None:
         return None
     module = torch.get_device_module(accelerator)
     # An initialized accelerator may have a device that was not visible when the devices were
     # counted.
-    return module if _is_initialized(module) or _has_devices(module) else None
+    if _is_initialized(module) or _has_devices(module):
+        return module
+    return None
 
 
 def _is_initialized(module: Any) -> bool:

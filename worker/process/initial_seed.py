@@ -6,24 +6,26 @@ Importing this module does not import torch.
 from __future__ import annotations
 
 import hashlib
-import importlib
 import sys
 
 from reknit.config.child_process_env import WorkerContext
 
 
 def seed_generators(context: WorkerContext) -> None:
-    """Seed Python, NumPy and torch identically in all processes, if ``--seed`` or ``--ring`` is given.
+    """With ``--seed`` or ``--ring``, seed Python, NumPy and torch identically in all processes.
 
     Without a seed, a call such as ``random_split`` would give each ring worker different samples.
     """
     if context.seed >= 0:
         root = f"seed/{context.seed}"
     elif context.mode == "ring" and "torch" in sys.modules:
-        root = f"{context.job}/{context.first_run or context.run}"
+        run = context.first_run or context.run
+        root = f"{context.job}/{run}"
     else:
         return
-    seed = hashlib.sha256(root.encode()).digest()[:8]
-    importlib.import_module("reknit.worker.process.global_generators").seed_all(
-        int.from_bytes(seed) >> 1
-    )
+
+    from .global_generators import seed_all  # noqa: PLC0415 - It imports torch.
+
+    digest = hashlib.sha256(root.encode()).digest()
+    seed = int.from_bytes(digest[:8]) >> 1  # A nonnegative 64-bit integer.
+    seed_all(seed)

@@ -1,7 +1,7 @@
-"""A lock that a worker holds until it dies, so that the agent detects the death as early as possible.
+"""A lock that a worker holds until it dies, so that the agent detects the death early.
 
-    agent:  line = LivenessLock.make()   ── in the WorkerSpec, through the forkserver ──►   worker:  line.hold()
-            line.broken(seconds)        blocks without holding the GIL until the worker's main thread exits
+The agent creates the lock and passes it to the worker, which calls `hold`. A thread of the agent
+then blocks in `wait_for_release`, without holding the GIL, until the worker's main thread exits.
 
 The lock is a robust, process-shared pthread mutex in a shared memory page. When a process dies, the
 kernel first releases its robust locks. It then frees the memory (tens of milliseconds for hundreds
@@ -24,45 +24,48 @@ from typing import Any, Self
 from reknit._compat import stdlib_internals
 from reknit._utils import memfd
 
-_PAGE = mmap.PAGESIZE
-_HOLDER = 2048
+_PAGE_BYTES = mmap.PAGESIZE
+_HOLDER_OFFSET = 2048
 """Offset in the shared page at which the holder stores its PID. The mutex takes about 40 bytes."""
-_NOTE = _HOLDER + 8
-_STEP = _NOTE + 8
-_SHARED = _ROBUST = 1
-_PROOF_SECONDS = 1.0
-_own: list[LivenessLock] = []  # The liveness lock of this process, if it is a worker.
+_NOTE_OFFSET = _HOLDER_OFFSET + 8
+_STEP_OFFSET = _NOTE_OFFSET + 8
+_PTHREAD_PROCESS_SHARED = 1
+_PTHREAD_MUTEX_ROBUST = 1
+_SELF_TEST_SECONDS = 1.0
+_worker_lock: LivenessLock | None = None  # The lock of this process, if it is a worker.
 
 
 class LivenessLock:
-    """A cross-process lock that the kernel releases when its holder dies, which lets a waiter detect the death.
+    """A cross-process lock that the kernel releases when its holder dies.
 
     The agent creates the lock and passes it to the worker by pickling, which only works while a
     process is being spawned. Each process closes its own mapping of the shared page.
     """
 
     def __init__(self, fd: int) -> None:
-        self._fd = fd
+        self._fd: int | None = fd
         self._libc = ctypes.CDLL(None, use_errno=True)
         self._libc.mmap.restype = ctypes.c_void_p
         self._libc.mmap.argtypes = [
             ctypes.c_void_p,
             ctypes.c_size_t,
-            *[ctypes.c_int] * 3,
+            ctypes.c_int,
+            ctypes.c_int,
+            ctypes.c_int,
             ctypes.c_long,
         ]
         # Python's mmap would keep a duplicate descriptor and unmap the page on garbage collection.
         page = self._libc.mmap(
-            None, _PAGE, mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_SHARED, fd, 0
+            None, _PAGE_BYTES, mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_SHARED, fd, 0
         )
         if page in (None, ctypes.c_void_p(-1).value):
             number = ctypes.get_errno()
             raise OSError(number, f"mmap: {os.strerror(number)}")
         self._page: int = page
         self._mutex = ctypes.c_void_p(page)
-        self._holder = ctypes.c_int.from_address(page + _HOLDER)
-        self._note = ctypes.c_int64.from_address(page + _NOTE)
-        self._step = ctypes.c_int64.from_address(page + _STEP)
+        self._holder = ctypes.c_int.from_address(page + _HOLDER_OFFSET)
+        self._note = ctypes.c_int64.from_address(page + _NOTE_OFFSET)
+        self._step = ctypes.c_int64.from_address(page + _STEP_OFFSET)
         # One thread may close the page while another reads the note.
         self._mapped = threading.Lock()
 
@@ -74,33 +77,37 @@ class LivenessLock:
         """
         fd = memfd.create("reknit-lifeline")
         try:
-            os.ftruncate(fd, _PAGE)
-            line = cls(fd)
+            os.ftruncate(fd, _PAGE_BYTES)
+            lock = cls(fd)
         except OSError:
             os.close(fd)
             raise
         try:
-            line._initialize()
+            lock._initialize()
         except OSError:
-            line.sent()
-            line.close()
+            lock.sent()
+            lock.close()
             raise
-        return line
+        return lock
 
     def _initialize(self) -> None:
-        kind = ctypes.create_string_buffer(256)
-        _check(self._libc.pthread_mutexattr_init(kind), "pthread_mutexattr_init")
-        _check(
-            self._libc.pthread_mutexattr_setpshared(kind, _SHARED), "pthread_mutexattr_setpshared"
-        )
-        _check(self._libc.pthread_mutexattr_setrobust(kind, _ROBUST), "pthread_mutexattr_setrobust")
-        _check(self._libc.pthread_mutex_init(self._mutex, kind), "pthread_mutex_init")
-        self._libc.pthread_mutexattr_destroy(kind)
-        if any(ctypes.string_at(self._page + _HOLDER // 2, _PAGE - _HOLDER // 2)):
+        attributes = ctypes.create_string_buffer(256)
+        self._call("pthread_mutexattr_init", attributes)
+        self._call("pthread_mutexattr_setpshared", attributes, _PTHREAD_PROCESS_SHARED)
+        self._call("pthread_mutexattr_setrobust", attributes, _PTHREAD_MUTEX_ROBUST)
+        self._call("pthread_mutex_init", self._mutex, attributes)
+        self._libc.pthread_mutexattr_destroy(attributes)
+
+        max_mutex_bytes = _HOLDER_OFFSET // 2
+        rest_of_page = ctypes.string_at(self._page + max_mutex_bytes, _PAGE_BYTES - max_mutex_bytes)
+        if any(rest_of_page):
             raise OSError(errno.ENOTSUP, "the mutex of this C library is larger than supported")
 
+    def _call(self, function: str, *args: object) -> None:
+        _check(getattr(self._libc, function)(*args), function)
+
     def __reduce__(self) -> tuple[Callable[[Any], LivenessLock], tuple[Any]]:
-        return _unpickle, (stdlib_internals.picklable_fd(self._fd),)
+        return _unpickle, (stdlib_internals.picklable_fd(self.fileno()),)
 
     @property
     def holder(self) -> int:
@@ -133,8 +140,9 @@ class LivenessLock:
     def fileno(self) -> int:
         """Return the file descriptor of the lock's shared memory.
 
-        It is valid until `sent` is called.
+        It is valid until `close_descriptor` is called.
         """
+        assert self._fd is not None
         return self._fd
 
     def hold(self) -> None:
@@ -142,7 +150,7 @@ class LivenessLock:
 
         Call this from the main thread, whose exit means that the process is exiting.
         """
-        _check(self._libc.pthread_mutex_lock(self._mutex), "pthread_mutex_lock")
+        self._call("pthread_mutex_lock", self._mutex)
         self._holder.value = os.getpid()
 
     def broken(self, seconds: float) -> bool:
@@ -150,9 +158,9 @@ class LivenessLock:
 
         Returns False on timeout.
         """
-        until = time.time() + seconds  # pthread_mutex_timedlock only accepts wall-clock time.
-        at = (ctypes.c_long * 2)(int(until), int(until % 1 * 1e9))
-        code = int(self._libc.pthread_mutex_timedlock(self._mutex, at))
+        deadline = time.time() + seconds  # pthread_mutex_timedlock only accepts wall-clock time.
+        timespec = (ctypes.c_long * 2)(int(deadline), int(deadline % 1 * 1e9))
+        code = int(self._libc.pthread_mutex_timedlock(self._mutex, timespec))
         if code == errno.ETIMEDOUT:
             return False
         if code == errno.EOWNERDEAD:
@@ -167,9 +175,9 @@ class LivenessLock:
 
         The lock remains usable.
         """
-        if self._fd >= 0:
+        if self._fd is not None:
             os.close(self._fd)
-            self._fd = -1
+            self._fd = None
 
     def close(self) -> None:
         """Unmap the lock's shared memory.
@@ -180,41 +188,44 @@ class LivenessLock:
             with self._mapped:
                 self._note = ctypes.c_int64(self._note.value)
                 self._step = ctypes.c_int64(self._step.value)
-            self._libc.munmap(self._mutex, ctypes.c_size_t(_PAGE))
+            self._libc.munmap(self._mutex, ctypes.c_size_t(_PAGE_BYTES))
             self._page = 0
 
 
-def hold_as_worker(line: LivenessLock) -> None:
+def hold_as_worker(lock: LivenessLock) -> None:
     """Acquire the lock through which the agent detects this worker's death. May raise `OSError`."""
-    _own[:] = [line]
-    line.hold()
+    global _worker_lock  # noqa: PLW0603 - A process holds one lock.
+    _worker_lock = lock
+    lock.hold()
 
 
 def note_generation(generation: int) -> None:
-    """Store this worker's membership generation in shared memory, where the agent can read it if the worker dies."""
-    for line in _own:
-        line.note = generation
+    """Store this worker's membership generation, which the agent reads if the worker dies."""
+    if _worker_lock is not None:
+        _worker_lock.note = generation
 
 
 def note_step(step: int) -> None:
-    """Store the number of committed steps in shared memory, where the agent can read it without a broker."""
-    for line in _own:
-        line.step = step
+    """Store the number of committed steps, which the agent can read without a broker."""
+    if _worker_lock is not None:
+        _worker_lock.step = step
 
 
-def unsupported_reason() -> str:
-    """Return why robust mutexes cannot detect process deaths on this machine, or an empty string if they can."""
+def unsupported_reason() -> str | None:
+    """Return why robust mutexes cannot detect deaths on this machine, or None if they can."""
     try:
-        if not (os.confstr("CS_GNU_LIBC_VERSION") or "").startswith("glibc"):
+        version = os.confstr("CS_GNU_LIBC_VERSION")
+        if version is None or not version.startswith("glibc"):
             return "not the GNU C library"
-        line = LivenessLock.make()
-        line.sent()
-        ending = threading.Thread(target=line.hold, name="lifeline-proof")
-        ending.start()
-        ending.join()
-        if line.holder and line.broken(_PROOF_SECONDS):
-            line.close()
-            return ""
+
+        lock = LivenessLock.make()
+        lock.sent()
+        holder = threading.Thread(target=lock.hold, name="liveness-self-test")
+        holder.start()
+        holder.join()
+        if lock.holder and lock.broken(_SELF_TEST_SECONDS):
+            lock.close()
+            return None
     except (OSError, ValueError, AttributeError) as error:
         # AttributeError means that the C library lacks a function.
         return f"{type(error).__name__}: {error}"
@@ -222,10 +233,10 @@ def unsupported_reason() -> str:
     return "this kernel does not report the death of a robust lock's owner"
 
 
-def _unpickle(sent: Any) -> LivenessLock:
-    line = LivenessLock(sent.detach())
-    line.sent()
-    return line
+def _unpickle(descriptor: Any) -> LivenessLock:
+    lock = LivenessLock(descriptor.detach())
+    lock.sent()
+    return lock
 
 
 def _check(code: int, function: str) -> None:

@@ -10,7 +10,7 @@ import os
 import sys
 import time
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, SupportsFloat
+from typing import TYPE_CHECKING, Any, NamedTuple, SupportsFloat
 
 from reknit._utils.errors import UsageError
 from reknit.config.child_process_env import WORKER
@@ -42,7 +42,7 @@ def log(**metrics: SupportsFloat) -> None:
     :class:`State` in restart mode, a spike of ``loss`` raises the ``loss-spike`` alert and protects
     an earlier checkpoint.
 
-    In restart mode, logging the metric of ``--keep-best`` reads its value at once, and writes a
+    In restart mode, logging the metric of ``--keep-best`` reads its value immediately, and writes a
     checkpoint at the end of the current iteration of :meth:`State.loop`. If that iteration is a
     training step, all ranks must log it.
 
@@ -71,7 +71,7 @@ def log(**metrics: SupportsFloat) -> None:
 
 
 def log_scalars(values: Mapping[str, Any]) -> None:
-    """Report the numbers and scalar tensors among the values that a framework has logged, and ignore the others."""
+    """Report only the numbers and scalar tensors among the values that a framework has logged."""
     log(**{str(name): value for name, value in values.items() if _as_scalar(value) is not None})
 
 
@@ -87,20 +87,36 @@ def _describe(value: Any) -> str:
 def _as_scalar(value: Any) -> float | torch.Tensor | None:
     """Return a value as a float or, if it is on an accelerator, as a local tensor.
 
-    Return None if it is no scalar.
+    Return None if it is not a scalar.
     """
     if isinstance(value, float | int):
         return float(value)
-    if not isinstance(value, getattr(sys.modules.get("torch"), "Tensor", ())):
+    tensor_type: Any = getattr(sys.modules.get("torch"), "Tensor", ())
+    if not isinstance(value, tensor_type):
         return float(value) if isinstance(value, numbers.Real) else None
+
     distributed_type: Any = getattr(sys.modules.get("torch.distributed.tensor"), "DTensor", ())
     if isinstance(value, distributed_type):
         if not all(placement.is_replicate() for placement in value.placements):
             return None  # Reading it would need a collective.
         value = value.detach().to_local()
-    if value.numel() != 1 or value.is_complex() or value.is_meta:
+    is_real_scalar = value.numel() == 1 and not value.is_complex()
+    if not is_real_scalar or value.is_meta:
         return None
     return float(value.item()) if value.is_cpu else value
+
+
+def _read_now(value: float | torch.Tensor) -> float:
+    """Return a scalar's value, and wait for its device if necessary."""
+    if isinstance(value, float):
+        return value
+    return float(value.item())
+
+
+class _PendingCopy(NamedTuple):
+    tensor: torch.Tensor  # On the host. It is valid once `event` has completed.
+    event: torch.Event
+    step: int | None
 
 
 class Recorder:
@@ -108,7 +124,7 @@ class Recorder:
 
     Attributes:
         step: The number of steps that ``State`` has counted on the host, or None without it.
-        goal: The name of the metric of ``--keep-best``, or an empty string.
+        goal: The name of the metric of ``--keep-best``, if any.
         evaluation: The value of that metric, until ``State`` has saved or discarded it.
         on_loss: Receives each logged loss during a replay, for which ``reknit.log`` then waits.
         on_sampled_loss: Receives the step and the value of each loss that reaches the host.
@@ -116,45 +132,55 @@ class Recorder:
 
     def __init__(self) -> None:
         self.step: int | None = None
-        self.goal = ""
+        self.goal: str | None = None
         self.evaluation: float | None = None
         self.on_loss: Callable[[float], None] | None = None
         self.on_sampled_loss: Callable[[int, float], None] | None = None
         self._values: dict[str, LoggedValue] = {}
         self._taken: dict[str, LoggedValue] = {}
         self._next_copy_at: dict[str, float] = {}  # It has an entry for each accepted name.
-        self._copies: dict[str, tuple[torch.Tensor, torch.Event, int | None]] = {}
+        self._copies: dict[str, _PendingCopy] = {}
 
     def record(self, name: str, value: float | torch.Tensor) -> None:
         """Record a number, or start to copy a tensor from an accelerator if a copy is due."""
         if name == "loss" and self.on_loss is not None:
-            self.on_loss(value if isinstance(value, float) else float(value.item()))
+            self.on_loss(_read_now(value))
         if name == self.goal:
-            value = self.evaluation = value if isinstance(value, float) else float(value.item())
+            value = _read_now(value)
+            self.evaluation = value
+
         if name not in self._next_copy_at and not self._accept(name):
             return
         if isinstance(value, float):
             self._copies.pop(name, None)
             self._store(name, value, self.step)
-        elif (now := time.monotonic()) >= self._next_copy_at[name] and name not in self._copies:
-            self._next_copy_at[name] = now + _COPY_INTERVAL
-            if WORKER in os.environ:
-                copy = value.detach().to("cpu", non_blocking=True)
-                stream = current_stream(value.device)
-                self._copies[name] = copy, stream.record_event(), self.step
+        else:
+            self._start_copy_if_due(name, value)
+
+    def _start_copy_if_due(self, name: str, value: torch.Tensor) -> None:
+        now = time.monotonic()
+        if now < self._next_copy_at[name] or name in self._copies:
+            return
+        self._next_copy_at[name] = now + _COPY_INTERVAL
+        if WORKER in os.environ:
+            copy = value.detach().to("cpu", non_blocking=True)
+            event = current_stream(value.device).record_event()
+            self._copies[name] = _PendingCopy(copy, event, self.step)
 
     def poll(self) -> None:
-        """Record the values whose copies from an accelerator are complete, without waiting for the others."""
+        """Record the values whose copies from an accelerator are complete, without waiting."""
         if not self._copies:
             return
-        for name, (copy, event, step) in list(self._copies.items()):
-            if event.query():
+        for name, copy in list(self._copies.items()):
+            if copy.event.query():
                 self._copies.pop(name, None)
-                self._store(name, float(copy.item()), step)
+                self._store(name, float(copy.tensor.item()), copy.step)
 
     def _store(self, name: str, value: float, step: int | None) -> None:
         self._values[name] = LoggedValue(value, step)
-        if name == "loss" and step is not None and self.on_sampled_loss is not None:
+        if self.on_sampled_loss is None:
+            return
+        if name == "loss" and step is not None:
             self.on_sampled_loss(step, value)
 
     def latest(self) -> dict[str, LoggedValue]:
@@ -172,7 +198,8 @@ class Recorder:
         }
 
     def _accept(self, name: str) -> bool:
-        if not (0 < len(name) <= _MAX_NAME_LENGTH and name.isprintable()):
+        is_valid = 0 < len(name) <= _MAX_NAME_LENGTH and name.isprintable()
+        if not is_valid:
             reason = f"a name must have 1 to {_MAX_NAME_LENGTH} printable characters"
             warn_once(
                 "metric names", f"warning: reknit.log ignores the metric {name!r}, because {reason}"

@@ -23,7 +23,7 @@ def walk(
     descend: Callable[[Any], bool] = lambda _value: True,
     max_objects: int = _MAX_OBJECTS,
 ) -> Iterator[tuple[str, str, Any]]:
-    """Yield the root's name, the dotted path from the root, and the value of each reachable object, breadth first.
+    """Yield the root's name, the dotted path and the value of each object, breadth first.
 
     Args:
         roots: The objects to start from, by name.
@@ -39,36 +39,44 @@ def walk(
             continue
         seen.add(id(value))
         yield root, path, value
+        if depth >= max_depth:
+            continue
+
         children: list[tuple[str, Any]] = []
         with contextlib.suppress(Exception):  # A proxy, or a subclass of dict, may raise anything.
-            children = _children(value, depth) if depth < max_depth and descend(value) else []
-        todo += [
-            (root, f"{path}.{key}" if path else key, item, depth + 1) for key, item in children
-        ]
+            if descend(value):
+                children = _children(value, depth)
+        for key, child in children:
+            child_path = f"{path}.{key}" if path else key
+            todo.append((root, child_path, child, depth + 1))
 
 
 def _children(value: Any, depth: int) -> list[tuple[str, Any]]:
-    if isinstance(value, ModuleType) and depth:
+    if isinstance(value, ModuleType) and depth > 0:
         return []
     if isinstance(value, dict):
-        # The keys of an optimizer's state are parameters, and formatting a tensor takes
-        # milliseconds.
         entries = enumerate(itertools.islice(value.items(), _MAX_ITEMS))
-        return [
-            (str(key if isinstance(key, str | int | float) else number), item)
-            for number, (key, item) in entries
-        ]
+        return [(_key_name(key, position), item) for position, (key, item) in entries]
     if isinstance(value, list | tuple):
         return [(str(number), item) for number, item in enumerate(value[:_MAX_ITEMS])]
     if isinstance(value, functools.partial):
         return [("func", value.func), *_children(value.args, depth), *value.keywords.items()]
-    children = list((getattr(value, "__dict__", None) or {}).items())
     if isinstance(value, MethodType):
-        children = [("", value.__self__)]
-    elif isinstance(value, FunctionType) and value.__closure__:
+        return [("", value.__self__)]
+
+    attributes = getattr(value, "__dict__", None) or {}
+    children = list(attributes.items())
+    if isinstance(value, FunctionType) and value.__closure__:
         cells = zip(value.__code__.co_freevars, value.__closure__, strict=True)
         children += [(name, cell.cell_contents) for name, cell in cells if _has_value(cell)]
     return [(key, item) for key, item in children if not key.startswith("__")]
+
+
+def _key_name(key: Any, position: int) -> str:
+    if isinstance(key, str | int | float):
+        return str(key)
+    # The keys of an optimizer's state are parameters, and formatting a tensor takes milliseconds.
+    return str(position)
 
 
 def _has_value(cell: CellType) -> bool:

@@ -1,4 +1,4 @@
-"""Reports incorrect use of ring mode by a script: as an error early in a run, and as a one-time warning later.
+"""Reports a script's misuse of ring mode: as an error early in a run, and later as a warning.
 
 Failing early prevents a new run from training incorrectly. Warning later avoids aborting a run that
 has already trained for hours.
@@ -31,7 +31,7 @@ def warn_once(key: str, text: str) -> None:
 
 
 def refuse(step: int, key: str, text: str, *, hint: str) -> None:
-    """Raise `UnsupportedInRingMode` during the first steps of a run; after that, print a warning once."""
+    """Raise `UnsupportedInRingMode` during the first steps of a run, and later warn once."""
     if step < EARLY:
         raise UnsupportedInRingMode(text, hint=hint)
     warn_once(key, f"{text}; {hint}")

@@ -11,6 +11,7 @@ import importlib.util
 import io
 import multiprocessing
 import pkgutil
+import signal
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -49,7 +50,7 @@ def reseed() -> None:
 
 
 def run(script: str, args: Sequence[str], *, module: bool) -> BaseException | None:
-    """Run a script as ``__main__``, and return the exception that ended it, including ``SystemExit``.
+    """Run a script as ``__main__``, and return the exception or ``SystemExit`` that ended it.
 
     Unlike ``runpy``, this leaves the script's module in ``sys.modules``, where exit handlers and
     pickle expect it.
@@ -64,11 +65,14 @@ def run(script: str, args: Sequence[str], *, module: bool) -> BaseException | No
     # Later versions evaluate annotations lazily, and this entry would hide them.
     if sys.version_info < (3, 14):
         vars(main).update(__annotations__={})
-    sys.modules["__main__"] = sys.modules["__mp_main__"] = main
+    sys.modules["__main__"] = main
+    sys.modules["__mp_main__"] = main
     sys.argv = [script, *args]
+
+    load = _load_module if module else _load_path
     try:
         sys.path.insert(0, script_directory(script, module=module))
-        exec(_load_module(main, script) if module else _load_path(main, script), vars(main))  # noqa: S102
+        exec(load(main, script), vars(main))  # noqa: S102
     except BaseException as error:  # noqa: BLE001 - The caller reports it.
         frames = error.__traceback__
         while frames is not None and is_launcher_frame(frames.tb_frame):
@@ -82,7 +86,9 @@ def script_directory(script: str, *, module: bool) -> str:
     if module:
         return str(Path.cwd())
     path = Path(script).absolute()
-    return str(path if pkgutil.get_importer(str(path)) is not None else path.resolve().parent)
+    if pkgutil.get_importer(str(path)) is not None:  # A directory or a zip file.
+        return str(path)
+    return str(path.resolve().parent)
 
 
 def is_launcher_frame(frame: FrameType) -> bool:
@@ -94,14 +100,16 @@ def is_launcher_frame(frame: FrameType) -> bool:
 
 
 def report(error: BaseException | None) -> int:
-    """Print the exception that ended a script as the interpreter would, and return the exit code."""
+    """Print the exception that ended a script as Python would, and return the exit code."""
     if error is None:
         return 0
     if not isinstance(error, SystemExit):
         sys.excepthook(type(error), error, error.__traceback__)
-        return 130 if isinstance(error, KeyboardInterrupt) else 1
-    if error.code is None or isinstance(error.code, int):
-        return (error.code or 0) & 0xFF
+        return 128 + signal.SIGINT if isinstance(error, KeyboardInterrupt) else 1
+    if error.code is None:
+        return 0
+    if isinstance(error.code, int):
+        return error.code & 0xFF
     print(error.code, file=sys.stderr)  # noqa: T201
     return 1
 
@@ -114,7 +122,8 @@ def _load_path(main: ModuleType, script: str) -> CodeType:
         )
     vars(main).update(__file__=path, __cached__=None)
     if path.endswith(".pyc"):
-        main.__loader__ = loader = importlib.machinery.SourcelessFileLoader("__main__", path)
+        loader = importlib.machinery.SourcelessFileLoader("__main__", path)
+        main.__loader__ = loader
         code = loader.get_code("__main__")
         assert code is not None
         return code
@@ -133,14 +142,15 @@ def _load_module(main: ModuleType, name: str) -> CodeType:
 
 
 def _load_spec(
-    main: ModuleType, spec: importlib.machinery.ModuleSpec | None, missing: str
+    main: ModuleType, spec: importlib.machinery.ModuleSpec | None, error_message: str
 ) -> CodeType:
-    loader: Any = spec.loader if spec is not None else None
-    code: CodeType | None = (
-        loader.get_code(spec.name) if spec is not None and loader is not None else None
-    )
-    if spec is None or code is None:
-        raise SystemExit(f"{sys.executable}: {missing}")
+    if spec is None or spec.loader is None:
+        raise SystemExit(f"{sys.executable}: {error_message}")
+    loader: Any = spec.loader
+    code: CodeType | None = loader.get_code(spec.name)
+    if code is None:
+        raise SystemExit(f"{sys.executable}: {error_message}")
+
     vars(main).update(
         __file__=spec.origin,
         __cached__=spec.cached,

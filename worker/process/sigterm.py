@@ -22,8 +22,8 @@ from reknit._compat import stdlib_internals
 _leave: Callable[[], None] | None = None
 _script_handler: Any = None
 """The script's own SIGTERM handler, or None if it has not installed one."""
-_inside = False
-_pid = 0
+_is_handling = False
+_pid: int | None = None
 
 
 def install_handler(leave: Callable[[], None]) -> None:
@@ -31,7 +31,7 @@ def install_handler(leave: Callable[[], None]) -> None:
 
     Processes that the script forks do not inherit it.
     """
-    global _leave, _pid
+    global _leave, _pid  # noqa: PLW0603 - Signal handlers are process-wide.
     _leave = leave
     _pid = os.getpid()
     signal.signal(signal.SIGTERM, _handle)
@@ -45,24 +45,26 @@ def install_handler(leave: Callable[[], None]) -> None:
     def unblock() -> None:
         signal.pthread_sigmask(signal.SIG_SETMASK, forking.mask)
 
-    os.register_at_fork(before=block, after_in_parent=unblock, after_in_child=_forget)
+    os.register_at_fork(
+        before=block, after_in_parent=unblock, after_in_child=_restore_script_handler
+    )
     os.register_at_fork(after_in_child=unblock)
 
 
 def reinstall_handler() -> None:
-    """Reinstall reknit's SIGTERM handler if the script replaced it, and chain to the script's handler.
+    """Reinstall reknit's SIGTERM handler if the script has replaced it, and chain the two.
 
     Has no effect outside the main thread or without `reknit run`.
     """
     global _script_handler  # noqa: PLW0603 - Signal handlers are process-wide.
     if _leave is None or stdlib_internals.signal_handler(signal.SIGTERM) is _handle:
         return
-    now = signal.getsignal(signal.SIGTERM)
-    if now is None:  # Native code installed the handler, so it cannot be chained.
+    handler = signal.getsignal(signal.SIGTERM)
+    if handler is None:  # Native code installed the handler, so it cannot be chained.
         return
     with suppress(ValueError):
         signal.signal(signal.SIGTERM, _handle)
-        _script_handler = now
+        _script_handler = handler
 
 
 def has_script_handler() -> bool:
@@ -71,20 +73,23 @@ def has_script_handler() -> bool:
 
 
 def ignore_in_parent() -> None:
-    """Ignore SIGTERM in this process but not in its children, so that a forkserver survives a node-wide SIGTERM."""
-    own = os.getpid()
+    """Ignore SIGTERM in this process, but not in its children.
+
+    A forkserver thereby survives a SIGTERM that is sent to all processes of the node.
+    """
+    parent = os.getpid()
     signals = {signal.SIGTERM}
 
     def before() -> None:
-        if os.getpid() == own:  # Children inherit these fork hooks.
+        if os.getpid() == parent:  # Children inherit these fork hooks.
             signal.pthread_sigmask(signal.SIG_BLOCK, signals)
 
     def in_parent() -> None:
-        if os.getpid() == own:
+        if os.getpid() == parent:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, signals)
 
     def in_child() -> None:
-        if os.getppid() == own:
+        if os.getppid() == parent:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
             signal.pthread_sigmask(signal.SIG_UNBLOCK, signals)
 
@@ -93,27 +98,26 @@ def ignore_in_parent() -> None:
 
 
 def _handle(number: int, frame: FrameType | None) -> None:
-    global _inside  # noqa: PLW0603 - Signal handlers are process-wide.
-    if _inside or _leave is None:  # The script's handler has chained back to this one.
+    global _is_handling  # noqa: PLW0603 - Signal handlers are process-wide.
+    if _is_handling or _leave is None:  # The script's handler has chained back to this one.
         return
     if os.getpid() != _pid:  # The signal reached a forked child before its fork handlers had run.
-        _forget()
+        _restore_script_handler()
         signal.raise_signal(number)
         return
-    _inside = True
+    _is_handling = True
     try:
         _leave()
         if callable(_script_handler):
             _script_handler(number, frame)
     finally:
-        _inside = False
+        _is_handling = False
 
 
-def _forget() -> None:
+def _restore_script_handler() -> None:
     """Restore the script's SIGTERM behavior in a forked child, such as a DataLoader worker."""
     global _leave  # noqa: PLW0603 - Signal handlers are process-wide.
     _leave = None
     if signal.getsignal(signal.SIGTERM) is _handle:
-        signal.signal(
-            signal.SIGTERM, signal.SIG_DFL if _script_handler is None else _script_handler
-        )
+        handler = signal.SIG_DFL if _script_handler is None else _script_handler
+        signal.signal(signal.SIGTERM, handler)

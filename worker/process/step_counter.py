@@ -1,4 +1,4 @@
-"""A rank's completed steps and the time that it has spent saving, in memory that the rank shares with its agent.
+"""A rank's completed steps and its time spent saving, in memory that it shares with its agent.
 
 A rank that aborts or receives SIGKILL cannot report its last step, and a periodic report would be
 out of date. The agent therefore reads the counter itself, even after the rank has exited. Counting
@@ -20,7 +20,8 @@ from reknit._utils import memfd
 UNKNOWN = -1
 """The step of a counter until ``reknit.State`` has determined the step at which training starts."""
 
-_LAYOUT = struct.Struct("qdddqqqq")
+_LAYOUT = struct.Struct("qdddqqqq")  # One code for each field of `Reading`.
+_FIELD_BYTES = 8
 
 
 class Reading(NamedTuple):
@@ -52,16 +53,20 @@ class StepCounter:
         os.write(self.descriptor, _LAYOUT.pack(*Reading()))
         memory = memoryview(mmap.mmap(self.descriptor, _LAYOUT.size))
         # Each field is written with one aligned store. `pack_into` would first clear the memory.
-        self._step, self._seconds = memory[:8].cast("q"), memory[8:32].cast("d")
-        self._snapshot_step = memory[32:40].cast("q")
-        self._is_saving = memory[40:48].cast("q")
-        self._launched_step = memory[48:56].cast("q")
-        self._in_first_accumulation = memory[56:].cast("q")
+        self._step = _field(memory, "step").cast("q")
+        self._step_at = _field(memory, "step_at").cast("d")
+        self._saving_before = _field(memory, "saving_before").cast("d")
+        self._saving_after = _field(memory, "saving_after").cast("d")
+        self._snapshot_step = _field(memory, "snapshot_step").cast("q")
+        self._is_saving = _field(memory, "is_saving").cast("q")
+        self._launched_step = _field(memory, "launched_step").cast("q")
+        self._in_first_accumulation = _field(memory, "in_first_accumulation").cast("q")
 
     def store(self, step: int) -> None:
         """Record the number of completed steps, including those before the latest restart."""
-        seconds = self._seconds
-        seconds[0], seconds[1], seconds[2] = time.monotonic(), seconds[1] + seconds[2], 0.0
+        self._step_at[0] = time.monotonic()
+        self._saving_before[0] += self._saving_after[0]
+        self._saving_after[0] = 0.0
         self._step[0] = step
 
     def store_launched(self, step: int) -> None:
@@ -85,7 +90,12 @@ class StepCounter:
             yield
         finally:
             self._is_saving[0] = 0
-        self._seconds[2] += time.monotonic() - started_at
+        self._saving_after[0] += time.monotonic() - started_at
+
+
+def _field(memory: memoryview, name: str) -> memoryview:
+    offset = Reading._fields.index(name) * _FIELD_BYTES
+    return memory[offset : offset + _FIELD_BYTES]
 
 
 def read(descriptor: int | None) -> Reading:
@@ -93,8 +103,7 @@ def read(descriptor: int | None) -> Reading:
 
     The step is `UNKNOWN` if the rank has not sent a counter.
     """
-    return (
-        Reading()
-        if descriptor is None
-        else Reading(*_LAYOUT.unpack(os.pread(descriptor, _LAYOUT.size, 0)))
-    )
+    if descriptor is None:
+        return Reading()
+    data = os.pread(descriptor, _LAYOUT.size, 0)
+    return Reading(*_LAYOUT.unpack(data))

@@ -48,6 +48,7 @@ def report(source: str, usable: UsableSizes | None, *, world_size: int) -> None:
         # The agent kills this rank. An exception would let the script save a state that has not
         # been restored.
         threading.Event().wait()
+
     is_repeated = source in _reported and _reported[source] == usable
     if agent is not None and not is_repeated:
         _reported[source] = usable

@@ -61,7 +61,7 @@ def lasting_environment(
     max_restarts: int,
     inherited: Mapping[str, str],
 ) -> dict[str, str]:
-    """Return the variables of :func:`rank_environment` that stay the same in every attempt with the same ranks.
+    """Return the variables of :func:`rank_environment` that depend only on the layout of ranks.
 
     ``nodes`` has the node of each rank.
     """

@@ -22,7 +22,7 @@ _GROUPS_INTERVAL = 1.0
 
 
 class FlightRecorder:
-    """Reads torch's flight recorder once the script has a process group, and reports if that is impossible.
+    """Reads torch's flight recorder once a process group exists, and reports if that fails.
 
     Args:
         agent: The socket to the agent.
@@ -44,8 +44,10 @@ class FlightRecorder:
         return self._read(self._checked_counters) or []
 
     def count(self, counters: list[dict[str, Any]]) -> int | None:
-        """Return the number of collectives that have started, or None if the recorder has not seen any."""
-        return self._read(lambda: torch_internals.count_collectives(counters)) if counters else None
+        """Return the number of started collectives, or None if the recorder has not seen any."""
+        if not counters:
+            return None
+        return self._read(lambda: torch_internals.count_collectives(counters))
 
     def progress(self, counters: list[dict[str, Any]]) -> object:
         """Return a value that remains the same while the rank is stalled."""
@@ -62,9 +64,8 @@ class FlightRecorder:
     @property
     def shortest_timeout(self) -> float:
         """The seconds after which torch may end a wait of this rank."""
-        return min(
-            (timeout for group in self._groups for timeout in group.timeouts), default=math.inf
-        )
+        timeouts = [timeout for group in self._groups for timeout in group.timeouts]
+        return min(timeouts, default=math.inf)
 
     @property
     def sees_all_collectives(self) -> bool:
@@ -73,18 +74,18 @@ class FlightRecorder:
 
     def members(self, name: str) -> tuple[int, ...] | None:
         """Return the ranks of a process group, or None if it is unknown or has all ranks."""
-        world = next((group.ranks for group in self._groups if group.is_default), None)
-        return next(
-            (group.ranks for group in self._groups if group.name == name and group.ranks != world),
-            None,
-        )
+        all_ranks = next((group.ranks for group in self._groups if group.is_default), None)
+        for group in self._groups:
+            if group.name == name and group.ranks != all_ranks:
+                return group.ranks
+        return None
 
     def may_be_pending(self, counters: list[dict[str, Any]]) -> bool:
         """Return whether :meth:`pending`, which is much slower, may find a collective."""
         return bool(self._read(lambda: torch_internals.may_have_pending_collective(counters)))
 
     def running(self, counters: list[dict[str, Any]]) -> list[tuple[int, int, int]]:
-        """Return a value that identifies the incomplete collectives of each process group that has any."""
+        """Return a value that identifies the incomplete collectives of each process group."""
         return self._read(lambda: torch_internals.running_collectives(counters)) or []
 
     def _update_groups(self, now: float) -> None:
@@ -93,6 +94,7 @@ class FlightRecorder:
             return
         self._group_ids = ids
         self._groups_read_at = now
+
         reported = {backend for group in self._groups for backend in group.unobservable_backends}
         self._groups = torch_internals.process_group_settings()
         for group in self._groups:
@@ -138,15 +140,11 @@ class FlightRecorder:
 
 
 def fail(agent: socket.socket, reason: str) -> NoReturn:
-    """End this rank, and the job without a restart, because the user has asked for hang detection that cannot work."""
+    """End this rank and the job, because the requested hang detection cannot work."""
     summary = (
         "--stuck-after and --hang-alert-after need hang detection, which is unavailable "
         f"({reason}); remove the cause, or run without these options"
     )
-    agent_channel.send(
-        agent,
-        agent_channel.Raised(
-            RankError(summary=summary, traceback="", origin=HANG_DETECTION.name, fatal=True)
-        ),
-    )
+    error = RankError(summary=summary, traceback="", origin=HANG_DETECTION.name, fatal=True)
+    agent_channel.send(agent, agent_channel.Raised(error))
     os._exit(UsageError.exit_code)

@@ -39,10 +39,8 @@ async def find_cpus(mode: str) -> list[tuple[int, ...]]:
         with suppress(ProcessLookupError):
             process.kill()
     if process.returncode:
-        cause = (
-            err.decode(errors="replace").strip().rpartition("\n")[2]
-            or f"exit code {process.returncode}"
-        )
+        lines = err.decode(errors="replace").strip().splitlines()
+        cause = lines[-1] if lines else f"exit code {process.returncode}"
         raise UsageError(
             f"failed to apply --numa-binding {mode}: {cause}",
             hint="remove the cause, or the option",
@@ -58,12 +56,14 @@ def cpus_of(by_gpu: Sequence[tuple[int, ...]], local_rank: int) -> tuple[int, ..
     Raises:
         UsageError: If there is no such GPU.
     """
-    if by_gpu and local_rank >= len(by_gpu):
+    if not by_gpu:
+        return ()
+    if local_rank >= len(by_gpu):
         raise UsageError(
             f"--numa-binding found no GPU for local rank {local_rank}",
             hint="reduce --nproc-per-node, or make more devices visible",
         )
-    return by_gpu[local_rank] if by_gpu else ()
+    return by_gpu[local_rank]
 
 
 def _main(mode: str) -> None:
@@ -74,8 +74,9 @@ def _main(mode: str) -> None:
     ]
     if not by_gpu:
         sys.exit("no CUDA device is visible")
-    if [] in by_gpu:
-        sys.exit(f"this process may use none of the CPUs near GPU {by_gpu.index([])}")
+    for gpu, cpus in enumerate(by_gpu):
+        if not cpus:
+            sys.exit(f"this process may use none of the CPUs near GPU {gpu}")
     print(json.dumps(by_gpu))  # noqa: T201
 
 

@@ -1,8 +1,11 @@
-"""Routes the output of ranks according to ``--log-dir``, ``--redirects``, ``--tee`` and filters, as in torchrun.
+"""Routes the output of ranks like torchrun's ``--log-dir``, ``--redirects`` and ``--tee``.
 
 The log directory has torchrun's layout::
 
-    <log-dir>/<run id>_<random>/attempt_<restart count>/<local rank>/{stdout.log,stderr.log,error.json}
+    <log-dir>/<run id>_<random>/attempt_<restart count>/<local rank>/
+        stdout.log
+        stderr.log
+        error.json
 """
 
 from __future__ import annotations
@@ -20,6 +23,8 @@ from reknit.config.child_process_env import RankOptions
 
 STREAM_NAMES = {1: "stdout", 2: "stderr"}
 _PREFIX_TEMPLATE = "TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE"
+_DEFAULT_PREFIX = "[${role_name}${local_rank}]:"
+_ALL_RANKS = -1  # The key of the stream mask that applies to ranks without their own.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -33,22 +38,25 @@ class Route:
 def route(options: RankOptions, local_rank: int, stream: int) -> Route:
     """Return where a rank's stdout (``stream=1``) or stderr (``stream=2``) should be written."""
 
-    def selected(masks: Mapping[int, int]) -> bool:
-        return options.log_dir != os.devnull and bool(
-            masks.get(local_rank, masks.get(-1, 0)) & stream
-        )
+    def is_selected(masks: Mapping[int, int]) -> bool:
+        if options.log_dir == os.devnull:
+            return False
+        default = masks.get(_ALL_RANKS, 0)
+        return bool(masks.get(local_rank, default) & stream)
 
-    shown = not options.local_ranks_filter or local_rank in options.local_ranks_filter
-    tee = selected(options.tee)
-    redirected = selected(options.redirects)
-    return Route(file=tee or redirected, console=shown and (tee or not redirected))
+    is_shown = not options.local_ranks_filter or local_rank in options.local_ranks_filter
+    if is_selected(options.tee):
+        return Route(file=True, console=is_shown)
+    if is_selected(options.redirects):
+        return Route(file=True, console=False)
+    return Route(file=False, console=is_shown)
 
 
 def line_prefix(
     options: RankOptions, rank: int, local_rank: int, environ: Mapping[str, str]
 ) -> str:
     """Return the prefix of the lines that ``--tee`` shows."""
-    template = string.Template(environ.get(_PREFIX_TEMPLATE) or "[${role_name}${local_rank}]:")
+    template = string.Template(environ.get(_PREFIX_TEMPLATE) or _DEFAULT_PREFIX)
     return template.safe_substitute(role_name=options.role, rank=rank, local_rank=local_rank)
 
 
@@ -59,7 +67,7 @@ def create_log_directory(root: str, run_id: str) -> Path:
 
 
 class Writer:
-    """Writes the output of ranks to log files and the console in the background, and drops none of it."""
+    """Writes the output of ranks to files and the console in the background, without loss."""
 
     def __init__(self) -> None:
         self._console = BackgroundWriter("rank-console")
@@ -67,7 +75,7 @@ class Writer:
 
     @property
     def full(self) -> bool:
-        """Whether too much output is queued, in which case the caller should pause reading from the ranks."""
+        """Whether so much output is queued that the caller should pause reading from the ranks."""
         return self._console.full or self._files.full
 
     def write(self, destination: int | Path, data: bytes) -> None:
@@ -93,7 +101,8 @@ def _append(path: Path, data: bytes) -> None:
 def _write(destination: int, data: bytes) -> None:
     while data:
         try:
-            data = data[os.write(destination, data) :]
+            written = os.write(destination, data)
+            data = data[written:]
         except BlockingIOError:  # Another process that shares the console made it non-blocking.
             select.select([], [destination], [])
 
@@ -139,9 +148,17 @@ class RankStream:
         self._write(self._file, data)
         if self._console is None:
             return
+
         lines = (self._partial_line + data).splitlines(keepends=True)
-        self._partial_line = lines.pop() if data and not data.endswith((b"\n", b"\r")) else b""
+        self._partial_line = b""
+        if data and not data.endswith((b"\n", b"\r")):
+            self._partial_line = lines.pop()
         self._write(self._console, b"".join(self._prefix + line for line in lines))
-        if matches := [line for line in lines if any(text in line for text in self._filters)]:
+
+        matches = [line for line in lines if self._matches_filter(line)]
+        if matches:
             filtered = self._file.parent.with_name(f"filtered_{self._file.name}")
             self._write(filtered, b"".join(self._prefix + line for line in matches))
+
+    def _matches_filter(self, line: bytes) -> bool:
+        return any(text in line for text in self._filters)

@@ -46,7 +46,7 @@ def process_group_exists() -> bool:
 
 
 def _distributed(name: str) -> Any:
-    """Return a function of ``torch.distributed``, or ``None`` if the script has not imported it yet."""
+    """Return a function of ``torch.distributed``, if the script has imported that module."""
     return getattr(sys.modules.get("torch.distributed"), name, None)
 
 
@@ -109,7 +109,9 @@ class ProgressReporter:
             self._stopped = True
 
     def _run(self) -> None:
-        sleep, monotonic = time.sleep, time.monotonic  # The script may patch the module.
+        # The script may patch the `time` module.
+        sleep = time.sleep
+        monotonic = time.monotonic
         uniform = random.Random().uniform  # The global generator belongs to the script.
         sample_at = 0.0
         while True:
@@ -149,12 +151,13 @@ class ProgressReporter:
         frames = _script_frames(stdlib_internals.thread_stack(self._main_thread))
         initializing = _is_initializing(frames)
         initialized = process_group_exists()
-        if (initializing or initialized) and not self._is_connecting:
-            self._is_connecting = True
-            agent_channel.send(self._agent, agent_channel.Connecting())
+        if initializing or initialized:
+            self._report_connecting_once()
+
+        counters = []
         if initialized:
             self._recorder.update_groups(now)
-        counters = self._recorder.counters() if initialized else []
+            counters = self._recorder.counters()
         activity = initializing, initialized, self._recorder.progress(counters)
         active = activity != self._activity
         if active:
@@ -166,27 +169,40 @@ class ProgressReporter:
             self._call = call
             self._called_at = now
         stall = self._stall(now, initializing=initializing, initialized=initialized)
-        before = self._stack
+
+        previous_stack = self._stack
         self._stack = _format(frames)
         self._has_collectives = bool(counters)
         if counters:
             self._sampler.add_stack(now, self._stack, self._recorder.running(counters))
-        # The lookup is too slow for a healthy job. The agent sends a message before a stop signal.
-        is_still = not active and self._stack == before and agent_channel.has_message(self._agent)
-        blocked = is_still and (initializing or self._is_in_collective(counters))
-        if stall or blocked or self._reported.stall or now >= self._next_report_at:
+
+        is_still = not active and self._stack == previous_stack
+        blocked = is_still and self._is_blocked_while_stopping(counters, initializing=initializing)
+        if self._is_report_due(now, stall, blocked=blocked):
+            waits = self._sampler.waits if counters else None
             self._reported = agent_channel.Progress(
-                self._stack,
-                stall,
-                blocked,
+                stack=self._stack,
+                stall=stall,
+                blocked=blocked,
                 collective_count=self._recorder.count(counters),
                 metrics=metrics.recorder.latest(),
-                waits=self._sampler.waits if counters else None,
+                waits=waits,
                 short_stall=self._short_stall(now, counters, initializing=initializing),
             )
             self._next_report_at = now - now % _QUIET_REPORT_SECONDS + _QUIET_REPORT_SECONDS
             agent_channel.send(self._agent, self._reported)
         self._check_started_up(now, active=active and initialized)
+
+    def _report_connecting_once(self) -> None:
+        if not self._is_connecting:
+            self._is_connecting = True
+            agent_channel.send(self._agent, agent_channel.Connecting())
+
+    def _is_report_due(self, now: float, stall: Stall | None, *, blocked: bool) -> bool:
+        if stall is not None or blocked:
+            return True
+        has_stall_ended = self._reported.stall is not None
+        return has_stall_ended or now >= self._next_report_at
 
     def _stall(self, now: float, *, initializing: bool, initialized: bool) -> Stall | None:
         seconds = now - self._active_at
@@ -195,8 +211,10 @@ class ProgressReporter:
             return None
         if initializing:
             return Stall(seconds=seconds, collective="init_process_group", initializing=True)
-        if initialized and (pending := self._pending_collectives()):
-            return self._recorded_wait(seconds, pending)
+        if initialized:
+            pending = self._pending_collectives()
+            if pending:
+                return self._recorded_wait(seconds, pending)
         # Without the counters, a series of calls is indistinguishable from one call that does not
         # return.
         if self._call is not None and self._recorder.sees_all_collectives:
@@ -211,7 +229,7 @@ class ProgressReporter:
     def _short_stall(
         self, now: float, counters: list[dict[str, Any]], *, initializing: bool
     ) -> Stall | None:
-        """Describe a stall without the slow lookup, because another rank may have a shorter timeout than this one."""
+        """Describe a stall without the slow lookup, in case another rank has a shorter timeout."""
         seconds = now - self._active_at
         if seconds < _SHORT_STALL_SECONDS or not self._recorder.sees_all_collectives:
             return None
@@ -238,12 +256,19 @@ class ProgressReporter:
             open_ended=oldest.is_p2p,
         )
 
-    def _is_in_collective(self, counters: list[dict[str, Any]]) -> bool:
+    def _is_blocked_while_stopping(
+        self, counters: list[dict[str, Any]], *, initializing: bool
+    ) -> bool:
+        # The lookup is too slow for a healthy job. The agent sends a message before a stop signal.
+        if not agent_channel.has_message(self._agent):
+            return False
+        if initializing:
+            return True
         if self._call is not None and self._call.is_collective:
             return self._recorder.sees_all_collectives
-        return self._recorder.may_be_pending(counters) and any(
-            not c.is_p2p for c in self._pending_collectives()
-        )
+        if not self._recorder.may_be_pending(counters):
+            return False
+        return any(not operation.is_p2p for operation in self._pending_collectives())
 
     def _pending_collectives(self) -> list[torch_internals.PendingCollective]:
         if self._pending is None:  # The lookup is slow, so it is done once per stall.
@@ -259,17 +284,21 @@ class ProgressReporter:
             self._active_reports = 0
         elif active:
             self._active_reports += 1
-        seems_started = (
-            self._active_reports >= _ACTIVE_REPORTS or now - self._imported_at >= _QUIET_SECONDS
-        )
-        if seems_started and self._on_started_up():
+
+        is_training = self._active_reports >= _ACTIVE_REPORTS
+        is_quiet = now - self._imported_at >= _QUIET_SECONDS
+        if not is_training and not is_quiet:
+            return
+        if self._on_started_up():
             self._on_started_up = None
 
 
 def _script_frames(frames: list[tuple[FrameType, int]]) -> list[tuple[FrameType, int]]:
     """Return the frames of a stack that belong to the script, innermost first."""
-    launcher = (index for index, (frame, _) in enumerate(frames) if is_launcher_frame(frame))
-    return frames[: next(launcher, None)]
+    for index, (frame, _) in enumerate(frames):
+        if is_launcher_frame(frame):
+            return frames[:index]
+    return frames
 
 
 def _is_initializing(frames: list[tuple[FrameType, int]]) -> bool:

@@ -1,4 +1,4 @@
-"""The entry point of a rank process, which waits to be assigned a rank and then runs the script as torchrun would."""
+"""The entry point of a rank process, which waits for its rank and runs the script like torchrun."""
 
 from __future__ import annotations
 
@@ -39,11 +39,12 @@ from . import hang_detection
 from .progress_reporter import ProgressReporter
 
 _MAX_TRACEBACK_CHARACTERS = 16_000
+_MAX_SUMMARY_CHARACTERS = 500
 _THREAD_TIMEOUT = 1.0
 
 
 def main(
-    order: WorkerSpec,
+    spec: WorkerSpec,
     stdout: Connection,
     stderr: Connection,
     agent: socket.socket,
@@ -54,7 +55,7 @@ def main(
     """Wait for the agent's ``Start`` message, run the script, and exit with its exit code.
 
     Args:
-        order: The script and the context of the run.
+        spec: The script and the context of the run.
         stdout: Pipe to the agent for standard output.
         stderr: Pipe to the agent for standard error.
         agent: The channel to the agent.
@@ -65,11 +66,13 @@ def main(
     os.setsid()
     die_with_parent(os.getppid())
     _restore_default_signal_handlers()
-    os.environ[WORKER] = order.context
+    os.environ[WORKER] = spec.context
     context = from_env(WORKER, WorkerContext)
-    _set_title(order, context, "worker" if order.standby is None else "standby")
+    kind = "worker" if spec.standby is None else "standby"
+    _set_title(spec, context, kind)
     script_runner.become_main_process()
     script_runner.reseed()
+
     for connection in (agent, stdout, stderr, imports):
         if connection is not None:
             os.set_inheritable(connection.fileno(), False)
@@ -77,20 +80,44 @@ def main(
     os.dup2(stderr.fileno(), 2)
     _open_output_streams()
     torch_internals.enable_flight_recorder()
+
     fresh = _Interpreter(dict(os.environ), list(sys.path))
     expected: dict[str, str] = {}
-    is_bound = False
+    may_have_read_role = False
     inherited = recorder.loaded_shared_modules()
-    if imports is not None and order.standby is not None:
+    if imports is not None and spec.standby is not None:
         seed_generators(context)
-        argv = [order.script, *_arguments(order, int(order.standby.environment["LOCAL_RANK"]))]
-        directory = script_runner.script_directory(order.script, module=order.module)
-        activation, is_bound = stand_by(
-            order.standby, imports, argv=argv, script_directory=directory, until=agent
+        argv = [spec.script, *_arguments(spec, int(spec.standby.environment["LOCAL_RANK"]))]
+        directory = script_runner.script_directory(spec.script, module=spec.module)
+        activation, may_have_read_role = stand_by(
+            spec.standby, imports, argv=argv, script_directory=directory, until=agent
         )
-        os.environ[WORKER] = fresh.environment[WORKER] = activation.context
-        _set_title(order, context, "worker")
-        expected = dict(order.standby.environment)
+        os.environ[WORKER] = activation.context
+        fresh.environment[WORKER] = activation.context
+        _set_title(spec, context, "worker")
+        expected = dict(spec.standby.environment)
+
+    start = _wait_for_start(agent)
+    bound_cpus = () if spec.standby is None else spec.standby.cpus
+    if start.cpus and start.cpus != bound_cpus:
+        os.sched_setaffinity(0, start.cpus)
+    _create_log_directory(start.environment)
+
+    environment = {name: for_os(value) for name, value in start.environment.items()}
+    has_expected_role = expected.items() <= environment.items()
+    if may_have_read_role and not has_expected_role:
+        assert imports is not None
+        fresh.environment.update(environment)
+        _start_afresh(fresh, spec, start, agent, imports)
+    # An import may have changed one of the variables that a standby already had.
+    os.environ.update(environment.items() - expected.items())
+
+    recording = None if imports is None else _Recording(imports, inherited)
+    _start(spec, start, agent, recording, no_python=no_python)
+
+
+def _wait_for_start(agent: socket.socket) -> agent_channel.Start:
+    """Receive the agent's ``Start`` message, and adopt the standard streams that it carries."""
     try:
         start, descriptors = agent_channel.receive(agent)
         # The message can arrive before the signal that it announces.
@@ -102,29 +129,13 @@ def main(
         # No script has started, so a traceback would show only reknit's frames.
         os._exit(128 + signal.SIGINT)
     assert isinstance(start, agent_channel.Start)
+
     for number, descriptor in zip(start.streams, descriptors, strict=True):
         os.dup2(descriptor, number)
         os.close(descriptor)
-    sys.stdin = sys.__stdin__ = open(
-        0, encoding=sys.stdout.encoding, errors=sys.stdout.errors, closefd=False
-    )  # type: ignore[misc]  # noqa: SIM115
-    if start.cpus and (order.standby is None or order.standby.cpus != start.cpus):
-        os.sched_setaffinity(0, start.cpus)
-    environment = {name: for_os(value) for name, value in start.environment.items()}
-    _create_log_directory(start.environment)
-    if is_bound and not expected.items() <= environment.items():
-        assert imports is not None
-        fresh.environment.update(environment)
-        _start_afresh(fresh, order, start, agent, imports)
-    # An import may have changed one of the variables that a standby already had.
-    os.environ.update(environment.items() - expected.items())
-    _start(
-        order,
-        start,
-        agent,
-        None if imports is None else _Recording(imports, inherited),
-        no_python=no_python,
-    )
+    stdin = os.fdopen(0, encoding=sys.stdout.encoding, errors=sys.stdout.errors, closefd=False)
+    _set_standard_stream("stdin", stdin)
+    return start
 
 
 def _create_log_directory(environment: Mapping[str, str]) -> None:
@@ -140,7 +151,7 @@ def _create_log_directory(environment: Mapping[str, str]) -> None:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _Recording:
-    """Where the script's imports are reported, and the shared modules that this process has inherited."""
+    """Where the script's imports are reported, and which shared modules were inherited."""
 
     channel: socket.socket
     inherited: tuple[str, ...] = ()
@@ -156,24 +167,32 @@ class _Interpreter:
 
 def _start_afresh(
     fresh: _Interpreter,
-    order: WorkerSpec,
+    spec: WorkerSpec,
     start: agent_channel.Start,
     agent: socket.socket,
     imports: socket.socket,
 ) -> NoReturn:
-    """Replace a standby whose packages may have read another rank or world size with a new interpreter.
+    """Replace the interpreter of a standby whose packages may have read another rank or size.
 
     The process keeps its ID, which the job has already published.
     """
     with tempfile.TemporaryFile() as file:
-        script = order.worker, order.context, order.script, order.args, order.module, order.threads
+        handover = {
+            "spec": {
+                "worker": spec.worker,
+                "context": spec.context,
+                "script": spec.script,
+                "module": spec.module,
+                "threads": spec.threads,
+            },
+            "args": spec.args,
+            "start": msgspec.to_builtins(start),
+            "has_hash_seed": "PYTHONHASHSEED" in fresh.environment,
+        }
         # Unlike msgpack, JSON can hold arguments that are not valid UTF-8.
-        file.write(
-            json.dumps(
-                [script, msgspec.to_builtins(start), "PYTHONHASHSEED" in fresh.environment]
-            ).encode()
-        )
+        file.write(json.dumps(handover).encode())
         file.seek(0)
+
         descriptors = file.fileno(), agent.fileno(), imports.fileno()
         for descriptor in descriptors:
             os.set_inheritable(descriptor, True)
@@ -193,58 +212,56 @@ def continue_afresh(arguments: int, agent: int, imports: int) -> NoReturn:
     The arguments are descriptors.
     """
     with os.fdopen(arguments, "rb") as file:
-        (worker, context, script, args, module, threads), fields, has_hash_seed = json.load(file)
-    order = WorkerSpec(worker, context, script, tuple(args), module, threads)
-    start = msgspec.convert(fields, agent_channel.Start)
-    if not has_hash_seed:
+        handover = json.load(file)
+    spec = WorkerSpec(**handover["spec"], args=tuple(handover["args"]))
+    start = msgspec.convert(handover["start"], agent_channel.Start)
+    if not handover["has_hash_seed"]:
         del os.environ["PYTHONHASHSEED"]
+
     for descriptor in (agent, imports):
         os.set_inheritable(descriptor, False)
-    _set_title(order, from_env(WORKER, WorkerContext), "worker")
+    _set_title(spec, from_env(WORKER, WorkerContext), "worker")
     _open_output_streams()
     torch_internals.enable_flight_recorder()
-    _start(
-        order,
-        start,
-        socket.socket(fileno=agent),
-        _Recording(socket.socket(fileno=imports)),
-        no_python=False,
-    )
+    recording = _Recording(socket.socket(fileno=imports))
+    _start(spec, start, socket.socket(fileno=agent), recording, no_python=False)
 
 
 def _start(
-    order: WorkerSpec,
+    spec: WorkerSpec,
     start: agent_channel.Start,
     agent: socket.socket,
     imports: _Recording | None,
     *,
     no_python: bool,
 ) -> NoReturn:
-    args = _arguments(order, start.local_rank)
-    python_args = ["-u", *(["-m"] if order.module else []), order.script, *args]
+    args = _arguments(spec, start.local_rank)
+    flags = ["-u", "-m"] if spec.module else ["-u"]
+    python_args = [*flags, spec.script, *args]
     python = os.environ.get("PYTHON_EXEC")
-    if start.require_hang_detection and (no_python or python):
+    runs_other_program = no_python or bool(python)
+    if start.require_hang_detection and runs_other_program:
         hang_detection.fail(
             agent, "reknit cannot observe a program that --no-python or PYTHON_EXEC starts"
         )
     if no_python:
-        _execute([order.script, *args])
+        _execute([spec.script, *args])
     if python:
         _execute([python, *python_args])
     sys.orig_argv = [sys.executable, *python_args]
-    _run_script(order, args, start, agent, imports)
+    _run_script(spec, args, start, agent, imports)
 
 
-def _arguments(order: WorkerSpec, local_rank: int) -> list[str]:
-    return [argument.replace("${local_rank}", str(local_rank)) for argument in order.args]
+def _arguments(spec: WorkerSpec, local_rank: int) -> list[str]:
+    return [argument.replace("${local_rank}", str(local_rank)) for argument in spec.args]
 
 
-def _set_title(order: WorkerSpec, context: WorkerContext, kind: str) -> None:
-    process_title.set_title(f"reknit {kind} {context.job}/{order.worker} {Path(order.script).name}")
+def _set_title(spec: WorkerSpec, context: WorkerContext, kind: str) -> None:
+    process_title.set_title(f"reknit {kind} {context.job}/{spec.worker} {Path(spec.script).name}")
 
 
 def _run_script(
-    order: WorkerSpec,
+    spec: WorkerSpec,
     args: list[str],
     start: agent_channel.Start,
     agent: socket.socket,
@@ -255,14 +272,15 @@ def _run_script(
     flight_recorder = hang_detection.FlightRecorder(agent, required=start.require_hang_detection)
     reporter = ProgressReporter(agent, flight_recorder, start.stall_after, recorder.finish)
     agent_channel.set_agent(agent)
-    # A standby has done so before its imports, which may draw random numbers.
-    if order.standby is None:
+    # A standby was seeded before its imports, which may draw random numbers.
+    if spec.standby is None:
         seed_generators(from_env(WORKER, WorkerContext))
     if imports is not None:
-        directory = script_runner.script_directory(order.script, module=order.module)
+        directory = script_runner.script_directory(spec.script, module=spec.module)
         recorder.start(imports.channel, directory, imports.inherited)
+
     reporter.start()
-    error = script_runner.run(order.script, args, module=order.module)
+    error = script_runner.run(spec.script, args, module=spec.module)
     if os.getpid() == pid:  # A child that the script forked with os.fork() also returns here.
         reporter.stop()
         if error is not None and not isinstance(error, SystemExit):
@@ -273,6 +291,7 @@ def _run_script(
         error.__traceback__ = None
     code = script_runner.report(error)
     del error  # Its traceback keeps the script's objects alive, and they must be finalized.
+
     if os.getpid() == pid:
         while agent_channel.exit_handlers:
             agent_channel.exit_handlers.pop()(code)
@@ -294,33 +313,43 @@ def _wait_for_running_threads() -> None:
     deadline = time.monotonic() + _THREAD_TIMEOUT
     while time.monotonic() < deadline:
         time.sleep(0.001)
-        states = []
-        for task in Path("/proc/self/task").iterdir():
-            with suppress(OSError):  # The thread has exited.
-                states.append((task / "stat").read_bytes().rpartition(b")")[2].split()[0])
-        if states.count(b"R") <= 1:
+        if _count_running_threads() <= 1:
             return
 
 
+def _count_running_threads() -> int:
+    count = 0
+    for task in Path("/proc/self/task").iterdir():
+        with suppress(OSError):  # The thread has exited.
+            # The state follows the command name, which is in parentheses.
+            _, _, fields = (task / "stat").read_bytes().rpartition(b") ")
+            if fields.startswith(b"R"):
+                count += 1
+    return count
+
+
 def describe(error: BaseException) -> RankError:
-    """Return the description of an exception that the membership service needs to find the root cause."""
+    """Describe an exception, so that the membership service can find the root cause."""
     kind = type(error)
-    name = (
-        kind.__qualname__
-        if kind.__module__ in {"builtins", "__main__"}
-        else f"{kind.__module__}.{kind.__qualname__}"
-    )
-    message = (
-        traceback.format_exception_only(error)[0].partition(": ")[2].strip().partition("\n")[0]
-    )
-    frames = traceback.extract_tb(error.__traceback__)
+    name = kind.__qualname__
+    if kind.__module__ not in {"builtins", "__main__"}:
+        name = f"{kind.__module__}.{name}"
+
+    _, _, message = traceback.format_exception_only(error)[0].partition(": ")
+    first_line, _, _ = message.strip().partition("\n")
+    summary = name
+    if first_line:
+        summary += f": {first_line[:_MAX_SUMMARY_CHARACTERS]}"
+
+    origin = name
+    if frames := traceback.extract_tb(error.__traceback__):
+        origin += f" at {Path(frames[-1].filename).name}:{frames[-1].lineno}"
+
     quit_debugger = getattr(sys.modules.get("bdb"), "BdbQuit", ())
     return RankError(
-        summary=f"{name}: {message[:500]}" if message else name,
+        summary=summary,
         traceback="".join(traceback.format_exception(error))[-_MAX_TRACEBACK_CHARACTERS:],
-        origin=f"{name} at {Path(frames[-1].filename).name}:{frames[-1].lineno}"
-        if frames
-        else name,
+        origin=origin,
         communication=is_communication_error(error),
         fatal=isinstance(error, (UsageError, StateError, quit_debugger)),
     )
@@ -346,13 +375,17 @@ def _open_output_streams() -> None:
     stderr = io.TextIOWrapper(
         io.FileIO(2, "w", closefd=False), encoding, "backslashreplace", write_through=True
     )
-    for name, stream in (("stdout", stdout), ("stderr", stderr)):
-        setattr(sys, name, stream)
-        setattr(sys, f"__{name}__", stream)
+    _set_standard_stream("stdout", stdout)
+    _set_standard_stream("stderr", stderr)
+
+
+def _set_standard_stream(name: str, stream: io.TextIOWrapper) -> None:
+    setattr(sys, name, stream)
+    setattr(sys, f"__{name}__", stream)
 
 
 def _execute(command: list[str]) -> NoReturn:
-    # Python ignores them, and the program would inherit that.
+    # Python ignores these signals, and the program would inherit that.
     for number in (signal.SIGPIPE, signal.SIGXFSZ):
         signal.signal(number, signal.SIG_DFL)
     try:

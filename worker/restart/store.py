@@ -1,4 +1,4 @@
-"""The process that hosts the ``TCPStore`` for the ranks until their next restart, as torchrun's agent does.
+"""The process that hosts the ``TCPStore`` for one attempt, as torchrun's agent does.
 
 A separate process is used so that the agent does not have to import torch, and so that the store
 remains available if rank 0 exits. It shares the memory of the forkserver that has imported torch.

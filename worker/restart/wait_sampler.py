@@ -1,4 +1,4 @@
-"""Estimates from samples of a rank's collective counters how much of its time the rank spends in collectives.
+"""Estimates a rank's share of time in collectives from samples of its collective counters.
 
 The monitor compares these estimates to find stragglers. All durations come from the rank's own
 monotonic clock.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Hashable, Sequence
+from dataclasses import dataclass
 
 from reknit.events import Waits, WaitWindow
 from reknit.events.heartbeats import WAIT_WINDOW_SECONDS, WAIT_WINDOWS
@@ -20,8 +21,18 @@ MIN_PAUSE_SECONDS = 0.25  # The samples are too far apart to measure shorter gap
 _GAPS = 32  # The number of recent gaps from which the median is computed.
 
 
+@dataclass(slots=True)
+class _OpenWindow:
+    """The totals of the window that is being measured."""
+
+    seconds: float = 0.0
+    waiting_seconds: float = 0.0
+    paused_seconds: float = 0.0
+    is_active: bool = False  # Whether a collective has started or completed.
+
+
 class WaitSampler:
-    """Divides a rank's time into windows, and adds up the time in collectives and in pauses for each window.
+    """Divides a rank's time into windows, and sums the time in collectives and pauses in each.
 
     Attributes:
         waits: The latest windows, or ``None`` until there are enough of them.
@@ -38,9 +49,8 @@ class WaitSampler:
         self._running_since: dict[Hashable, float] = {}
         self._is_waiting = False
         self._gap = 0.0  # Seconds since the rank's latest collective completed.
-        self._counted_gap = 0.0  # The part of `_gap` that has been added to `_paused`.
-        self._seconds = self._waiting = self._paused = 0.0
-        self._active = False
+        self._counted_gap = 0.0  # The part of `_gap` that has been counted as a pause.
+        self._window = _OpenWindow()
 
     def add(self, now: float, counters: object, running: Sequence[Hashable]) -> None:
         """Record a sample. The sample stands for the time until the next sample.
@@ -52,20 +62,22 @@ class WaitSampler:
         """
         self._running_since = {key: self._running_since.get(key, now) for key in running}
         waiting = self._waits_for(running, now)
+        has_changed = counters != self._counters
         if self._sampled_at is not None:
             self._advance(now - self._sampled_at)
-            self._active |= counters != self._counters
-        if self._gap and (waiting or counters != self._counters):
-            self._gaps.append(self._gap)
-            self._gap = self._counted_gap = 0.0
+            if has_changed:
+                self._window.is_active = True
+        if waiting or has_changed:
+            self._end_gap()
+
         self._sampled_at = now
         self._counters = counters
         self._is_waiting = waiting
-        if self._seconds >= WAIT_WINDOW_SECONDS:
+        if self._window.seconds >= WAIT_WINDOW_SECONDS:
             self._close_window()
 
     def add_stack(self, now: float, stack: str, running: Sequence[Hashable]) -> None:
-        """Record a sample of the Python stack, unless the rank is in one of the `running` collectives."""
+        """Record a sample of the Python stack, unless the rank is in a `running` collective."""
         if not self._waits_for(running, now):
             self._stacks[-1][stack] += 1
 
@@ -75,31 +87,36 @@ class WaitSampler:
         return any(now - self._running_since.get(key, now) < WAIT_WINDOW_SECONDS for key in running)
 
     def _advance(self, seconds: float) -> None:
-        self._seconds += seconds
+        self._window.seconds += seconds
         if self._is_waiting:
-            self._waiting += seconds
+            self._window.waiting_seconds += seconds
             return
         self._gap += seconds
-        if (
-            self._gaps
-            and self._gap > MIN_PAUSE_SECONDS
-            and self._gap > PAUSE_FACTOR * self._median_gap()
-        ):
-            self._paused += self._gap - self._counted_gap
+        if self._is_paused():
+            self._window.paused_seconds += self._gap - self._counted_gap
             self._counted_gap = self._gap
 
-    def _median_gap(self) -> float:
-        return sorted(self._gaps)[len(self._gaps) // 2]
+    def _is_paused(self) -> bool:
+        if not self._gaps or self._gap <= MIN_PAUSE_SECONDS:
+            return False
+        median_gap = sorted(self._gaps)[len(self._gaps) // 2]
+        return self._gap > PAUSE_FACTOR * median_gap
+
+    def _end_gap(self) -> None:
+        if self._gap:
+            self._gaps.append(self._gap)
+        self._gap = 0.0
+        self._counted_gap = 0.0
 
     def _close_window(self) -> None:
-        self._windows.append(
-            WaitWindow(self._waiting / self._seconds, self._paused / self._seconds, self._active)
-        )
+        window = self._window
+        waiting_share = window.waiting_seconds / window.seconds
+        paused_share = window.paused_seconds / window.seconds
+        self._windows.append(WaitWindow(waiting_share, paused_share, window.is_active))
         if len(self._windows) == WAIT_WINDOWS:
-            stacks = sum(self._stacks, Counter[str]())
-            self.waits = Waits(
-                tuple(self._windows), max(stacks, key=stacks.__getitem__, default="")
-            )
+            counts = sum(self._stacks, Counter[str]())
+            most_common_stack = max(counts, key=lambda stack: counts[stack], default="")
+            self.waits = Waits(tuple(self._windows), most_common_stack)
+
         self._stacks.append(Counter())
-        self._seconds = self._waiting = self._paused = 0.0
-        self._active = False
+        self._window = _OpenWindow()

@@ -10,28 +10,32 @@ A broker restart takes less time.
 
 
 class OutageReporter:
-    """Produces console messages when the connection to the broker is lost and when it is restored."""
+    """Produces console messages when the broker connection is lost and when it is restored."""
 
     def __init__(self) -> None:
-        self._lost: float | None = None
+        self._lost_at: float | None = None
         self._reported = False
 
-    def poll(self, connected: bool, now: float) -> str:
-        """Record whether the broker is connected, and return a console message about an outage, or an empty string."""
+    def poll(self, connected: bool, now: float) -> str | None:
+        """Record whether the broker is connected, and return a console message if one is due."""
         if connected:
-            message = (
-                f"the broker is back after {now - (self._lost or now):.0f} s"
-                if self._reported
-                else ""
-            )
-            self._lost = None
-            self._reported = False
-            return message
-        self._lost = now if self._lost is None else self._lost
-        if self._reported or now - self._lost < REPORT_AFTER:
-            return ""
+            return self._on_connected(now)
+
+        if self._lost_at is None:
+            self._lost_at = now
+        if self._reported or now - self._lost_at < REPORT_AFTER:
+            return None
         self._reported = True
         return (
             "no connection to the broker: training and checkpoints continue, but after the loss "
             "of a node (or, in restart mode, of a rank) this node waits until the broker is back"
         )
+
+    def _on_connected(self, now: float) -> str | None:
+        message = None
+        if self._reported:
+            assert self._lost_at is not None
+            message = f"the broker is back after {now - self._lost_at:.0f} s"
+        self._lost_at = None
+        self._reported = False
+        return message

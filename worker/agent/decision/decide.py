@@ -34,7 +34,7 @@ from reknit.events import (
 
 from . import exits, health, membership, ranks, registration, resize, saving, shutdown
 from .devices import lease_device
-from .frozen_process import update_stall
+from .frozen_process import StallState, StuckReport, update_stall
 from .state import (
     Action,
     Blocked,
@@ -88,7 +88,7 @@ def decide(state: State, trigger: Input) -> Decision:
         shutdown.exit_if_idle,
     ):
         if decision.state.mode != "ended":
-            decision = rule(decision.state, trigger.now).onto(decision.do)
+            decision = decision.chain(rule, trigger.now)
     return decision
 
 
@@ -134,16 +134,16 @@ def _dispatch(state: State, trigger: Input) -> Decision:  # noqa: C901, PLR0912 
         case Registered():
             decision = registration.on_registered(state, trigger)
         case StartupCompleted():
-            decision = Decision(
-                replace(state, mode="running") if state.mode == "starting" else state
-            )
+            if state.mode == "starting":
+                state = replace(state, mode="running")
+            decision = Decision(state)
     return decision
 
 
 def _on_event(state: State, trigger: EventReceived) -> Decision:  # noqa: PLR0911 - One return per event type.
     match trigger.event:
-        case JobSubmitted(run=run):
-            return Decision(replace(state, submitted=state.submitted or run == state.run))
+        case JobSubmitted(run=state.run):
+            return Decision(replace(state, submitted=True))
         case JobFinished(run=state.run) as event if state.mode != "failing":
             return shutdown.finish(state, event, trigger.now)
         case WorldChanged(mode="restart") as event:
@@ -170,7 +170,7 @@ def _on_event_since_joining(state: State, event: Event, now: float) -> Decision:
         case JobScaled():
             # Apply the next target even if it is unchanged, so that workers drained since then are
             # replaced.
-            return Decision(replace(state, target=membership.UNKNOWN_TARGET))
+            return Decision(replace(state, target=None))
         case WorkerRegistered():
             return membership.on_registered(state, event)
         case WorkerLeasing():
@@ -187,13 +187,16 @@ def _on_event_since_joining(state: State, event: Event, now: float) -> Decision:
             return ranks.replace_idle_processes(state, now)
         case WorkerFailed() | WorkerFinished() | WorkerLeaving() if state.training_mode == "ring":
             return _on_worker_event(state, event)
-        case AgentJoined(node=state.node, run=state.run, host=host, pid=pid) if (host, pid) != (
-            state.host,
-            state.pid,
-        ):
-            why = f"another agent (pid {pid} on {host}) has taken the name {state.node}"
-            return shutdown.leave_immediately(replace(state, root=why), now, why, 1)
+        case AgentJoined(node=state.node, run=state.run):
+            return _leave_if_superseded(state, event, now)
     return Decision(state)
+
+
+def _leave_if_superseded(state: State, event: AgentJoined, now: float) -> Decision:
+    if event.host == state.host and event.pid == state.pid:
+        return Decision(state)
+    reason = f"another agent (pid {event.pid} on {event.host}) has taken the name {state.node}"
+    return shutdown.leave_immediately(replace(state, root_cause=reason), now, reason, code=1)
 
 
 def _on_worker_event(
@@ -213,36 +216,35 @@ def _on_worker_event(
 
 
 def _stop(state: State, request: JobStopRequested, now: float) -> Decision:
-    why = "the run was stopped" + (f": {request.reason}" if request.reason else "")
+    reason = "the run was stopped"
+    if request.reason:
+        reason += f": {request.reason}"
     if request.missing_nodes:
         state = replace(state, code=MISSING_NODES_EXIT_CODE)
     if request.at_once:
-        return shutdown.leave_immediately(saving.discard(state), now, why, state.code)
-    return (
-        Decision(state)
-        if state.mode in {"draining", "failing"}
-        else shutdown.leave(state, now, why)
-    )
+        return shutdown.leave_immediately(saving.discard(state), now, reason, state.code)
+    return shutdown.leave(state, now, reason)
 
 
-def _drain(state: State, target: str, reason: str, now: float, *, replaced: bool) -> Decision:
-    why = "drained" + (f": {reason}" if reason else "")
-    if target == state.node and state.mode == "draining":
-        # The signal arrived before the drain request that explains it.
-        return Decision(replace(state, why=why) if state.why == _SIGNAL_REASON else state)
+def _drain(state: State, target: str, detail: str, now: float, *, replaced: bool) -> Decision:
+    reason = f"drained: {detail}" if detail else "drained"
     if target == state.node:
-        return Decision(state) if state.mode == "failing" else shutdown.leave(state, now, why)
+        if state.mode == "draining" and state.exit_reason == _SIGNAL_REASON:
+            # The signal arrived before the drain request that explains it.
+            return Decision(replace(state, exit_reason=reason))
+        return shutdown.leave(state, now, reason)
+
     record = state.record(target)
     if record is None:
         return Decision(state)
-    if replaced and state.training_mode != "ring":
-        return ranks.restart(state, now, f"replacement of {target} was requested")
     if replaced:
-        return membership.start_replacement(state, record, now, reason or "on request")
+        if state.training_mode == "ring":
+            return membership.start_replacement(state, record, now, detail or "on request")
+        return ranks.restart(state, now, f"replacement of {target} was requested")
+
     record = replace(record, wanted=False)
-    return shutdown.request_exit(state.with_record(record), record, now, state.grace, why).onto(
-        (Report(f"{target} is leaving: {why}"),)
-    )
+    decision = shutdown.request_exit(state.with_record(record), record, now, state.grace, reason)
+    return decision.preceded_by(Report(f"{target} is leaving: {reason}"))
 
 
 def _on_signal(state: State, trigger: Signaled) -> Decision:
@@ -257,18 +259,15 @@ def _on_signal(state: State, trigger: Signaled) -> Decision:
         return shutdown.leave_immediately(
             state, trigger.now, f"received {name} a second time", 128 + trigger.number
         )
-    return (
-        Decision(state)
-        if state.mode in {"draining", "failing"}
-        else shutdown.leave(state, trigger.now, _SIGNAL_REASON)
-    )
+    return shutdown.leave(state, trigger.now, _SIGNAL_REASON)
 
 
 def _on_forked(state: State, trigger: Forked) -> Decision:
     record = state.record(trigger.worker)
     if record is None:
         return Decision(state)
-    stop_reason = record.why
+
+    stop_reason = record.stop_reason or state.exit_reason
     record = replace(
         record,
         dying=False,
@@ -277,21 +276,18 @@ def _on_forked(state: State, trigger: Forked) -> Decision:
         pid=trigger.pid,
         forked_at=trigger.now,
         attempt=record.attempt + 1,
-        error="",
-        why="",
-        result="",
+        error=None,
+        stop_reason=None,
+        result=None,
         address=trigger.address,
-        rank=-1,
+        rank=None,
     )
-    first = (registration.started(state, record),)
-    state = state.with_record(record)
+    decision = Decision(state.with_record(record)).then(registration.started(state, record))
     if state.skip_grace:
-        return shutdown.kill(state, record, trigger.now, state.why).onto(first)
-    if state.mode != "running" or not record.wanted:
-        return shutdown.request_exit(
-            state, record, trigger.now, state.grace, stop_reason or state.why
-        ).onto(first)
-    return Decision(state, first)
+        return decision.chain(shutdown.kill, record, trigger.now, state.exit_reason)
+    if not state.should_run(record):
+        return decision.chain(shutdown.request_exit, record, trigger.now, state.grace, stop_reason)
+    return decision
 
 
 def _on_tick(state: State, trigger: Ticked) -> Decision:
@@ -302,32 +298,28 @@ def _on_tick(state: State, trigger: Ticked) -> Decision:
             continue
         stall, notice = update_stall(record.stall, sample, trigger.now)
         if stall != record.stall:
-            decision = Decision(
-                decision.state.with_record(replace(record, stall=stall)), decision.do
-            )
+            decision = decision.with_record(replace(record, stall=stall))
         if notice is not None:
-            decision = decision.then(
-                *_report_stuck(state.node, record, notice.state, notice.seconds, trigger.now)
-            )
-    for rule in (membership.replace_evicted, shutdown.enforce_deadlines):
-        decision = rule(decision.state, trigger.now).onto(decision.do)
-    return shutdown.leave_if_stalled(decision.state, trigger).onto(decision.do)
+            decision = decision.then(*_report_stuck(state.node, record, notice, trigger.now))
+
+    decision = decision.chain(membership.replace_evicted, trigger.now)
+    decision = decision.chain(shutdown.enforce_deadlines, trigger.now)
+    return decision.chain(shutdown.leave_if_stalled, trigger)
 
 
 def _report_stuck(
-    node: str, record: WorkerRecord, state: str, seconds: float, now: float
+    node: str, record: WorkerRecord, notice: StuckReport, now: float
 ) -> tuple[Action, ...]:
     event = WorkerStuck(
         worker=record.worker,
         incarnation=record.incarnation,
         node=node,
-        state=state,
-        seconds=seconds,
+        state=notice.state,
+        seconds=notice.seconds,
     )
-    ident = f"stuck/{record.worker}/{record.incarnation}/{state[0]}/{int(now * 1000)}"
-    return Post(event, ident), Report(
-        f"{record.worker} (pid {record.pid}): {state}, {seconds:.1f} s"
-    )
+    message_id = f"stuck/{record.worker}/{record.incarnation}/{notice.state[0]}/{int(now * 1000)}"
+    message = Report(f"{record.worker} (pid {record.pid}): {notice.state}, {notice.seconds:.1f} s")
+    return Post(event, message_id), message
 
 
 def _fork_due(state: State, now: float) -> Decision:
@@ -342,8 +334,8 @@ def _fork_due(state: State, now: float) -> Decision:
                 phase="forking",
                 device=device,
                 respawn=False,
-                why="",
-                stall=type(record.stall)(),
+                stop_reason=None,
+                stall=StallState(),
             )
             fork = Fork(
                 record.worker,
@@ -352,5 +344,5 @@ def _fork_due(state: State, now: float) -> Decision:
                 device,
                 low_priority=state.training,
             )
-            decision = Decision(decision.state.with_record(forking), (*decision.do, fork))
+            decision = decision.with_record(forking).then(fork)
     return decision

@@ -13,7 +13,7 @@ from .state import WorkerRecord
 
 
 def lease_device(records: Iterable[WorkerRecord], worker: str) -> int:
-    """Return the device index for a new process of `worker`: the lowest one that no live process holds.
+    """Return the lowest device index that no live process holds, for a new process of `worker`.
 
     A successor shares the index of the running worker that it replaces. With one worker per device,
     a free index would put the successor on another worker's device for the rest of the run, and

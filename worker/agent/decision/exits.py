@@ -1,4 +1,4 @@
-"""Decides what the agent publishes when a ring worker exits, and whether and when it restarts the worker.
+"""Decides what the agent publishes when a ring worker exits, and when it restarts the worker.
 
 The membership service enforces the job-wide restart limit.
 """
@@ -13,16 +13,18 @@ from reknit._utils.errors import EXTERNAL_EXIT_CODES
 from reknit.events import WorkerDying, WorkerExited
 from reknit.job.status.exit_status import describe_exit_code, signal_name
 
-from .state import Action, Decision, Dying, Exited, ForkFailed, Post, Report, State, WorkerRecord
+from .state import Decision, Dying, Exited, ForkFailed, Post, Report, State, WorkerRecord
 
-# ------------------------------------------------------------------------------------------------------ Restart backoff
+# --- Restart backoff ---
 
 
 BACKOFF_RESET_SECONDS = 60.0
 """Seconds that a worker must run before its earlier failures no longer count toward the restart
 backoff.
 """
+SHORTEST_PAUSE = 0.5
 LONGEST_PAUSE = 30.0
+_MAX_DOUBLINGS = 30  # Keeps the exponential backoff from overflowing.
 UNREGISTERED_LIMIT = 5
 """Number of consecutive failures after which a worker that fails before registering is no longer
 restarted.
@@ -33,17 +35,20 @@ restarted.
 class RestartDecision:
     """Whether and when to restart a worker that has exited."""
 
-    # `respawn`: restart after `pause`. `done`: the worker exited normally. `given_up`: a restart
+    # `restart`: restart after `pause`. `done`: the worker exited normally. `given_up`: a restart
     # would fail again.
-    verdict: Literal["again", "done", "given_up"]
+    verdict: Literal["restart", "done", "given_up"]
     pause: float  # Seconds to wait before the restart.
     failures: int  # Consecutive failures, including this one; 0 after a normal exit.
     reason: str  # Explanation for the console.
 
 
 def backoff_seconds(failures: int) -> float:
-    """Return the restart backoff in seconds after this many consecutive failures: 0, 0.5, 1, 2, ... up to 30."""
-    return 0.0 if failures <= 1 else float(min(LONGEST_PAUSE, 0.5 * 2.0 ** (min(failures, 32) - 2)))
+    """Return the backoff after this many consecutive failures: 0, 0.5, 1, 2, ... 30 seconds."""
+    if failures <= 1:
+        return 0.0
+    doublings = min(failures - 2, _MAX_DOUBLINGS)
+    return min(LONGEST_PAUSE, SHORTEST_PAUSE * 2.0**doublings)
 
 
 def after_exit(
@@ -62,55 +67,54 @@ def after_exit(
     the job is training.
     """
     if code == 0:
-        return RestartDecision("done", 0.0, 0, "its script exited")
-    count = 1 if registered and seconds_alive >= BACKOFF_RESET_SECONDS else failures + 1
+        return RestartDecision("done", pause=0.0, failures=0, reason="its script exited")
+
+    if registered and seconds_alive >= BACKOFF_RESET_SECONDS:
+        failures = 0
+    failures += 1
+
     is_script_error = code > 0 and code not in EXTERNAL_EXIT_CODES
     if is_script_error and not ever_registered:
-        return RestartDecision(
-            "given_up", 0.0, count, "not restarting it, because it failed before joining the job"
-        )
+        reason = "not restarting it, because it failed before joining the job"
+        return RestartDecision("given_up", pause=0.0, failures=failures, reason=reason)
+
     # The membership service decides for how long the job retries.
     may_be_outage = is_script_error and paused
-    if not registered and count >= UNREGISTERED_LIMIT and not may_be_outage:
-        return RestartDecision(
-            "given_up",
-            0.0,
-            count,
-            f"not restarting it after {count} consecutive failures, the last before joining the "
-            "job",
+    keeps_failing_to_join = not registered and failures >= UNREGISTERED_LIMIT
+    if keeps_failing_to_join and not may_be_outage:
+        reason = (
+            f"not restarting it after {failures} consecutive failures, the last before joining "
+            "the job"
         )
-    pause = backoff_seconds(count)
+        return RestartDecision("given_up", pause=0.0, failures=failures, reason=reason)
+
+    pause = backoff_seconds(failures)
     # SIGKILL is rarely the worker's fault, so its uptime counts toward the backoff.
     if code == -signal.SIGKILL and registered:
         pause = round(max(0.0, pause - seconds_alive), 1)
-    return RestartDecision(
-        "again", pause, count, "restarting" + (f" in {pause:g} s" if pause else "")
-    )
+    reason = f"restarting in {pause:g} s" if pause else "restarting"
+    return RestartDecision("restart", pause, failures, reason)
 
 
-# ---------------------------------------------------------------------------------------------------------------- Exits
+# --- Exits ---
 
 
 def on_dying(state: State, trigger: Dying) -> Decision:
     """Publish that a worker process is terminating, before its exit status is available."""
-    record = state.record(trigger.worker)
-    if (
-        record is None
-        or record.phase not in {"alive", "ending", "killed"}
-        or record.pid != trigger.pid
-    ):
+    record = state.living_record(trigger.worker, pid=trigger.pid)
+    if record is None or record.phase == "forking":
         return Decision(state)
-    if _is_done(record) or state.mode in {"finishing", "failing"}:
+    if _is_done(record) or state.is_run_over:
         return Decision(state)
+
     expected = _is_exit_expected(state, record)
-    others = {
-        other.worker: other.pid
-        for other in state.records
-        if other.worker in trigger.others
-        and other.living
-        and _is_exit_expected(state, other) == expected
-        and not _is_done(other)
-    }
+    others = {}
+    for other in state.living_records:
+        if other.worker not in trigger.others or _is_done(other):
+            continue
+        if _is_exit_expected(state, other) == expected:
+            others[other.worker] = other.pid
+
     dying = WorkerDying(
         worker=record.worker,
         incarnation=record.incarnation,
@@ -132,12 +136,14 @@ def _is_done(record: WorkerRecord) -> bool:
 
 def on_exit(state: State, trigger: Exited) -> Decision:
     """Publish a worker's exit, and then decide whether to restart the worker."""
-    record = state.record(trigger.worker)
-    if record is None or not record.living or record.pid != trigger.pid:
+    record = state.living_record(trigger.worker, pid=trigger.pid)
+    if record is None:
         return Decision(state)
     if trigger.code != 0:
         record = replace(record, tail=trigger.stderr_tail, log=trigger.log)
-    expected = _is_exit_expected(state, record) or (trigger.code == 0 and not record.registered)
+
+    completed_without_joining = trigger.code == 0 and not record.registered
+    expected = completed_without_joining or _is_exit_expected(state, record)
     exited = WorkerExited(
         worker=record.worker,
         incarnation=record.incarnation,
@@ -153,99 +159,105 @@ def on_exit(state: State, trigger: Exited) -> Decision:
         log=trigger.log,
         asked_to_leave=record.leaving,
     )
-    first: tuple[Action, ...] = (Post(exited, f"exited/{record.worker}/{record.incarnation}"),)
-    return _next(state, record, trigger, expected).onto(first)
+    post = Post(exited, f"exited/{record.worker}/{record.incarnation}")
+    return _restart_or_retire(state, record, trigger, expected=expected).preceded_by(post)
 
 
 def on_fork_failed(state: State, trigger: ForkFailed) -> Decision:
-    """Handle a failure to fork a worker by retrying with backoff, as if the worker had been killed by a signal."""
+    """Retry a failed fork with backoff, as if a signal had killed the worker."""
     record = state.record(trigger.worker)
     if record is None or record.phase != "forking":
         return Decision(state)
     message = Report(f"failed to start {record.worker}: {trigger.error}")
-    if state.mode != "running" or not record.wanted:
+    if not state.should_run(record):
         return Decision(state.with_record(replace(record, phase="empty")), (message,))
-    after = after_exit(
-        -1,
+    plan = after_exit(
+        -signal.SIGKILL,
         registered=False,
         ever_registered=record.ever_registered,
         failures=record.failures,
         seconds_alive=0.0,
     )
-    if after.verdict == "given_up":
-        root = state.root or f"failed to start {record.worker}: {trigger.error}"
-        record = replace(record, phase="empty", result="failed", failures=after.failures)
-        return Decision(
-            replace(state.with_record(record), root=root),
-            (message, Report(f"giving up on {record.worker}: {after.reason}")),
-        )
+    if plan.verdict == "given_up":
+        record = replace(record, phase="empty", result="failed", failures=plan.failures)
+        state = state.with_record(record).with_root_cause(message.text)
+        return Decision(state, (message, Report(f"giving up on {record.worker}: {plan.reason}")))
+
     # Always wait, because whatever prevented the fork is probably still in effect.
-    record = replace(
-        record, phase="waiting", due=trigger.now + max(0.5, after.pause), failures=after.failures
-    )
+    due = trigger.now + max(SHORTEST_PAUSE, plan.pause)
+    record = replace(record, phase="waiting", due=due, failures=plan.failures)
     return Decision(state.with_record(record), (message,))
 
 
 def _is_exit_expected(state: State, record: WorkerRecord) -> bool:
     """Return whether a worker's exit is expected, because it finished or was drained or stopped."""
-    requested = bool(record.why) and not record.respawn
-    over = state.mode in {"draining", "finishing", "failing"}
-    return requested or over or record.finished or record.leaving
+    if state.is_exiting or record.is_departing:
+        return True
+    return bool(record.stop_reason) and not record.respawn
 
 
-def _next(state: State, record: WorkerRecord, trigger: Exited, expected: bool) -> Decision:
-    description = describe_exit_code(
-        trigger.code, out_of_memory=trigger.out_of_memory, machine_short=trigger.machine_short
-    )
+def _restart_or_retire(
+    state: State, record: WorkerRecord, trigger: Exited, *, expected: bool
+) -> Decision:
+    description = _describe_exit(record, trigger)
+    if record.successor and not expected:
+        message = Report(f"{description}; {record.successor} replaces it")
+        record = replace(
+            _reset_record(record), phase="empty", wanted=False, successor=None, result="ok"
+        )
+        return Decision(state.with_record(record), (message,))
+
+    if not state.should_run(record):
+        return _retire(state, record, trigger)
+    if record.respawn:
+        description = f"{record.worker} was killed by its agent ({record.stop_reason})"
+        return _restart(state, record, trigger, description)
+    if record.refused or expected:
+        return _retire(state, record, trigger)
+    return _restart(state, record, trigger, _with_error(description, record))
+
+
+def _describe_exit(record: WorkerRecord, trigger: Exited) -> str:
     if trigger.orphaned:
-        description = (
-            "died because the forkserver, the parent process of this node's workers, was killed"
+        cause = "died because the forkserver, the parent process of this node's workers, was killed"
+    else:
+        cause = describe_exit_code(
+            trigger.code, out_of_memory=trigger.out_of_memory, machine_short=trigger.machine_short
         )
-    alive = f"(alive for {trigger.now - record.forked_at:.1f} s)"
-    bad = trigger.code != 0 and not record.why and not record.leaving
-    root = (
-        f"{record.worker} {description} {alive}"
-        + (f": {record.error}" if record.error else "")
-        + (f", see {trigger.log}" if trigger.log else "")
-    )
-    if record.successor and state.mode == "running" and not expected:
-        gone = replace(
-            _reset_record(record), phase="empty", wanted=False, successor="", result="ok"
-        )
-        return Decision(
-            state.with_record(gone),
-            (Report(f"{record.worker} {description} {alive}; {record.successor} replaces it"),),
-        )
-    if record.respawn and state.mode == "running" and record.wanted:
-        killed_by = f"{record.worker} was killed by its agent ({record.why})"
-        return _restart(state, record, trigger, killed_by)
-    if state.mode != "running" or not record.wanted or record.refused or expected:
-        result: Literal["ok", "failed"] = "failed" if bad or record.refused else "ok"
-        empty = replace(record, phase="empty", result=result, registered=False, successor="")
-        if record.leaving:
-            empty = replace(empty, wanted=False)
-        decision = Decision(state.with_record(empty))
-        if bad and state.mode != "failing":
-            decision = Decision(
-                replace(decision.state, root=decision.state.root or root, code=1),
-                (
-                    *decision.do,
-                    Report(f"{record.worker} {description} {alive} after its last step"),
-                ),
-            )
-        return decision
-    return _restart(
-        state,
-        record,
-        trigger,
-        f"{record.worker} {description} {alive}" + (f": {record.error}" if record.error else ""),
-    )
+    return f"{record.worker} {cause} (alive for {trigger.now - record.forked_at:.1f} s)"
 
 
-def _restart(state: State, record: WorkerRecord, trigger: Exited, what: str) -> Decision:
+def _with_error(description: str, record: WorkerRecord) -> str:
+    return f"{description}: {record.error}" if record.error else description
+
+
+def _with_log(description: str, trigger: Exited) -> str:
+    return f"{description}, see {trigger.log}" if trigger.log else description
+
+
+def _retire(state: State, record: WorkerRecord, trigger: Exited) -> Decision:
+    """Record the outcome of a worker that is not restarted."""
+    was_stopped = bool(record.stop_reason) or record.leaving
+    has_failed = trigger.code != 0 and not was_stopped
+
+    retired = replace(record, phase="empty", result="ok", registered=False, successor=None)
+    if has_failed or record.refused:
+        retired = replace(retired, result="failed")
+    if record.leaving:
+        retired = replace(retired, wanted=False)
+    state = state.with_record(retired)
+    if not has_failed or state.mode == "failing":
+        return Decision(state)
+
+    description = _describe_exit(record, trigger)
+    state = state.with_root_cause(_with_log(_with_error(description, record), trigger))
+    return Decision(replace(state, code=1), (Report(f"{description} after its last step"),))
+
+
+def _restart(state: State, record: WorkerRecord, trigger: Exited, description: str) -> Decision:
     # A worker that its agent killed counts as failed, even if it managed to exit with code 0.
-    code = -9 if record.respawn else trigger.code
-    after = after_exit(
+    code = -signal.SIGKILL if record.respawn else trigger.code
+    plan = after_exit(
         code,
         registered=record.registered or record.leasing,
         ever_registered=record.ever_registered or record.leasing,
@@ -253,22 +265,17 @@ def _restart(state: State, record: WorkerRecord, trigger: Exited, what: str) -> 
         seconds_alive=trigger.now - record.forked_at,
         paused=not state.training,
     )
-    message = Report(f"{what}; {after.reason}")
-    if after.verdict == "again":
-        record = replace(
-            record, phase="waiting", due=trigger.now + after.pause, failures=after.failures
-        )
-        return Decision(state.with_record(_reset_record(record)), (message,))
-    if after.verdict == "done":
-        return Decision(
-            state.with_record(
-                replace(_reset_record(record), phase="empty", result="ok", failures=0)
-            ),
-            (message,),
-        )
-    root = state.root or what + (f", see {trigger.log}" if trigger.log else "")
-    record = replace(_reset_record(record), phase="empty", result="failed", failures=after.failures)
-    return Decision(replace(state.with_record(record), root=root), (message,))
+
+    record = replace(_reset_record(record), failures=plan.failures)
+    match plan.verdict:
+        case "restart":
+            record = replace(record, phase="waiting", due=trigger.now + plan.pause)
+        case "done":
+            record = replace(record, phase="empty", result="ok")
+        case "given_up":
+            record = replace(record, phase="empty", result="failed")
+            state = state.with_root_cause(_with_log(description, trigger))
+    return Decision(state.with_record(record), (Report(f"{description}; {plan.reason}"),))
 
 
 def _reset_record(record: WorkerRecord) -> WorkerRecord:
@@ -281,6 +288,6 @@ def _reset_record(record: WorkerRecord) -> WorkerRecord:
         leaving=False,
         dying=False,
         evicted_at=None,
-        why="",
+        stop_reason=None,
         respawn=False,
     )

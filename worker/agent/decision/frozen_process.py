@@ -1,4 +1,4 @@
-"""Detects a process that exists but does not run, because it is stopped or blocked in the kernel."""
+"""Detects a process that does not run, because it is stopped or blocked in the kernel."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ STUCK_AFTER = 0.5
 stuck.
 """
 MAX_SAMPLE_GAP = 2.0  # Seconds. After a longer gap, the agent itself was probably suspended.
-MEANING = {"T": "stopped", "t": "traced", "D": "uninterruptible"}
+_STALLED_STATES = {"T": "stopped", "t": "traced", "D": "uninterruptible"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,10 +34,10 @@ class StallState:
 
 @dataclass(frozen=True, slots=True)
 class StuckReport:
-    """A report that a process became stuck or resumed, with its kernel state and the duration in seconds."""
+    """A report that a process became stuck or resumed."""
 
-    state: str
-    seconds: float
+    state: str  # The kernel's state letter, followed by its meaning.
+    seconds: float  # How long the process has not been running.
 
 
 def update_stall(
@@ -50,9 +50,9 @@ def update_stall(
     if not _is_stalled(before.sample, sample):
         # A single sample in state D only counts if the next sample shows that the process did not
         # run in between.
-        fresh = (
-            StallState(sample, now, sampled_at=now) if sample.letter in MEANING else StallState()
-        )
+        fresh = StallState()
+        if sample.letter in _STALLED_STATES:
+            fresh = StallState(sample, since=now, sampled_at=now)
         if before.reported and before.since is not None:
             return fresh, StuckReport("R running", now - before.since)
         return fresh, None
@@ -60,16 +60,17 @@ def update_stall(
     suspended = 0.0
     if sample.letter == "T":
         suspended = before.suspended_seconds + min(now - before.sampled_at, MAX_SAMPLE_GAP)
-    stall = StallState(sample, since, before.reported, now, suspended)
+    stall = replace(before, sample=sample, since=since, sampled_at=now, suspended_seconds=suspended)
     if not before.reported and now - since > STUCK_AFTER:
-        return replace(stall, reported=True), StuckReport(
-            f"{sample.letter} {MEANING[sample.letter]}", now - since
-        )
+        report = StuckReport(f"{sample.letter} {_STALLED_STATES[sample.letter]}", now - since)
+        return replace(stall, reported=True), report
     return stall, None
 
 
 def _is_stalled(before: ProcessSample | None, sample: ProcessSample) -> bool:
     """Return whether two consecutive samples show that the process did not run between them."""
-    if before is None or sample.letter not in MEANING or before.letter not in MEANING:
+    if before is None or before.letter not in _STALLED_STATES:
         return False
-    return sample.letter != "D" or sample.switches == before.switches
+    if sample.letter == "D":
+        return sample.switches == before.switches
+    return sample.letter in _STALLED_STATES

@@ -20,71 +20,70 @@ RETRY_SECONDS = 60.0
 
 
 def note_event(state: State, event: Event) -> State:
-    """Track the attempts of the job, and require a check if this node may be the root cause of a failure."""
+    """Track the job's attempts, and require a check if this node may have caused a failure."""
     health = state.health
     if health is None:
         return state
-    if isinstance(event, WorldChanged) and event.run == state.run and event.status == "running":
-        health = replace(health, latest_attempt=max(health.latest_attempt, event.generation))
-    elif isinstance(event, WorkerFailed) and event.rank >= 0 and _is_suspected(state, event):
-        health = replace(health, required=health.latest_attempt)
-    elif isinstance(event, NumericalFaultReported) and _may_have_caused(state, event):
-        health = replace(
-            health, required=max(health.required, min(event.generation, health.latest_attempt))
-        )
+
+    match event:
+        case WorldChanged(run=state.run, status="running"):
+            health = replace(health, latest_attempt=max(health.latest_attempt, event.generation))
+        case WorkerFailed() if _is_suspected(state, event):
+            health = replace(health, required=health.latest_attempt)
+        case NumericalFaultReported(run=state.run) if _may_have_caused(state, event):
+            attempt = min(event.generation, health.latest_attempt)
+            health = replace(health, required=max(health.required, attempt))
     return replace(state, health=health)
 
 
 def _is_suspected(state: State, failure: WorkerFailed) -> bool:
+    if failure.rank < 0:  # Only the failures of restart mode have a rank.
+        return False
     if failure.unattributed:
         return not state.saving.is_spare
     return state.record(failure.worker) is not None
 
 
 def _may_have_caused(state: State, report: NumericalFaultReported) -> bool:
-    return (
-        report.run == state.run
-        and not state.saving.is_spare
-        and report.requires_health_check(state.node)
-    )
+    return not state.saving.is_spare and report.requires_health_check(state.node)
 
 
 def reconcile(state: State, now: float) -> Decision:
     """Start the check if it is due. Called after every reducer input."""
     health = state.health
-    if health is None or health.running is not None or state.attempt or state.mode != "running":
+    if health is None or not health.is_due(now):
         return Decision(state)
-    is_due = health.passed < health.required if health.retry_at is None else now >= health.retry_at
-    if not is_due or not ranks.idle_members(state):
+    is_between_attempts = state.mode == "running" and not state.in_attempt
+    if not is_between_attempts or not ranks.idle_members(state):
         return Decision(state)
-    decision = Decision(
-        replace(state, health=replace(health, running=health.latest_attempt)), (CheckHealth(),)
-    )
-    return (
-        decision.then(Report("running the health check")) if health.retry_at is None else decision
-    )
+
+    health = replace(health, running=health.latest_attempt)
+    decision = Decision(replace(state, health=health), (CheckHealth(),))
+    if state.is_health_check_failing:
+        return decision  # Retries are not reported.
+    return decision.then(Report("running the health check"))
 
 
 def on_checked(state: State, checked: HealthChecked) -> Decision:
-    """Let the node announce itself again if it has passed the check, and otherwise publish the failure."""
+    """Let the node announce itself again if it has passed the check, or publish the failure."""
     health = state.health
     if health is None or health.running is None:
         return Decision(state)
     # The ranks of a failing run may be saving its snapshot, in which case `announced` still
     # describes them.
-    state = state if state.attempt else replace(state, announced=())
-    if not checked.error:
+    if not state.in_attempt:
+        state = replace(state, announced=())
+    if checked.error is None:
         health = replace(health, passed=health.running, running=None, retry_at=None)
         return Decision(replace(state, health=health), (Report("the health check passed"),))
     event = NodeUnhealthy(
         node=state.node, run=state.run, error=checked.error, output=checked.output
     )
-    decision = Decision(
-        replace(state, health=replace(health, running=None, retry_at=checked.now + RETRY_SECONDS)),
-        (Post(event, f"unhealthy/{state.node}/{state.joined}/{checked.now}"),),
-    )
-    if health.retry_at is not None:
-        return decision
+    post = Post(event, f"unhealthy/{state.node}/{state.joined}/{checked.now}")
+    health = replace(health, running=None, retry_at=checked.now + RETRY_SECONDS)
+    decision = Decision(replace(state, health=health), (post,))
+    if state.is_health_check_failing:
+        return decision  # The quarantine has already been reported.
     message = (
         f"{state.node} is quarantined, because its health check {checked.error}; the check is "
         f"repeated every {RETRY_SECONDS:g} s until it passes\n{checked.output}"

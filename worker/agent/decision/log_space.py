@@ -1,4 +1,4 @@
-"""Decides whether the state directory has space for copies of the output, and describes its faults."""
+"""Decides whether the state directory has space for the workers' logs, and describes its faults."""
 
 from __future__ import annotations
 

@@ -26,6 +26,7 @@ from reknit.job.status.exit_status import signal_name
 
 from . import shutdown
 from .state import (
+    NO_ATTEMPT,
     Blocked,
     Connecting,
     Decision,
@@ -37,21 +38,22 @@ from .state import (
     WorkerRecord,
 )
 
-_RESTART = "the ranks restart"
+_RESTART_REASON = "the ranks restart"
 _RESPAWN_PAUSE = 0.5  # Seconds before an idle process that died is replaced.
 
 
 def on_world(state: State, world: WorldChanged, now: float) -> Decision:
-    """Handle a membership change in restart mode: stop this node's running ranks, or start the newly assigned ones."""
+    """Stop this node's running ranks after a membership change, or start the assigned ones."""
     if world.run != state.run or world.generation <= state.attempt:
         return Decision(state)
-    state = replace(state, others_run=world.status == "running")
-    if state.attempt:
-        return _stop_attempt(
-            replace(state, attempt_failed=state.attempt_failed or not world.planned), now
-        )
+    state = replace(state, is_job_running=world.status == "running")
+    if state.in_attempt:
+        if not world.planned:
+            state = replace(state, attempt_failed=True)
+        return _stop_attempt(state, now)
+
     ranks = {member: rank for rank, member in enumerate(world.members) if member.node == state.node}
-    if not ranks or tuple(ranks) != state.announced or state.announced != idle_members(state):
+    if not has_announced(state) or tuple(ranks) != state.announced:
         return Decision(state)
     for member, rank in ranks.items():
         record = state.record(member.worker)
@@ -65,50 +67,47 @@ def on_world(state: State, world: WorldChanged, now: float) -> Decision:
 
 def on_connecting(state: State, connecting: Connecting) -> Decision:
     """Fail a rank that opens unauthenticated connections between the hosts of a secured cluster."""
-    record = state.record(connecting.worker)
-    if record is None or record.phase != "alive" or not state.untrusted:
+    record = state.record_in_phase(connecting.worker, "alive")
+    if record is None or not state.untrusted:
         return Decision(state)
     error = (
         "this cluster is secured, but the connections of torch.distributed are not authenticated "
         "or encrypted; pass --trust-network on all nodes to allow them between hosts"
     )
-    record = replace(
-        record, rank_error=RankError(summary=error, traceback="", origin="", fatal=True)
-    )
-    return _kill_failed(state, record, connecting.now)
+    failure = RankError(summary=error, traceback="", origin="", fatal=True)
+    return _kill_failed(state, record, failure, connecting.now)
 
 
 def on_failure(state: State, failure: WorkerFailed, now: float) -> Decision:
-    """Kill a rank that the membership service has reported as hung, since it is unlikely to react to SIGTERM."""
-    record = state.record(failure.worker)
-    if (
-        failure.unattributed
-        or record is None
-        or record.incarnation != failure.incarnation
-        or not record.living
-    ):
+    """Kill a rank that was reported as hung, since it is unlikely to react to SIGTERM."""
+    if failure.unattributed:
+        return Decision(state)
+    record = state.living_record(failure.worker)
+    if record is None or record.incarnation != failure.incarnation:
         return Decision(state)
     return shutdown.kill(state, record, now, "it hangs")
 
 
 def on_blocked(state: State, blocked: Blocked) -> Decision:
-    """After a failure, kill a rank that waits in a collective, because it would never run its signal handler."""
-    record = state.record(blocked.worker)
-    if record is None or record.phase != "ending" or not state.attempt_failed:
+    """After a failure, kill a rank that waits in a collective and cannot handle its signal."""
+    record = state.record_in_phase(blocked.worker, "ending")
+    if record is None or not state.attempt_failed:
         return Decision(state)
-    return shutdown.kill(state, record, blocked.now, record.why)
+    return shutdown.kill(state, record, blocked.now, record.stop_reason)
 
 
 def on_restart_requested(state: State, request: RestartRequested) -> Decision:
     """Restart the ranks at the request of one of them, unless they are already being stopped."""
-    is_running = state.attempt and not state.stopping
-    return restart(state, request.now, request.reason) if is_running else Decision(state)
+    if not state.are_ranks_running:
+        return Decision(state)
+    return restart(state, request.now, request.reason)
 
 
 def on_preloaded(state: State, now: float) -> Decision:
     """On a spare node, replace the idle rank processes with new ones that have torch preloaded."""
-    is_spare = state.others_run and not state.attempt
-    return replace_idle_processes(state, now) if is_spare else Decision(state)
+    if not state.is_spare:
+        return Decision(state)
+    return replace_idle_processes(state, now)
 
 
 def on_exit(state: State, exited: Exited) -> Decision:
@@ -116,24 +115,57 @@ def on_exit(state: State, exited: Exited) -> Decision:
 
     If a rank failed, stop the other ranks of this node.
     """
-    record = state.record(exited.worker)
-    if record is None or not record.living or record.pid != exited.pid:
+    record = state.living_record(exited.worker, pid=exited.pid)
+    if record is None:
         return Decision(state)
-    error = exited.error
-    if record.rank_error is not None:
-        error = msgspec.structs.replace(
-            record.rank_error, traceback="" if record.rank_error.fatal else exited.stack
-        )
-    requested = bool(record.why) and record.rank_error is None
+
+    requested = bool(record.stop_reason) and record.rank_error is None
+    event = _exit_event(state, record, exited, requested=requested)
+    post = Post(event, f"exited/{record.worker}/{record.incarnation}")
+    vacant = WorkerRecord(
+        record.worker,
+        phase="empty",
+        wanted=record.wanted,
+        attempt=record.attempt,
+        incarnation=record.incarnation,
+    )
+    if record.rank is None:  # The process was idle, so no rank has to stop.
+        if state.should_run(record):
+            pause = 0.0 if requested else _RESPAWN_PAUSE
+            vacant = replace(vacant, phase="waiting", due=exited.now + pause)
+        return Decision(state.with_record(vacant), (post,))
+
+    state = state.with_record(vacant)
+    if event.expected:
+        return Decision(state, (post,))
+    return _stop_attempt(replace(state, attempt_failed=True), exited.now).preceded_by(post)
+
+
+def _exit_error(record: WorkerRecord, exited: Exited, *, requested: bool) -> RankError | None:
     if exited.code == 0:
         # The exit remains expected, so the other ranks finish the script before this error fails
         # the job.
-        error = None if requested else _unsaved_result_error(exited)
+        return None if requested else _unsaved_result_error(exited)
+    if record.rank_error is None:
+        return exited.error
+    if record.rank_error.fatal:
+        return record.rank_error
+    return msgspec.structs.replace(record.rank_error, traceback=exited.stack)
+
+
+def _exit_event(
+    state: State, record: WorkerRecord, exited: Exited, *, requested: bool
+) -> WorkerExited:
+    error = _exit_error(record, exited, requested=requested)
     is_expected = requested or exited.code == 0
     # NCCL's watchdog may abort a rank that is already being stopped, and reports its timeout only
     # on stderr.
-    needs_output = error is None and (not is_expected or exited.code == -signal.SIGABRT)
-    event = WorkerExited(
+    has_crashed = not is_expected or exited.code == -signal.SIGABRT
+    stderr_tail = ""
+    if has_crashed and error is None:
+        stderr_tail = exited.stderr_tail
+
+    return WorkerExited(
         worker=record.worker,
         incarnation=record.incarnation,
         node=state.node,
@@ -141,7 +173,7 @@ def on_exit(state: State, exited: Exited) -> Decision:
         code=exited.code,
         signal=signal_name(exited.code),
         out_of_memory=exited.out_of_memory,
-        stderr_tail=exited.stderr_tail if needs_output else "",
+        stderr_tail=stderr_tail,
         seconds_alive=exited.now - record.forked_at,
         last_step=exited.step,
         in_first_accumulation=exited.in_first_accumulation,
@@ -152,28 +184,6 @@ def on_exit(state: State, exited: Exited) -> Decision:
         idle_seconds=exited.idle_seconds,
         worked_seconds=exited.worked_seconds,
         stall=exited.stall,
-    )
-    post = Post(event, f"exited/{record.worker}/{record.incarnation}")
-    vacant = WorkerRecord(
-        record.worker,
-        "empty",
-        record.wanted,
-        attempt=record.attempt,
-        incarnation=record.incarnation,
-    )
-    if record.rank < 0:  # Nothing else has to stop.
-        if record.wanted and state.mode == "running":
-            vacant = replace(
-                vacant, phase="waiting", due=exited.now + (0.0 if requested else _RESPAWN_PAUSE)
-            )
-        return Decision(state.with_record(vacant), (post,))
-    state = replace(
-        state.with_record(vacant), attempt_failed=state.attempt_failed or not event.expected
-    )
-    return (
-        Decision(state, (post,))
-        if event.expected
-        else _stop_attempt(state, exited.now).onto((post,))
     )
 
 
@@ -191,96 +201,101 @@ def reconcile(state: State, now: float) -> Decision:
     """
     if state.training_mode == "ring":
         return Decision(state)
-    if state.attempt:
+    if state.in_attempt:
         return _supervise(state, now)
     if state.mode != "running":
         return Decision(state)
     if any(record.result == "failed" for record in state.records):
         # Either no process could be forked, or a rank survived SIGKILL and may still hold its
         # device.
-        return shutdown.leave_immediately(state, now, state.root or "a rank could not be killed", 1)
-    members = idle_members(state)
-    is_unhealthy = state.health is not None and state.health.retry_at is not None
-    if not members or members == state.announced or is_unhealthy:
+        reason = state.root_cause or "a rank could not be killed"
+        return shutdown.leave_immediately(state, now, reason, code=1)
+    if state.is_health_check_failing:
         return Decision(state)
+    return _announce_idle_processes(state)
+
+
+def _announce_idle_processes(state: State) -> Decision:
+    members = idle_members(state)
+    if not members or members == state.announced:
+        return Decision(state)
+
+    checked = None if state.health is None else state.health.passed
     ready = NodeReady(
         node=state.node,
         run=state.run,
         members=members,
         node_rank=state.node_rank,
         depends_on_rank=state.depends_on_rank,
-        checked=None if state.health is None else state.health.passed,
+        checked=checked,
     )
     state = replace(state, announced=members, announcements=state.announcements + 1)
-    return Decision(
-        state, (Post(ready, f"ready/{state.node}/{state.joined}/{state.announcements}"),)
-    )
+    message_id = f"ready/{state.node}/{state.joined}/{state.announcements}"
+    return Decision(state, (Post(ready, message_id),))
 
 
 def _supervise(state: State, now: float) -> Decision:
     if state.stopping:
-        if any(record.living and record.rank >= 0 for record in state.records):
-            return Decision(state)
-        for record in state.records:
-            if (
-                record.wanted
-                and record.phase == "empty"
-                and not record.result
-                and state.mode == "running"
-            ):
-                state = state.with_record(replace(record, phase="waiting", due=now))
-        return reconcile(replace(state, attempt=0, announced=()), now)
+        return _end_attempt_if_stopped(state, now)
     if state.mode == "draining":
-        return restart(state, now, f"node {state.node} left ({state.why})")
-    wanted = [record.worker for record in state.records if record.wanted]
-    if state.mode == "running" and wanted != [member.worker for member in state.announced]:
-        has_new_target = len(wanted) == state.target and len(wanted) != len(state.announced)
-        reason = state.target_reason if has_new_target else None
-        return restart(
-            state,
-            now,
-            reason or f"the number of ranks on node {state.node} changed to {len(wanted)}",
-        )
-    for record in state.records:
-        is_running = record.phase == "alive" and record.rank >= 0
-        if is_running and record.stall.suspended_seconds >= state.unresponsive_timeout:
-            summary = f"the process was stopped by a signal for {state.unresponsive_timeout:g} s"
-            return _kill_failed(
-                state,
-                replace(record, rank_error=RankError(summary=summary, traceback="", origin="")),
-                now,
-            )
+        return restart(state, now, f"node {state.node} left ({state.exit_reason})")
+
+    wanted = [record.worker for record in state.wanted_records]
+    announced = [member.worker for member in state.announced]
+    if state.mode == "running" and wanted != announced:
+        return restart(state, now, _resize_reason(state, len(wanted)))
+
+    timeout = state.unresponsive_timeout
+    for record in state.living_ranks:
+        if record.phase == "alive" and record.stall.suspended_seconds >= timeout:
+            summary = f"the process was stopped by a signal for {timeout:g} s"
+            error = RankError(summary=summary, traceback="", origin="")
+            return _kill_failed(state, record, error, now)
     return Decision(state)
 
 
+def _end_attempt_if_stopped(state: State, now: float) -> Decision:
+    """Schedule new idle processes once all ranks have exited."""
+    if state.living_ranks:
+        return Decision(state)
+    for record in state.records:
+        is_vacant = record.phase == "empty" and record.result is None
+        if is_vacant and state.should_run(record):
+            state = state.with_record(replace(record, phase="waiting", due=now))
+    return reconcile(replace(state, attempt=NO_ATTEMPT, announced=()), now)
+
+
+def _resize_reason(state: State, rank_count: int) -> str:
+    has_new_target = rank_count == state.target and rank_count != len(state.announced)
+    if has_new_target and state.target_reason:
+        return state.target_reason
+    return f"the number of ranks on node {state.node} changed to {rank_count}"
+
+
 def restart(state: State, now: float, reason: str) -> Decision:
-    """Stop this node's ranks for a planned restart, after publishing that their exits are not failures."""
-    leaving = tuple(
-        Post(
-            WorkerLeaving(worker=p.worker, incarnation=p.incarnation, reason=reason),
-            f"leaving/{p.worker}/{p.incarnation}",
-        )
-        for p in state.records
-        if p.living and p.rank >= 0
-    )
-    return _stop_attempt(state, now).onto(leaving)
+    """Publish that this node's ranks exit for a planned restart, and stop them."""
+    decision = Decision(state)
+    for record in state.living_ranks:
+        event = WorkerLeaving(worker=record.worker, incarnation=record.incarnation, reason=reason)
+        decision = decision.then(Post(event, f"leaving/{record.worker}/{record.incarnation}"))
+    return decision.chain(_stop_attempt, now)
 
 
 def _stop_attempt(state: State, now: float) -> Decision:
-    # Ranks that are already stopping keep their deadline, because they may be saving for a planned
-    # stop.
-    grace = min(state.grace, state.failure_grace) if state.attempt_failed else state.grace
+    grace = state.grace
+    if state.attempt_failed:
+        grace = min(grace, state.failure_grace)
+
     decision = Decision(replace(state, stopping=True))
-    for record in state.records:
-        if record.phase == "alive" and record.rank >= 0:
-            decision = shutdown.request_exit(decision.state, record, now, grace, _RESTART).onto(
-                decision.do
-            )
+    for record in state.living_ranks:
+        # A rank that is already stopping keeps its deadline, because it may be saving its state.
+        if record.phase == "alive":
+            decision = decision.chain(shutdown.request_exit, record, now, grace, _RESTART_REASON)
     return decision
 
 
-def _kill_failed(state: State, record: WorkerRecord, now: float) -> Decision:
-    return shutdown.kill(state.with_record(record), record, now, "it failed")
+def _kill_failed(state: State, record: WorkerRecord, error: RankError, now: float) -> Decision:
+    return shutdown.kill(state, replace(record, rank_error=error), now, "it failed")
 
 
 def has_announced(state: State) -> bool:
@@ -292,23 +307,24 @@ def replace_idle_processes(state: State, now: float) -> Decision:
     """Kill the idle rank processes, so that new ones take their place."""
     decision = Decision(state)
     for record in state.records:
-        if record.phase == "alive" and record.rank < 0:
-            decision = shutdown.kill(decision.state, record, now, "it is idle").onto(decision.do)
+        if record.phase == "alive" and record.rank is None:
+            decision = decision.chain(shutdown.kill, record, now, "it is idle")
     return decision
 
 
 def idle_members(state: State) -> tuple[Member, ...]:
-    """Return this node's idle rank processes, or an empty tuple unless exactly the desired processes are alive."""
-    if any(record.phase != ("alive" if record.wanted else "empty") for record in state.records):
-        return ()
+    """Return the idle rank processes, or nothing unless exactly the desired ones are alive."""
+    for record in state.records:
+        desired_phase = "alive" if record.wanted else "empty"
+        if record.phase != desired_phase:
+            return ()
     return tuple(
         Member(
-            worker=p.worker,
-            incarnation=p.incarnation,
+            worker=record.worker,
+            incarnation=record.incarnation,
             node=state.node,
-            pid=p.pid,
-            address=p.address,
+            pid=record.pid,
+            address=record.address,
         )
-        for p in state.records
-        if p.wanted
+        for record in state.wanted_records
     )

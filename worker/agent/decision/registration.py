@@ -1,4 +1,4 @@
-"""Registers the state of a running agent with a new event log, using the events of an ordinary start."""
+"""Registers a running agent with a new event log, using the events of an ordinary start."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ def started(state: State, record: WorkerRecord) -> Post:
 def on_registered(state: State, registered: Registered) -> Decision:
     """Announce the node's processes, its readiness and its health."""
     state = replace(state, joined=registered.seq)
-    if not state.attempt:
+    if not state.in_attempt:
         state = replace(state, announced=())
     if state.health is not None and state.health.retry_at is not None:
         state = replace(state, health=replace(state.health, retry_at=registered.now))
-    running = [record for record in state.records if record.living and record.phase != "forking"]
+    running = [record for record in state.living_records if record.phase != "forking"]
     return Decision(state, tuple(started(state, record) for record in running))

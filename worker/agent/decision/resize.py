@@ -14,6 +14,7 @@ from dataclasses import replace
 
 from reknit.events import (
     DrainRequested,
+    Event,
     NodePrepared,
     NodeResizing,
     ResizePlanned,
@@ -45,28 +46,37 @@ Handler = Callable[[State, EventReceived], Decision]
 
 def on_event(state: State, received: EventReceived, handle: Handler) -> Decision:
     """Handle an event of the job, or postpone it if it would resize this node."""
-    event = received.event
-    if isinstance(event, ResizePlanned) and event.run == state.run:
-        return _on_planned(state, event, received.now, handle)
-    if (
-        isinstance(event, WorldChanged)
-        and event.status == "running"
-        and state.resize.plan is not None
-    ):
-        cleared = replace(state, resize=replace(state.resize, plan=None))
-        return handle(cleared, received).onto((PrepareStandbys((), ()),))
-    may_wait = isinstance(event, TargetsSet) or (
-        isinstance(event, DrainRequested) and not event.alert and not event.replace
-    )
-    if not may_wait or not state.depends_on_rank or not _is_training(state):
-        return handle(state, received)
+    match event := received.event:
+        case ResizePlanned(run=state.run):
+            return _on_planned(state, event, received.now, handle)
+        case WorldChanged(status="running") if state.resize.plan is not None:
+            cleared = replace(state, resize=replace(state.resize, plan=None))
+            return handle(cleared, received).preceded_by(PrepareStandbys(nodes=(), workers=()))
+
+    needs_preparation = state.depends_on_rank and _is_training(state)
+    if needs_preparation and _may_wait(event):
+        return _postpone(state, received, handle)
+    return handle(state, received)
+
+
+def _may_wait(event: Event) -> bool:
+    if isinstance(event, DrainRequested):
+        return not event.alert and not event.replace
+    return isinstance(event, TargetsSet)
+
+
+def _postpone(state: State, received: EventReceived, handle: Handler) -> Decision:
+    """Postpone an event if it changes the node's workers or follows a postponed event."""
     held = (*state.resize.held, received)
     before = _future_workers(state, state.resize.held, handle)
     after = _future_workers(state, held, handle)
-    if before == after and not state.resize.held:
-        return handle(state, received)
-    until = state.resize.held_until if state.resize.held else received.now + _HOLD_TIMEOUT
-    decision = Decision(replace(state, resize=replace(state.resize, held=held, held_until=until)))
+    resize = replace(state.resize, held=held)
+    if not state.resize.held:
+        if before == after:
+            return handle(state, received)
+        resize = replace(resize, held_until=received.now + _HOLD_TIMEOUT)
+
+    decision = Decision(replace(state, resize=resize))
     if before == after:
         return decision
     resizing = NodeResizing(
@@ -79,9 +89,11 @@ def on_event(state: State, received: EventReceived, handle: Handler) -> Decision
 
 
 def on_standbys_checked(state: State, checked: StandbysChecked) -> Decision:
-    """Note the state of the standbys."""
+    """Record whether the standbys depend on their rank, and whether they are ready."""
     state = replace(state, depends_on_rank=checked.depends_on_rank)
-    return _end_imports(state, checked.now) if checked.are_ready else Decision(state)
+    if not checked.are_ready:
+        return Decision(state)
+    return _end_imports(state, checked.now)
 
 
 def _end_imports(state: State, now: float) -> Decision:
@@ -90,27 +102,27 @@ def _end_imports(state: State, now: float) -> Decision:
     if resize.plan is None or resize.stage != "importing":
         return Decision(state)
     state = replace(state, resize=replace(resize, stage="imported"))
-    return (
-        ranks.replace_idle_processes(state, now)
-        if resize.is_joining and state.others_run
-        else Decision(state)
-    )
+    if resize.is_joining and state.is_job_running:
+        return ranks.replace_idle_processes(state, now)
+    return Decision(state)
 
 
 def reconcile(state: State, now: float, handle: Handler) -> Decision:
-    """Report that the node is prepared, and handle the postponed events if they can no longer wait."""
+    """Handle the postponed events that can no longer wait, or report that the node is prepared."""
     resize = state.resize
-    if resize.held and (not _is_training(state) or now >= resize.held_until):
+    may_hold = _is_training(state) and now < resize.held_until
+    if resize.held and not may_hold:
         return _release(state, now, handle)
-    if resize.plan is not None and resize.stage == "importing" and now >= resize.deadline:
-        return _end_imports(state, now)
-    if (
-        resize.plan is None
-        or resize.stage != "imported"
-        or not (state.attempt or ranks.has_announced(state))
-    ):
-        return Decision(state)
+
     plan = resize.plan
+    if plan is None:
+        return Decision(state)
+    if resize.stage == "importing" and now >= resize.deadline:
+        return _end_imports(state, now)
+    has_processes = state.in_attempt or ranks.has_announced(state)
+    if resize.stage != "imported" or not has_processes:
+        return Decision(state)
+
     prepared = NodePrepared(
         node=state.node, run=state.run, generation=plan.generation, layout=plan.layout
     )
@@ -120,22 +132,26 @@ def reconcile(state: State, now: float, handle: Handler) -> Decision:
 
 def _on_planned(state: State, plan: ResizePlanned, now: float, handle: Handler) -> Decision:
     if plan.ready:
-        return _release(state, now, handle) if plan.generation == state.attempt else Decision(state)
+        if plan.generation != state.attempt:
+            return Decision(state)
+        return _release(state, now, handle)
+
     nodes = tuple(node for node, count in plan.layout for _ in range(count))
-    takes_part = state.node in nodes
     resize = Resize(
-        state.resize.held,
-        state.resize.held_until,
-        plan if takes_part else None,
+        held=state.resize.held,
+        held_until=state.resize.held_until,
         deadline=now + PREPARE_TIMEOUT,
-        is_joining=not state.attempt,
+        is_joining=not state.in_attempt,
     )
-    workers = _future_workers(state, resize.held, handle) if takes_part else ()
+    workers: tuple[str, ...] = ()
+    if state.node in nodes:
+        resize = replace(resize, plan=plan)
+        workers = _future_workers(state, resize.held, handle)
     return Decision(replace(state, resize=resize), (PrepareStandbys(nodes, workers),))
 
 
 def _is_training(state: State) -> bool:
-    return bool(state.attempt) and not state.stopping and state.mode == "running"
+    return state.are_ranks_running and state.mode == "running"
 
 
 def _future_workers(
@@ -144,15 +160,13 @@ def _future_workers(
     """Return the workers that the node would have after some events."""
     for received in events:
         state = handle(state, received).state
-    return tuple(
-        record.worker
-        for record in state.records
-        if record.wanted and state.mode in ("starting", "running")
-    )
+    if state.is_exiting:
+        return ()
+    return tuple(record.worker for record in state.wanted_records)
 
 
 def _release(state: State, now: float, handle: Handler) -> Decision:
     decision = Decision(replace(state, resize=replace(state.resize, held=())))
     for received in state.resize.held:
-        decision = handle(decision.state, replace(received, now=now)).onto(decision.do)
+        decision = decision.chain(handle, replace(received, now=now))
     return decision

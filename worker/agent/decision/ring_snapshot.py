@@ -23,14 +23,14 @@ _RECENT_STEP = 2.0
 
 @dataclass(frozen=True, slots=True)
 class SavedState:
-    """What an agent knows about the checkpoints of its run, and about its workers' ability to take one."""
+    """What an agent knows about the run's checkpoints, and whether its workers can write one."""
 
     step: int = 0  # The number of steps in the latest checkpoint.
     # The latest restore, which can invalidate a snapshot.
     restored: CheckpointRestored | None = None
     done: int = 0  # The number of steps in a state that the script has loaded itself.
-    committed: int = 0
-    committed_at: float | None = None
+    committed: int = 0  # The highest number of committed steps in a local worker's heartbeats.
+    committed_at: float | None = None  # The monotonic time at which that number last increased.
     finishing: frozenset[str] = frozenset()  # The workers that have left the training loop.
 
 
@@ -39,20 +39,22 @@ def observe(saved: SavedState, event: Event, run: str) -> SavedState:
     match event:
         case CheckpointCommitted() if event.checkpoint.rpartition("-")[0] == run:
             return replace(saved, step=event.step)
-        case CheckpointRestored(memory=True) if event.run == run:
-            return replace(saved, restored=event)
         case CheckpointRestored() if event.run == run:
-            return replace(
-                saved,
-                step=event.step,
-                restored=event,
-                done=saved.done if event.checkpoint else event.step,
-            )
+            return _on_restored(saved, event)
+    return saved
+
+
+def _on_restored(saved: SavedState, event: CheckpointRestored) -> SavedState:
+    if event.memory:
+        return replace(saved, restored=event)
+    saved = replace(saved, step=event.step, restored=event)
+    if not event.checkpoint:
+        saved = replace(saved, done=event.step)
     return saved
 
 
 def would_lose_steps(saved: SavedState, snapshot_step: int, world: WorldChanged, node: str) -> bool:
-    """Return whether the node's snapshot has steps that are neither saved nor handed over to other nodes."""
+    """Return whether the snapshot has steps that neither a checkpoint nor another node has."""
     nodes = {member.node for member in world.members}
     is_handed_over = bool(nodes) and node not in nodes
     return snapshot_step > saved.step and not is_handed_over
@@ -68,6 +70,6 @@ def note_heartbeat(saved: SavedState, heartbeat: WorkerHeartbeat, now: float) ->
 
 
 def are_workers_saving(saved: SavedState, workers: Collection[str], now: float) -> bool:
-    """Return whether the workers can save by themselves, so that a saver would only compete for the storage."""
+    """Return whether the workers can save, in which case a saver would only compete with them."""
     are_training = saved.committed_at is not None and now - saved.committed_at < _RECENT_STEP
     return are_training or saved.finishing.issuperset(workers)

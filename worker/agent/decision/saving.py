@@ -1,4 +1,4 @@
-"""Decides when an exiting agent has the latest snapshot of ``reknit.State`` saved, and how long it waits for that.
+"""Decides when an exiting agent saves the latest snapshot, and how long it waits for the save.
 
 See "Saving without the script" in docs/design/state.md.
 """
@@ -19,7 +19,7 @@ system that hangs.
 
 
 def note_event(state: State, event: Event) -> State:
-    """Record the duration of a checkpoint, and the events that determine whether and how a snapshot is saved."""
+    """Record checkpoint durations, and the events that determine how a snapshot is saved."""
     saving = state.saving
     match event:
         case CheckpointCommitted() if event.seconds:
@@ -27,16 +27,12 @@ def note_event(state: State, event: Event) -> State:
         case ResumeChecked(run=state.run, verdict="differs"):
             saving = replace(saving, resume_differed=True)
         case WorldChanged(run=state.run, mode="restart", status="running"):
-            saving = replace(
-                saving, is_spare=all(member.node != state.node for member in event.members)
-            )
-        case JobFinished(run=state.run, outcome="completed") if (
-            state.training_mode == "ring" or saving.is_spare
-        ):
-            return discard(state)
-        case JobFinished(run=state.run, outcome="failed") if (
-            event.root_worker or event.unattributed
-        ):
+            is_spare = all(member.node != state.node for member in event.members)
+            saving = replace(saving, is_spare=is_spare)
+        case JobFinished(run=state.run, outcome="completed"):
+            if state.training_mode == "ring" or saving.is_spare:
+                return discard(state)
+        case JobFinished(run=state.run, outcome="failed") if _is_caused_by_worker(event):
             if saving.resume_differed:
                 return discard(state)
             saving = replace(saving, after_failure=True)
@@ -45,8 +41,12 @@ def note_event(state: State, event: Event) -> State:
     return replace(state, saving=saving)
 
 
+def _is_caused_by_worker(failure: JobFinished) -> bool:
+    return bool(failure.root_worker) or failure.unattributed
+
+
 def discard(state: State) -> State:
-    """Let the agent exit without saving a snapshot, and without waiting for a save that is in progress."""
+    """Let the agent exit without saving a snapshot or waiting for a save in progress."""
     return replace(state, saving=replace(state.saving, is_discarded=True))
 
 
@@ -63,7 +63,7 @@ def on_save_ended(state: State) -> Decision:
 
 def reconcile(state: State, now: float) -> Decision:
     """Start or abandon the save of an exiting agent. Called after every reducer input."""
-    if state.mode not in {"draining", "finishing", "failing"}:
+    if not state.is_exiting:
         return Decision(state)
     since = now if state.saving.exiting_since is None else state.saving.exiting_since
     saving = replace(state.saving, exiting_since=since)
@@ -71,17 +71,24 @@ def reconcile(state: State, now: float) -> Decision:
     if not saving.delays_exit:
         return Decision(state)
     if now >= _deadline(state, since):
-        message = Report(f"failed to save the latest snapshot within {now - since:.0f} s")
-        return Decision(discard(state), (message,) if saving.is_running else ())
-    has_ranks = any(
-        record.living and (record.rank >= 0 or record.registered) for record in state.records
-    )
-    step_may_end = now < since + saver_delay(state.grace, saving.checkpoint_seconds)
-    waits_for_ranks = has_ranks and (step_may_end or saving.ranks_are_saving)
-    if saving.is_running or waits_for_ranks:
+        decision = Decision(discard(state))
+        if saving.is_running:
+            message = Report(f"failed to save the latest snapshot within {now - since:.0f} s")
+            decision = decision.then(message)
+        return decision
+    if saving.is_running or _may_workers_save(state, since, now):
         return Decision(state)
     saving = replace(saving, may_be_unsaved=False, is_running=True)
     return Decision(replace(state, saving=saving), (SaveSnapshot(saving.after_failure),))
+
+
+def _may_workers_save(state: State, exiting_since: float, now: float) -> bool:
+    """Return whether the workers are saving, or may still reach a step boundary in time to save."""
+    if not any(record.rank is not None or record.registered for record in state.living_records):
+        return False
+    if state.saving.ranks_are_saving:
+        return True
+    return now < exiting_since + saver_delay(state.grace, state.saving.checkpoint_seconds)
 
 
 def _deadline(state: State, exiting_since: float) -> float:

@@ -30,64 +30,67 @@ GIVE_UP_SECONDS = 5.0
 
 
 def request_exit(
-    state: State, record: WorkerRecord, now: float, seconds: float, why: str
+    state: State, record: WorkerRecord, now: float, seconds: float, reason: str
 ) -> Decision:
     """Ask a worker to exit gracefully.
 
     The worker is killed if it is still running after `seconds`.
     """
+    deadline = now + seconds
+    decision = Decision(state)
     match record.phase:
         case "waiting":
-            return Decision(state.with_record(replace(record, phase="empty", why=why)))
+            record = replace(record, phase="empty", stop_reason=reason)
         case "forking":
             # The request is sent as soon as the process exists.
-            return Decision(
-                state.with_record(replace(record, why=why, respawn=False, deadline=now + seconds))
-            )
+            record = replace(record, stop_reason=reason, respawn=False, deadline=deadline)
         case "alive":
-            gone = replace(
-                record, phase="ending", why=why, respawn=False, leaving=True, deadline=now + seconds
+            record = replace(
+                record,
+                phase="ending",
+                stop_reason=reason,
+                respawn=False,
+                leaving=True,
+                deadline=deadline,
             )
-            return Decision(state.with_record(gone), (RequestExit(record.worker),))
+            decision = decision.then(RequestExit(record.worker))
         case "ending":
-            sooner = min(record.deadline, now + seconds)
-            return Decision(
-                state.with_record(replace(record, why=why, respawn=False, deadline=sooner))
-            )
+            deadline = min(record.deadline, deadline)
+            record = replace(record, stop_reason=reason, respawn=False, deadline=deadline)
         case _:
-            return Decision(state.with_record(replace(record, respawn=False)))
+            record = replace(record, respawn=False)
+    return decision.with_record(record)
 
 
 def kill(
-    state: State, record: WorkerRecord, now: float, why: str, *, respawn: bool = False
+    state: State, record: WorkerRecord, now: float, reason: str | None, *, respawn: bool = False
 ) -> Decision:
     """Kill a worker immediately. If `respawn` is set, a new process replaces it."""
     if record.phase == "waiting":
-        return Decision(state.with_record(replace(record, phase="empty", why=why)))
+        return Decision(state.with_record(replace(record, phase="empty", stop_reason=reason)))
     if record.phase not in {"alive", "ending"}:
-        return Decision(state.with_record(replace(record, why=why, respawn=respawn)))
+        return Decision(state.with_record(replace(record, stop_reason=reason, respawn=respawn)))
     dying = replace(
-        record, phase="killed", why=why, respawn=respawn, killed_at=now, evicted_at=None
+        record, phase="killed", stop_reason=reason, respawn=respawn, killed_at=now, evicted_at=None
     )
     return Decision(state.with_record(dying), (Kill(record.worker),))
 
 
-def leave(state: State, now: float, why: str) -> Decision:
-    """Drain the node: ask all of its workers to exit gracefully."""
+def leave(state: State, now: float, reason: str) -> Decision:
+    """Drain the node by stopping its workers gracefully, unless they are already being stopped."""
+    if state.mode in {"draining", "failing"}:
+        return Decision(state)
     if state.mode == "finishing":  # A save that is in progress gets the whole grace period.
         state = replace(state, saving=replace(state.saving, exiting_since=now))
-    state = replace(state, mode="draining", why=why)
-    return request_exit_all(state, now, state.grace, why).onto(
-        (Report(f"{state.node} is leaving: {why}"),)
-    )
+    state = replace(state, mode="draining", exit_reason=reason)
+    message = Report(f"{state.node} is leaving: {reason}")
+    return request_exit_all(state, now, state.grace, reason).preceded_by(message)
 
 
 def leave_if_stalled(state: State, tick: Ticked) -> Decision:
-    """Drain a node in ring mode that has had no broker and has completed no step for `join_timeout` seconds."""
-    is_limited = (
-        state.training_mode == "ring" and state.mode == "running" and state.join_timeout > 0
-    )
-    if not is_limited:
+    """In ring mode, drain a node that has had no broker and no step for `join_timeout` seconds."""
+    has_timeout = state.training_mode == "ring" and state.join_timeout > 0
+    if not has_timeout or state.mode != "running":
         return Decision(state)
     if tick.connected or tick.ring_step is None:
         return Decision(replace(state, stalled_since=None))
@@ -97,17 +100,16 @@ def leave_if_stalled(state: State, tick: Ticked) -> Decision:
     state = replace(state, stalled_since=since, ring_step=tick.ring_step)
     if tick.now - since < state.join_timeout:
         return Decision(state)
-    why = f"the broker was unreachable and no step was completed for {state.join_timeout:g} s"
-    return leave(replace(state, code=MISSING_NODES_EXIT_CODE), tick.now, why)
+    reason = f"the broker was unreachable and no step was completed for {state.join_timeout:g} s"
+    return leave(replace(state, code=MISSING_NODES_EXIT_CODE), tick.now, reason)
 
 
-def leave_immediately(state: State, now: float, why: str, code: int) -> Decision:
+def leave_immediately(state: State, now: float, reason: str, code: int) -> Decision:
     """Kill all workers of the node, and then exit with `code`."""
-    state = replace(state, mode="draining", why=why, code=code, skip_grace=True)
-    decision = Decision(state, (Report(f"{state.node} is leaving immediately: {why}"),))
+    state = replace(state, mode="draining", exit_reason=reason, code=code, skip_grace=True)
+    decision = Decision(state, (Report(f"{state.node} is leaving immediately: {reason}"),))
     for record in state.records:
-        after = kill(decision.state, record, now, why)
-        decision = after.onto(decision.do)
+        decision = decision.chain(kill, record, now, reason)
     return decision
 
 
@@ -117,103 +119,106 @@ def finish(state: State, event: JobFinished, now: float) -> Decision:
     If training has reached its end, the scripts are allowed to finish, even if the run failed
     because of NaN weights. Otherwise the workers are stopped.
     """
-    training = any(
-        record.member and record.busy and not record.finished for record in state.records
-    )
-    failed_at_end = (
-        event.outcome == "failed"
-        and not training
-        and any(record.finished for record in state.records)
-    )
-    if event.outcome == "completed" or failed_at_end:
-        why = f"the run failed: {event.reason}" if failed_at_end else "the run completed"
-        if state.training_mode == "ring" or failed_at_end:
-            # The workers have already saved the final state, or have failed to.
-            state = saving.discard(state)
-        decision = Decision(
-            replace(state, mode="finishing", why=why, code=1 if failed_at_end else state.code)
-        )
-        for record in state.records:
-            # A worker that is not a member would wait for admission forever.
-            if not (record.finished or record.member):
-                after = request_exit(decision.state, record, now, state.grace, why)
-                decision = after.onto(decision.do)
-        return decision
+    if event.outcome == "completed":
+        if state.training_mode == "ring":
+            state = saving.discard(state)  # The workers have already saved the final state.
+        return _let_scripts_finish(state, now, "the run completed")
+
     if event.outcome == "stopped":
         if state.mode == "draining":
             return Decision(state)
-        state = replace(state, mode="draining", why=event.reason or "the run was stopped")
-        return request_exit_all(state, now, state.grace, state.why)
-    summary = (
-        _failure_summary(state, event) if state.training_mode == "ring" else ""
-    )  # The launcher prints the root cause.
-    state = replace(
-        state, mode="failing", code=1, why=f"the run failed: {event.reason}", root=summary
-    )
+        reason = event.reason or "the run was stopped"
+        return request_exit_all(
+            replace(state, mode="draining", exit_reason=reason), now, state.grace, reason
+        )
+
+    reason = f"the run failed: {event.reason}"
+    state = replace(state, code=1)
+    if event.outcome == "failed" and _has_training_ended(state):
+        # The workers have already saved the final state, or have failed to.
+        return _let_scripts_finish(saving.discard(state), now, reason)
+
+    # In restart mode, the launcher prints the root cause.
+    summary = _failure_summary(state, event) if state.training_mode == "ring" else None
+    state = replace(state, mode="failing", exit_reason=reason, root_cause=summary)
     return request_exit_all(state, now, min(state.grace, FAIL_FAST_SECONDS), "the run failed")
 
 
+def _has_training_ended(state: State) -> bool:
+    if not any(record.finished for record in state.records):
+        return False
+    members = [record for record in state.records if record.member and record.busy]
+    return all(record.finished for record in members)
+
+
+def _let_scripts_finish(state: State, now: float, reason: str) -> Decision:
+    decision = Decision(replace(state, mode="finishing", exit_reason=reason))
+    for record in state.records:
+        # A worker that is not a member would wait for admission forever.
+        if not record.finished and not record.member:
+            decision = decision.chain(request_exit, record, now, state.grace, reason)
+    return decision
+
+
 def enforce_deadlines(state: State, now: float) -> Decision:
-    """Kill each worker that has missed its shutdown deadline, and stop waiting for workers that survived SIGKILL."""
+    """Kill the workers that have missed their deadline, and abandon those that survive SIGKILL."""
+    reap_seconds = REAP_SECONDS if state.mode == "running" else REAP_SECONDS_WHILE_LEAVING
     decision = Decision(state)
     for record in state.records:
-        if record.phase == "killed":
-            if now >= record.killed_at + (
-                REAP_SECONDS if state.mode == "running" else REAP_SECONDS_WHILE_LEAVING
-            ):
-                decision = _give_up(decision.state, record, now).onto(decision.do)
-        elif now < record.deadline:
-            continue
-        elif record.phase == "ending":
-            detail = f"(pid {record.pid}) did not exit in time ({record.why}) and was killed"
-            after = kill(decision.state, record, now, record.why, respawn=record.respawn)
-            decision = after.then(Report(f"{record.worker} {detail}")).onto(decision.do)
-        elif record.phase == "forking" and decision.state.mode != "running":
-            decision = _give_up(decision.state, record, now).onto(decision.do)
+        match record.phase:
+            case "killed" if now >= record.killed_at + reap_seconds:
+                decision = decision.chain(_give_up, record, now)
+            case "ending" if now >= record.deadline:
+                decision = decision.chain(
+                    kill, record, now, record.stop_reason, respawn=record.respawn
+                )
+                detail = f"did not exit in time ({record.stop_reason}) and was killed"
+                decision = decision.then(Report(f"{record.worker} (pid {record.pid}) {detail}"))
+            case "forking" if now >= record.deadline and state.mode != "running":
+                decision = decision.chain(_give_up, record, now)
     return decision
 
 
 def exit_if_idle(state: State, now: float) -> Decision:
     """Stop the agent if it has no workers left to supervise."""
-    if any(p.busy for p in state.records):
-        return Decision(
-            replace(state, linger_until=None) if state.linger_until is not None else state
-        )
-    if state.mode in {"draining", "finishing", "failing"}:
-        return Decision(state) if state.saving.delays_exit else _end(state)
+    if any(record.busy for record in state.records):
+        if state.linger_until is not None:
+            state = replace(state, linger_until=None)
+        return Decision(state)
+    if state.is_exiting:
+        if state.saving.delays_exit:
+            return Decision(state)
+        return _end(state)
     if state.training_mode != "ring":
         # If a rank on another node fails, the ranks that have finished start again.
         return Decision(state)
-    kept = [p for p in state.records if p.wanted]
-    return (
-        _exit_after_outcome(state, kept, now)
-        if state.mode == "running" and kept
-        else Decision(state)
-    )
+    if state.mode == "running" and state.wanted_records:
+        return _exit_after_outcome(state, now)
+    return Decision(state)
 
 
-def _exit_after_outcome(state: State, kept: list[WorkerRecord], now: float) -> Decision:
-    """Exit an agent that has no workers left, once the run's outcome is known or the wait for it times out."""
-    if not any(p.ever_registered or p.result == "failed" for p in kept):
-        return _end(replace(state, why="its scripts exited"))
-    failed = any(p.result == "failed" for p in kept)
+def _exit_after_outcome(state: State, now: float) -> Decision:
+    """Wait for the run's outcome in an agent without workers, and exit after a timeout."""
+    has_failed = any(record.result == "failed" for record in state.wanted_records)
+    has_registered = any(record.ever_registered for record in state.wanted_records)
+    if not has_failed and not has_registered:
+        return _end(replace(state, exit_reason="its scripts exited"))
+
     if state.linger_until is None:
-        return Decision(
-            replace(state, linger_until=now + (GIVE_UP_SECONDS if failed else LINGER_SECONDS))
-        )
+        timeout = GIVE_UP_SECONDS if has_failed else LINGER_SECONDS
+        return Decision(replace(state, linger_until=now + timeout))
     if now < state.linger_until:
         return Decision(state)
-    why = (
-        "no worker on this node can continue" if failed else "all workers of the node have finished"
-    )
-    return _end(replace(state, why=why, code=1 if failed else state.code))
+    if has_failed:
+        return _end(replace(state, exit_reason="no worker on this node can continue", code=1))
+    return _end(replace(state, exit_reason="all workers of the node have finished"))
 
 
-def request_exit_all(state: State, now: float, seconds: float, why: str) -> Decision:
+def request_exit_all(state: State, now: float, seconds: float, reason: str) -> Decision:
     """Ask all workers of the node to exit gracefully within `seconds`."""
     decision = Decision(state)
     for record in state.records:
-        decision = request_exit(decision.state, record, now, seconds, why).onto(decision.do)
+        decision = decision.chain(request_exit, record, now, seconds, reason)
     return decision
 
 
@@ -232,9 +237,9 @@ def _end(state: State) -> Decision:
     done = state.mode != "draining" and state.code == 0
     gave_up = state.mode == "running" and state.code == 1
     left = AgentLeft(
-        node=state.node, reason=state.why, joined=state.joined, done=done, gave_up=gave_up
+        node=state.node, reason=state.exit_reason, joined=state.joined, done=done, gave_up=gave_up
     )
-    summary = state.root if state.code == 1 else ""
+    summary = state.root_cause if state.code == 1 else None
     return Decision(
         replace(state, mode="ended"),
         (Post(left, f"left/{state.node}/{state.joined}"), End(state.code, summary)),
@@ -242,17 +247,24 @@ def _end(state: State) -> Decision:
 
 
 def _failure_summary(state: State, event: JobFinished) -> str:
-    """Return the agent's final message for a failed run: the reason, the first worker that failed, and its error."""
-    lines = [f"the run failed: {event.reason or 'no reason given'}"]
-    record = state.record(event.root_worker) if event.root_worker else None
+    """Return the final message for a failed run: the reason, and the first worker's error."""
+    reason = event.reason or "no reason given"
+    lines = [f"the run failed: {reason}"]
     if event.root_worker:
-        lines.append(
-            f"first failure: {event.root_worker}"
-            + (f", see {record.log}" if record and record.log else "")
-        )
-    if record and record.tail.strip():
-        # The full traceback was already printed, and the launcher's summary repeats it.
-        lines.append(f"  {exception_line(record.tail)}")
-    elif not event.root_worker and state.root:
-        lines.append(state.root)
+        lines.append(_describe_first_failure(state, event.root_worker))
+    elif state.root_cause:
+        lines.append(state.root_cause)
     return "\n".join(lines)
+
+
+def _describe_first_failure(state: State, worker: str) -> str:
+    description = f"first failure: {worker}"
+    record = state.record(worker)
+    if record is None:
+        return description
+    if record.log:
+        description += f", see {record.log}"
+    if record.tail.strip():
+        # The full traceback was already printed, and the launcher's summary repeats it.
+        description += f"\n  {exception_line(record.tail)}"
+    return description

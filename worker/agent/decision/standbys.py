@@ -1,4 +1,4 @@
-"""Decides which workers get a standby process, and whether the node has enough host memory for them."""
+"""Decides which workers get a standby process, and whether the node has the memory for them."""
 
 from __future__ import annotations
 
@@ -11,14 +11,15 @@ _RESERVE = 0.05
 def needs_standby(state: State, worker: str) -> bool:
     """Return whether a worker is expected to run again with the same role.
 
-    The processes of a spare node have none.
+    The idle processes of a spare node have no role.
     """
     record = state.record(worker)
     if record is None or not record.wanted:
         return False
     if state.training_mode == "ring":
         return record.busy
-    return not (state.others_run and not state.attempt and record.phase == "alive")
+    is_idle_on_spare = state.is_spare and record.phase == "alive"
+    return not is_idle_on_spare
 
 
 def has_room(free_bytes: int, total_bytes: int, needed_bytes: int) -> bool:

@@ -7,16 +7,21 @@ from __future__ import annotations
 
 import dataclasses
 import signal
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Literal
+from typing import Concatenate, Literal, ParamSpec
 
 from reknit import events
 from reknit.events import Event, RankError, Stall, WorldChanged
 
 from .frozen_process import ProcessSample, StallState
 
-# ---------------------------------------------------------------------------------------------------------------- State
+_P = ParamSpec("_P")
+
+NO_ATTEMPT = 0
+"""A generation that precedes those of all attempts."""
+
+# --- State ---
 
 
 Phase = Literal["waiting", "forking", "alive", "ending", "killed", "empty"]
@@ -37,7 +42,7 @@ and scripts may run to their end. `failing`: the run failed.
 
 @dataclass(frozen=True, slots=True)
 class WorkerRecord:
-    """The agent's bookkeeping for one worker, which persists across restarts of the worker's process."""
+    """The agent's bookkeeping for one worker, which persists across restarts of its process."""
 
     worker: str  # The worker ID, `<node>-<index>`.
     phase: Phase = "waiting"
@@ -68,18 +73,17 @@ class WorkerRecord:
     stall: StallState = field(default_factory=StallState)
     step: int = -1  # Latest reported step; -1 if there is none.
     # The worker that replaces this one. This worker leaves once the successor is a member.
-    successor: str = ""
-    refused: str = ""  # The reason why the job rejected this worker.
-    error: str = ""  # One-line summary of the exception that the script raised.
-    why: str = ""  # The reason why the agent is stopping the process; empty otherwise.
+    successor: str | None = None
+    refused: str | None = None  # Why the job rejected this worker.
+    error: str | None = None  # One-line summary of the exception that the script raised.
+    stop_reason: str | None = None  # Why the agent is stopping the process.
     respawn: bool = False  # Whether to start a new process after the agent has killed this one.
     tail: str = ""  # The last stderr lines of the latest failure.
-    log: str = ""  # Path of the worker's log file.
-    # Outcome of the most recent process; empty if there is none.
-    result: Literal["", "ok", "failed"] = ""
+    log: str | None = None  # Path of the worker's log file.
+    result: Literal["ok", "failed"] | None = None  # Outcome of the most recent process.
     # The port reserved for a rank process; empty if the process was forked as a ring worker.
     address: str = ""
-    rank: int = -1  # The rank that the process was started with; -1 while it is idle.
+    rank: int | None = None  # The rank that the process was started with; None while it is idle.
     # Why the agent killed the rank, if that counts as its failure.
     rank_error: events.RankError | None = None
 
@@ -91,7 +95,12 @@ class WorkerRecord:
     @property
     def busy(self) -> bool:
         """Whether the worker has a process or is scheduled to get one."""
-        return self.living or self.phase == "waiting"
+        return self.phase != "empty"
+
+    @property
+    def is_departing(self) -> bool:
+        """Whether the process has finished training or is leaving gracefully."""
+        return self.finished or self.leaving
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,6 +129,14 @@ class Health:
     running: int | None = None  # The date of the check that is running.
     retry_at: float | None = None  # When the check is repeated, if the latest one has failed.
 
+    def is_due(self, now: float) -> bool:
+        """Return whether a new check should start."""
+        if self.running is not None:
+            return False
+        if self.retry_at is not None:
+            return now >= self.retry_at
+        return self.passed < self.required
+
 
 @dataclass(frozen=True, slots=True)
 class Saving:
@@ -142,7 +159,9 @@ class Saving:
     @property
     def delays_exit(self) -> bool:
         """Whether the agent must keep running, even if it has no workers left."""
-        return (self.may_be_unsaved or self.is_running) and not self.is_discarded
+        if self.is_discarded:
+            return False
+        return self.may_be_unsaved or self.is_running
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,13 +180,12 @@ class State:
     host: str = ""  # Address of this agent, used to detect a second agent with the same node name.
     pid: int = 0  # PID of this agent.
     training: bool = False  # Whether the latest membership has the status `running`.
-    # Monotonic time at which the node's quarantine ends; 0 if it is not quarantined.
-    quarantined_until: float = 0.0
-    target: int = 0  # The latest worker count that was set for this node.
+    quarantined_until: float | None = None  # When the node's quarantine ends.
+    target: int | None = None  # The latest worker count that was set for this node.
     target_reason: str | None = None  # Why that count was set.
-    why: str = ""  # The reason why the node is draining, or how the run ended.
+    exit_reason: str = ""  # Why the node is draining, or how the run ended.
     code: int = 0  # The agent's exit code so far.
-    root: str = ""  # The first failure, for the agent's final message.
+    root_cause: str | None = None  # The first failure, for the agent's final message.
     skip_grace: bool = False  # Whether workers are killed without a grace period.
     signals: int = 0  # Number of stop signals received.
     signaled_at: float = 0.0  # Monotonic time of the first stop signal.
@@ -186,11 +204,11 @@ class State:
     allow_remote: bool = True  # torch's unauthenticated connections may span hosts.
     announced: tuple[events.Member, ...] = ()  # The processes in the latest `node.ready`.
     announcements: int = 0
-    attempt: int = 0  # Generation of the attempt that this node takes part in; 0 if there is none.
+    attempt: int = NO_ATTEMPT  # Generation of the attempt that this node takes part in.
     stopping: bool = False  # The ranks of that attempt have been asked to stop.
     attempt_failed: bool = False  # A rank or a node of that attempt has failed.
     untrusted: bool = False  # That attempt spans hosts, although `allow_remote` is not set.
-    others_run: bool = False  # Whether the latest membership has the status `running`.
+    is_job_running: bool = False  # Whether the latest membership has the status `running`.
     # Whether the standbys may have read their rank or the world size.
     depends_on_rank: bool = False
     resize: Resize = Resize()
@@ -201,18 +219,89 @@ class State:
 
     @property
     def healthy(self) -> bool:
-        """Whether no rank has failed since the last restart, in which case all ranks can be stopped gracefully."""
+        """Whether no rank has failed since the last restart, so all ranks can stop gracefully."""
         return not self.attempt_failed and self.mode != "failing"
+
+    @property
+    def is_exiting(self) -> bool:
+        """Whether the node is leaving the job, or the run is over."""
+        return self.mode not in {"starting", "running"}
+
+    @property
+    def is_run_over(self) -> bool:
+        """Whether the agent is exiting because the run has completed or failed."""
+        return self.mode in {"finishing", "failing"}
+
+    @property
+    def in_attempt(self) -> bool:
+        """Whether this node takes part in an attempt, whose ranks may already be stopping."""
+        return self.attempt != NO_ATTEMPT
+
+    @property
+    def are_ranks_running(self) -> bool:
+        """Whether this node has started its ranks, and has not requested their exit."""
+        return self.in_attempt and not self.stopping
+
+    @property
+    def is_spare(self) -> bool:
+        """Whether the job is training without this node."""
+        return self.is_job_running and not self.in_attempt
+
+    @property
+    def is_health_check_failing(self) -> bool:
+        """Whether the latest health check has failed."""
+        return self.health is not None and self.health.retry_at is not None
+
+    @property
+    def wanted_records(self) -> list[WorkerRecord]:
+        """The workers that have been neither drained nor removed by a scale-down."""
+        return [record for record in self.records if record.wanted]
+
+    @property
+    def living_records(self) -> list[WorkerRecord]:
+        """The workers that have a process, or whose process is being forked."""
+        return [record for record in self.records if record.living]
+
+    @property
+    def living_ranks(self) -> list[WorkerRecord]:
+        """The workers whose current process was started as a rank."""
+        return [record for record in self.living_records if record.rank is not None]
+
+    def should_run(self, record: WorkerRecord) -> bool:
+        """Return whether a worker should have a process."""
+        return self.mode == "running" and record.wanted
 
     def record(self, worker: str) -> WorkerRecord | None:
         """Return the record of a worker, or None if the worker is not on this node."""
-        return next((p for p in self.records if p.worker == worker), None)
+        return next((record for record in self.records if record.worker == worker), None)
+
+    def living_record(self, worker: str, *, pid: int | None = None) -> WorkerRecord | None:
+        """Return a worker's record if it has a process, which must have `pid` if that is given."""
+        record = self.record(worker)
+        if record is None or not record.living:
+            return None
+        if pid is not None and record.pid != pid:
+            return None
+        return record
+
+    def record_in_phase(self, worker: str, phase: Phase) -> WorkerRecord | None:
+        """Return a worker's record if the worker is in the given phase."""
+        record = self.record(worker)
+        if record is None or record.phase != phase:
+            return None
+        return record
 
     def with_record(self, record: WorkerRecord) -> State:
         """Return a copy of the agent state in which one worker's record is replaced."""
-        return dataclasses.replace(
-            self, records=tuple(record if p.worker == record.worker else p for p in self.records)
-        )
+        records = {existing.worker: existing for existing in self.records}
+        records[record.worker] = record
+        return dataclasses.replace(self, records=tuple(records.values()))
+
+    def with_root_cause(self, description: str) -> State:
+        """Return the state with a failure as its root cause, unless it has an earlier one."""
+        if self.root_cause is not None:
+            return self
+        return dataclasses.replace(self, root_cause=description)
 
 
 def _worker_id(node: str, index: int) -> str:
@@ -243,15 +332,17 @@ def add_worker(state: State, now: float) -> tuple[State, str]:
             continue
         if record.living:
             # The previous process is still exiting. The new one is forked after that.
-            return state.with_record(
-                dataclasses.replace(record, wanted=True, respawn=True)
-            ), record.worker
-        fresh = WorkerRecord(
-            record.worker, due=now, attempt=record.attempt, incarnation=record.incarnation
-        )
-        return state.with_record(
-            dataclasses.replace(fresh, ever_registered=record.ever_registered)
-        ), record.worker
+            reused = dataclasses.replace(record, wanted=True, respawn=True)
+        else:
+            reused = WorkerRecord(
+                record.worker,
+                due=now,
+                attempt=record.attempt,
+                incarnation=record.incarnation,
+                ever_registered=record.ever_registered,
+            )
+        return state.with_record(reused), record.worker
+
     new = WorkerRecord(_worker_id(state.node, len(state.records)), due=now)
     return dataclasses.replace(state, records=(*state.records, new)), new.worker
 
@@ -264,7 +355,7 @@ def next_incarnation(wall_ms: int, attempt: int, last: int) -> int:
     return max((wall_ms << 8) | (attempt & 255), last + 1)
 
 
-# --------------------------------------------------------------------------------------------------------------- Inputs
+# --- Inputs ---
 
 
 @dataclass(frozen=True, slots=True)
@@ -280,7 +371,7 @@ class EventReceived:
 
 @dataclass(frozen=True, slots=True)
 class Registered:
-    """Reducer input: a new event log has continued the run, and has stored this agent's `node.joined`."""
+    """Reducer input: a new event log continues the run, and has this agent's `node.joined`."""
 
     seq: int
     now: float
@@ -353,7 +444,7 @@ class Exited:
 
 @dataclass(frozen=True, slots=True)
 class Connecting:
-    """Reducer input: the script in a rank process has started to use the connections of ``torch.distributed``."""
+    """Reducer input: a rank has started to use the connections of ``torch.distributed``."""
 
     worker: str
     now: float
@@ -372,7 +463,7 @@ class HealthChecked:
     """Reducer input: the command of `--health-check` has ended."""
 
     now: float
-    error: str = ""  # How the command failed; empty if it succeeded.
+    error: str | None = None  # How the command failed.
     output: str = ""
 
 
@@ -402,7 +493,7 @@ class StandbysChecked:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotsChanged:
-    """Reducer input: the ranks have begun to take snapshots, or a save that the reducer did not start has advanced."""
+    """Reducer input: the ranks now take snapshots, or a save that others started has advanced."""
 
     now: float
     ranks_are_saving: bool = False  # Whether the ranks are writing a final checkpoint themselves.
@@ -458,12 +549,12 @@ Input = (
 )
 
 
-# -------------------------------------------------------------------------------------------------------------- Actions
+# --- Actions ---
 
 
 @dataclass(frozen=True, slots=True)
 class Fork:
-    """Action: fork a new process for a worker after the children of its previous process have exited."""
+    """Action: fork a worker's process once the children of its previous process have exited."""
 
     worker: str
     attempt: int
@@ -485,7 +576,7 @@ class StartRanks:
 
 @dataclass(frozen=True, slots=True)
 class PrepareStandbys:
-    """Action: prepare standbys for a planned layout, or without any `workers` again for the current ranks."""
+    """Action: prepare standbys for a planned layout, or without `workers` for the current one."""
 
     nodes: tuple[str, ...]  # The node of each rank.
     workers: tuple[str, ...]  # This node's workers, in rank order.
@@ -526,7 +617,7 @@ class Kill:
 
 @dataclass(frozen=True, slots=True)
 class Watch:
-    """Action: start monitoring a worker process, so that its termination is detected before it is reaped."""
+    """Action: monitor a worker process, to detect its termination before it is reaped."""
 
     worker: str
 
@@ -551,7 +642,7 @@ class End:
     """Action: exit the agent with a code and an optional final message."""
 
     code: int
-    final_message: str = ""
+    final_message: str | None = None
 
 
 Action = (
@@ -580,6 +671,21 @@ class Decision:
         """Return a copy of this decision with actions appended."""
         return Decision(self.state, self.do + do)
 
-    def onto(self, before: tuple[Action, ...]) -> Decision:
-        """Return a copy of this decision with actions prepended."""
-        return Decision(self.state, before + self.do)
+    def preceded_by(self, action: Action) -> Decision:
+        """Return a copy of this decision with an action prepended."""
+        return Decision(self.state, (action, *self.do))
+
+    def with_record(self, record: WorkerRecord) -> Decision:
+        """Return a copy of this decision in which one worker's record is replaced."""
+        return Decision(self.state.with_record(record), self.do)
+
+    def chain(
+        self,
+        rule: Callable[Concatenate[State, _P], Decision],
+        /,
+        *args: _P.args,
+        **kwargs: _P.kwargs,
+    ) -> Decision:
+        """Apply a further rule to this decision's state, and append the rule's actions."""
+        following = rule(self.state, *args, **kwargs)
+        return Decision(following.state, self.do + following.do)

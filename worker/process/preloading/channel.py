@@ -14,13 +14,13 @@ _MAX_MESSAGE_BYTES = 128 * 1024
 
 
 class Inherited(msgspec.Struct, frozen=True, tag=True):
-    """The script starts, and these modules of ``SHARED`` were loaded before any of its code could run."""
+    """The script starts, and these modules of ``SHARED`` were loaded before any of its code."""
 
     modules: tuple[str, ...]
 
 
 class ImportingTorch(msgspec.Struct, frozen=True, tag=True):
-    """The script has begun to import torch, so the node will need a forkserver with torch."""
+    """The script has started to import torch, so the node will need a forkserver with torch."""
 
 
 class Imported(msgspec.Struct, frozen=True, tag=True):
@@ -60,10 +60,13 @@ def send(channel: socket.socket, message: Message) -> bool:
     A lost message only makes restarts slower.
     """
     data = msgpack_codec.encode(message)
+    if len(data) > _MAX_MESSAGE_BYTES:
+        return False
     try:
-        return len(data) <= _MAX_MESSAGE_BYTES and bool(channel.send(data, socket.MSG_NOSIGNAL))
+        channel.send(data, socket.MSG_NOSIGNAL)
     except OSError:
         return False
+    return True
 
 
 def receive(channel: socket.socket) -> Message | None:
@@ -75,7 +78,9 @@ def receive(channel: socket.socket) -> Message | None:
     try:
         data = channel.recv(_MAX_MESSAGE_BYTES)
     except ConnectionResetError:
-        # The peer has exited without reading a message. Its own can still be read.
+        # The peer has exited without reading a message. Those that it sent can still be read.
         return receive(channel)
-    message: Message | None = msgpack_codec.decode(data, Message) if data else None
+    if not data:
+        return None
+    message: Message = msgpack_codec.decode(data, Message)
     return message

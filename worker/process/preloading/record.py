@@ -26,7 +26,7 @@ TORCH = SHARED[:2]
 
 
 class Import(msgspec.Struct, frozen=True, array_like=True):
-    """An import of an installed module that did not happen within the import of another one."""
+    """An import of an installed module that was not nested in another such import."""
 
     module: str
     # The script's changes up to that time. `None` removes a variable.
@@ -36,9 +36,22 @@ class Import(msgspec.Struct, frozen=True, array_like=True):
     # The modules of `SHARED` that it loaded under the unchanged environment.
     shared: tuple[str, ...] = ()
 
+    @property
+    def has_custom_settings(self) -> bool:
+        """Whether the script had changed the environment or ``sys.path`` before this import."""
+        return bool(self.environment or self.path)
+
+    def has_same_settings(self, other: Import) -> bool:
+        """Return whether two imports happened under the same environment and ``sys.path``."""
+        return self.environment == other.environment and self.path == other.path
+
+    def belongs_to(self, packages: Iterable[str]) -> bool:
+        """Return whether the module is one of ``packages``, or a submodule of one."""
+        return any(f"{self.module}.".startswith(f"{name}.") for name in packages)
+
 
 class ImportRecord(msgspec.Struct, frozen=True):
-    """What a script has imported, up to the first import that a standby process could not repeat."""
+    """What a script has imported, up to the first import that a standby could not repeat."""
 
     imports: tuple[Import, ...] = ()
     shared: tuple[str, ...] = ()  # The modules that the process may inherit from a forkserver.
@@ -51,40 +64,40 @@ def extend(
 
     If an import now happens under other settings, the rest of the old record is dropped.
     """
-    recorded, names = list(record.imports), {*record.shared, *shared}
-    for one in imports:
-        index = next(
-            (index for index, old in enumerate(recorded) if old.module == one.module), len(recorded)
-        )
-        if index == len(recorded) or (recorded[index].environment, recorded[index].path) != (
-            one.environment,
-            one.path,
-        ):
-            recorded[index:] = [one]
-        names.update(one.shared)
+    recorded = list(record.imports)
+    names = {*record.shared, *shared}
+    for entry in imports:
+        names.update(entry.shared)
+        modules = [old.module for old in recorded]
+        if entry.module not in modules:
+            recorded.append(entry)
+            continue
+        index = modules.index(entry.module)
+        if not recorded[index].has_same_settings(entry):
+            recorded[index:] = [entry]
     return ImportRecord(tuple(recorded), tuple(name for name in SHARED if name in names))
 
 
 def for_any_rank(record: ImportRecord) -> ImportRecord:
-    """Return the part of a record that precedes the script's first change of the environment or of ``sys.path``.
+    """Return the part of a record before the first change of the environment or ``sys.path``.
 
     Such a change may depend on the rank, and may contain a secret.
     """
-    imports = itertools.takewhile(lambda one: not one.environment and not one.path, record.imports)
+    imports = itertools.takewhile(lambda entry: not entry.has_custom_settings, record.imports)
     return ImportRecord(tuple(imports), record.shared)
 
 
 def common(first: ImportRecord, second: ImportRecord) -> ImportRecord:
     """Return what two records that :func:`for_any_rank` has shortened have in common."""
-    modules = {one.module for one in second.imports}
+    modules = {entry.module for entry in second.imports}
     return ImportRecord(
-        tuple(one for one in first.imports if one.module in modules),
+        tuple(entry for entry in first.imports if entry.module in modules),
         tuple(name for name in first.shared if name in second.shared),
     )
 
 
 def shared_modules(record: ImportRecord) -> tuple[str, ...]:
-    """Return the modules to import before forking. All others depend on torch, so it decides."""
+    """Return the modules to import before forking, or none if torch cannot be among them."""
     return record.shared if set(TORCH) <= set(record.shared) else ()
 
 
@@ -107,26 +120,22 @@ def standby_imports(
     """
     imports = record.imports
     if packages:
-        imports = tuple(
-            one
-            for one in imports
-            if any(f"{one.module}.".startswith(f"{name}.") for name in packages)
-        )
-        imports += tuple(
-            Import(name) for name in packages if all(one.module != name for one in imports)
-        )
-    usable = itertools.takewhile(lambda one: one.module not in failed, imports)
-    imports = tuple(one for one in usable if one.module not in shared)
-    return (
-        imports
-        if any(one.module.partition(".")[0] not in sys.stdlib_module_names for one in imports)
-        else ()
-    )
+        imports = tuple(entry for entry in imports if entry.belongs_to(packages))
+        recorded = {entry.module for entry in imports}
+        imports += tuple(Import(name) for name in packages if name not in recorded)
+
+    usable = itertools.takewhile(lambda entry: entry.module not in failed, imports)
+    imports = tuple(entry for entry in usable if entry.module not in shared)
+    if not _third_party_packages(imports):
+        return ()
+    return imports
 
 
 def may_read_rank(imports: Iterable[Import]) -> bool:
-    """Return whether the imports include a package that, unlike torch and NumPy, may read ``RANK``."""
-    return not {one.module.partition(".")[0] for one in imports} <= {
-        *sys.stdlib_module_names,
-        *SHARED,
-    }
+    """Return whether a package is imported that, unlike torch and NumPy, may read ``RANK``."""
+    return not _third_party_packages(imports).issubset(SHARED)
+
+
+def _third_party_packages(imports: Iterable[Import]) -> set[str]:
+    packages = {entry.module.partition(".")[0] for entry in imports}
+    return packages - sys.stdlib_module_names

@@ -1,8 +1,8 @@
 """Records a script's imports while it starts, with a meta path finder that is removed afterward.
 
 The finder leaves the search to the other finders. It only notes when an outermost import of an
-installed module begins and ends, which tells the effects of that import from those of the script's
-own code.
+installed module starts and ends, which separates the effects of that import from those of the
+script's own code.
 """
 
 from __future__ import annotations
@@ -58,22 +58,24 @@ def start(agent: socket.socket, script_directory: str, inherited: tuple[str, ...
 
 
 def finish() -> bool:
-    """Remove the finder, and tell the agent that the script has started up.
+    """Remove the finder, and notify the agent that the script has started up.
 
     Any thread may call this.
 
     Returns:
         False if nothing was done, because an import is in progress.
     """
-    global _recorder
-    if _recorder is not None and _recorder.is_importing:
-        return False
+    global _recorder  # noqa: PLW0603 - A process runs one script.
     recorder = _recorder
+    if recorder is None:
+        return True
+    if recorder.is_importing:
+        return False
+
     _recorder = None
-    if recorder is not None:
-        # Another thread may be iterating over the list, so it is replaced rather than changed.
-        sys.meta_path = [finder for finder in sys.meta_path if finder is not recorder]
-        recorder.finish()
+    # Another thread may be iterating over the list, so it is replaced rather than changed.
+    sys.meta_path = [finder for finder in sys.meta_path if finder is not recorder]
+    recorder.finish()
     return True
 
 
@@ -92,25 +94,29 @@ class _ProcessState:
         generators: dict[str, object] = {"random": random.getstate()}
         resources: tuple[object, ...] = ()
         if (numpy_random := _loaded("numpy.random", "get_state")) is not None:
-            generators["numpy"] = [
-                getattr(part, "tobytes", part.__repr__)() for part in numpy_random.get_state()
-            ]
+            generators["numpy"] = [_comparable(part) for part in numpy_random.get_state()]
         if (torch := _loaded("torch", "distributed")) is not None:
             # No operator may run, because torch.compile may be tracing.
             state = torch.default_generator.get_state()
             generators["torch"] = ctypes.string_at(state.data_ptr(), state.numel())
-            has_group = torch.distributed.is_available() and torch.distributed.is_initialized()
-            resources = ("process group",) * has_group + torch_internals.accelerator_use()
+            resources = torch_internals.accelerator_use()
+            if torch.distributed.is_available() and torch.distributed.is_initialized():
+                resources = ("process group", *resources)
         return cls(dict(os.environb), list(sys.path), generators, resources)
 
 
 class _Recorder:
+    """A meta path finder that reports the imports of the thread that has created it."""
+
     def __init__(self, agent: socket.socket, script_directory: str) -> None:
         self._agent = agent
-        self._owner = os.getpid(), threading.get_ident()
+        self._pid = os.getpid()
+        self._thread = threading.get_ident()
         self._initial = _ProcessState.read()
         self._latest = dataclasses.replace(self._initial, path=[script_directory, *sys.path])
-        self.is_importing = self._has_stopped = self._has_changed_path = False
+        self.is_importing = False
+        self._has_stopped = False
+        self._has_changed_path = False
         self._script_environment: dict[bytes, bytes | None] = {}
         # Those that the script's own code has seeded or drawn from.
         self._used_generators: set[str] = set()
@@ -119,52 +125,62 @@ class _Recorder:
 
     def finish(self) -> None:
         self._has_stopped = True
-        if os.getpid() == self._owner[0]:
+        if os.getpid() == self._pid:
             channel.send(self._agent, channel.StartedUp())
 
     def find_spec(
         self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
         """Return what the other finders return. Implements ``MetaPathFinder``."""
-        if (self.is_importing and name not in SHARED) or (
-            os.getpid(),
-            threading.get_ident(),
-        ) != self._owner:
+        if self.is_importing and name not in SHARED:
+            return None
+        if not self._is_recorded_thread():
             return None
         if name == "torch":
             channel.send(self._agent, channel.ImportingTorch())
         if self._has_stopped or self not in sys.meta_path:
             return None
-        finders = sys.meta_path[sys.meta_path.index(self) + 1 :]
-        specs = (
-            finder.find_spec(name, path, target)
-            for finder in finders
-            if hasattr(finder, "find_spec")
-        )
-        if (spec := next((spec for spec in specs if spec is not None), None)) is None:
+
+        spec = self._delegate(name, path, target)
+        if spec is None:
             return None
         if name in SHARED:
             self._note_shareable(spec)
-        if (
-            not self.is_importing
-            and type(spec.loader) in _FILE_LOADERS
-            and not is_user_file(spec.origin or "")
-        ):
+        if not self.is_importing and _is_installed_file(spec):
             self._observe(name, spec.loader)
         return spec
 
+    def _is_recorded_thread(self) -> bool:
+        return os.getpid() == self._pid and threading.get_ident() == self._thread
+
+    def _delegate(
+        self, name: str, path: Sequence[str] | None, target: ModuleType | None
+    ) -> ModuleSpec | None:
+        position = sys.meta_path.index(self)
+        for finder in sys.meta_path[position + 1 :]:
+            if hasattr(finder, "find_spec"):
+                spec = finder.find_spec(name, path, target)
+                if spec is not None:
+                    return spec
+        return None
+
     def _note_shareable(self, spec: ModuleSpec) -> None:
-        """Note whether a forkserver would load the same module in the same way."""
-        # torch imports NumPy itself, and may have set variables by then. reknit reads none on
-        # import.
-        is_exempt = spec.name.startswith("reknit") or (
-            spec.name == "numpy" and "torch" in sys.modules
-        )
-        is_same = is_exempt or dict(os.environb) == self._initial.environment
+        if self._is_shareable(spec):
+            self._shareable.add(spec.name)
+        else:
+            self._shareable.discard(spec.name)
+
+    def _is_shareable(self, spec: ModuleSpec) -> bool:
+        """Return whether a forkserver would load the same module in the same way."""
+        if spec.name.startswith("reknit"):
+            return True  # reknit reads no environment variables on import.
         if spec.name in TORCH:
-            theirs = PathFinder.find_spec(spec.name, self._initial.path)
-            is_same = is_same and theirs is not None and theirs.origin == spec.origin
-        (self._shareable.add if is_same else self._shareable.discard)(spec.name)
+            in_forkserver = PathFinder.find_spec(spec.name, self._initial.path)
+            if in_forkserver is None or in_forkserver.origin != spec.origin:
+                return False
+        if spec.name == "numpy" and "torch" in sys.modules:
+            return True  # torch imports NumPy itself, and may have set variables by then.
+        return dict(os.environb) == self._initial.environment
 
     def _observe(self, name: str, loader: Any) -> None:
         """Record the import when the loader executes the module.
@@ -175,15 +191,13 @@ class _Recorder:
 
         def exec_module(module: ModuleType) -> None:
             del loader.exec_module
-            if (
-                self.is_importing
-                or self._has_stopped
-                or (os.getpid(), threading.get_ident()) != self._owner
-            ):
+            is_recording = not self._has_stopped and self._is_recorded_thread()
+            if self.is_importing or not is_recording:
                 loader.exec_module(module)
                 return
+
             self._note_script_changes(before)
-            known = sys.modules.keys() - {name}
+            modules_before = sys.modules.keys() - {name}
             resident = _resident_bytes()
             self.is_importing = True
             try:
@@ -191,7 +205,7 @@ class _Recorder:
             finally:
                 self.is_importing = False
                 self._latest = self._read()
-            self._report(name, before, known, _resident_bytes() - resident)
+            self._report(name, before, modules_before, _resident_bytes() - resident)
 
         loader.exec_module = exec_module
 
@@ -202,39 +216,71 @@ class _Recorder:
             self._has_stopped = True
             return self._latest
 
-    def _note_script_changes(self, now: _ProcessState) -> None:
+    def _note_script_changes(self, current: _ProcessState) -> None:
         latest = self._latest
         self._script_environment |= {
-            name: now.environment.get(name)
-            for name in _changed(latest.environment, now.environment)
+            name: current.environment.get(name)
+            for name in _changed(latest.environment, current.environment)
         }
-        self._used_generators |= _changed(latest.generators, now.generators)
-        self._has_changed_path |= now.path != latest.path
+        self._used_generators |= _changed(latest.generators, current.generators)
+        self._has_changed_path |= current.path != latest.path
 
     def _report(
-        self, name: str, before: _ProcessState, known: set[str], resident_bytes: int
+        self, name: str, before: _ProcessState, modules_before: set[str], resident_bytes: int
     ) -> None:
-        after = self._latest
-        loaded = sys.modules.keys() - known
-        cannot_be_repeated = (
-            after.resources != before.resources
-            or _changed(before.generators, after.generators) & self._used_generators
-            or _changed(before.environment, after.environment) & self._script_environment.keys()
-            or any(map(_is_user_module, loaded))
-        )
+        loaded = sys.modules.keys() - modules_before
+        if self._has_stopped or not self._can_be_repeated(before, loaded):
+            self._has_stopped = True
+            return
+
         # A package that is first imported this late may depend on the process group or on the
         # current device.
-        if before.resources and "." not in name and name != "reknit":
-            self._late_packages.add(name)
-        if cannot_be_repeated or self._has_stopped:
+        package, _, submodule = name.partition(".")
+        is_new_package = not submodule and package != "reknit"
+        if is_new_package and before.resources:
+            self._late_packages.add(package)
+        if package in self._late_packages:
+            return
+
+        shared: tuple[str, ...] = ()
+        if not self._script_environment:
+            shared = tuple(loaded & self._shareable)
+        path: tuple[bytes, ...] = ()
+        if self._has_changed_path:
+            path = tuple(os.fsencode(str(entry)) for entry in before.path)
+        recorded = Import(
+            module=name,
+            environment=dict(self._script_environment),
+            path=path,
+            resident_bytes=max(0, resident_bytes),
+            shared=shared,
+        )
+        if not channel.send(self._agent, channel.Imported(recorded)):
             self._has_stopped = True
-        elif name.partition(".")[0] not in self._late_packages:
-            shared = () if self._script_environment else tuple(loaded & self._shareable)
-            path = tuple(map(os.fsencode, map(str, before.path))) if self._has_changed_path else ()
-            recorded = Import(
-                name, dict(self._script_environment), path, max(0, resident_bytes), shared
-            )
-            self._has_stopped = not channel.send(self._agent, channel.Imported(recorded))
+
+    def _can_be_repeated(self, before: _ProcessState, loaded: set[str]) -> bool:
+        """Return whether the latest import would have the same effect before the script starts."""
+        after = self._latest
+        if after.resources != before.resources:
+            return False
+        if _changed(before.generators, after.generators) & self._used_generators:
+            return False
+        if _changed(before.environment, after.environment) & self._script_environment.keys():
+            return False
+        return not any(_is_user_module(name) for name in loaded)
+
+
+def _comparable(value: Any) -> object:
+    """Convert a part of NumPy's RNG state, because ``==`` compares arrays elementwise."""
+    if hasattr(value, "tobytes"):
+        return value.tobytes()
+    return repr(value)
+
+
+def _is_installed_file(spec: ModuleSpec) -> bool:
+    if type(spec.loader) not in _FILE_LOADERS or spec.origin is None:
+        return False
+    return not is_user_file(spec.origin)
 
 
 def _changed(before: dict[Any, Any], after: dict[Any, Any]) -> set[Any]:
@@ -242,22 +288,24 @@ def _changed(before: dict[Any, Any], after: dict[Any, Any]) -> set[Any]:
 
 
 def _loaded(name: str, attribute: str) -> Any:
-    """Return a module if it has been imported far enough to have an attribute, without importing anything."""
+    """Return a module if it has already been imported far enough to have an attribute."""
     module = sys.modules.get(name)
-    return module if isinstance(module, ModuleType) and attribute in vars(module) else None
+    if isinstance(module, ModuleType) and attribute in vars(module):
+        return module
+    return None
 
 
 def _is_user_module(name: str) -> bool:
     module = sys.modules.get(name)
-    file = vars(module).get("__file__") if issubclass(type(module), ModuleType) else None
+    if not issubclass(type(module), ModuleType):
+        return False
+    file = vars(module).get("__file__")
     # Some of torch's modules have a file name without a directory.
-    return (
-        isinstance(file, str)
-        and os.sep in file
-        and "/site-packages/" not in file
-        and is_user_file(file)
-    )
+    if not isinstance(file, str) or os.sep not in file:
+        return False
+    return "/site-packages/" not in file and is_user_file(file)
 
 
 def _resident_bytes() -> int:
-    return int(Path("/proc/self/statm").read_text().split()[1]) * mmap.PAGESIZE
+    pages = Path("/proc/self/statm").read_text().split()[1]
+    return int(pages) * mmap.PAGESIZE

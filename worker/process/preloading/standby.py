@@ -1,4 +1,4 @@
-"""What a standby process does before it becomes a worker: it repeats the recorded imports, and waits."""
+"""The standby process, which repeats the recorded imports and waits to become a worker."""
 
 from __future__ import annotations
 
@@ -19,11 +19,14 @@ from . import channel
 from .record import Import
 
 _OOM_SCORE = Path("/proc/self/oom_score_adj")
+_MAX_OOM_SCORE = "1000"
+_MAX_ERROR_CHARACTERS = 500
+_POLL_SECONDS = 0.05
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class StandbyPlan:
-    """The imports of a standby process, and the variables of the rank that it is expected to become."""
+    """The imports of a standby, and the variables of the rank that it is expected to become."""
 
     imports: tuple[Import, ...]
     environment: Mapping[str, str]
@@ -56,46 +59,57 @@ def stand_by(
         os.sched_setaffinity(0, plan.cpus)
     os.environ.update(plan.environment)
     sys.argv = list(argv)
+
     packages = _packages()
     with _first_to_be_killed():
         with _low_priority_until_message(agent), _discarding_output():
-            for one in plan.imports:
+            for entry in plan.imports:
                 if _has_message(until, 0):
                     break
-                _repeat(one, script_directory, agent)
+                _repeat(entry, script_directory, agent)
         channel.send(agent, channel.Ready())
         activation = channel.receive(agent)
     if not isinstance(activation, channel.Activate):
         os._exit(1)
-    return activation, _packages() != packages or any(
-        one.environment or one.path for one in plan.imports
+
+    has_new_packages = _packages() != packages
+    may_have_read_plan = has_new_packages or any(
+        entry.has_custom_settings for entry in plan.imports
     )
+    return activation, may_have_read_plan
 
 
-def _repeat(one: Import, script_directory: str, agent: socket.socket) -> None:
+def _repeat(entry: Import, script_directory: str, agent: socket.socket) -> None:
     """Import a module under the script's settings.
 
     Afterward, undo these, but keep what the import has changed.
     """
-    replaced = {name: os.environb.get(name) for name in one.environment}
-    own_path, path = (
-        list(sys.path),
-        [os.fsdecode(entry) for entry in one.path] or [script_directory, *sys.path],
-    )
-    _update_environment(one.environment)
+    replaced = {name: os.environb.get(name) for name in entry.environment}
+    original_path = list(sys.path)
+    if entry.path:
+        path = [os.fsdecode(directory) for directory in entry.path]
+    else:
+        path = [script_directory, *sys.path]
+
+    _update_environment(entry.environment)
     sys.path[:] = path
     try:
-        importlib.import_module(one.module)
+        importlib.import_module(entry.module)
     except BaseException as error:  # noqa: BLE001 - The process is in an unknown state, whatever was raised.
-        channel.send(agent, channel.Failed(one.module, f"{type(error).__name__}: {error}"[:500]))
+        summary = f"{type(error).__name__}: {error}"
+        channel.send(agent, channel.Failed(entry.module, summary[:_MAX_ERROR_CHARACTERS]))
         os._exit(1)
     _update_environment(replaced)
-    first = next((index for index, entry in enumerate(sys.path) if entry in path), 0)
-    sys.path[:] = [
-        *sys.path[:first],
-        *own_path,
-        *(entry for entry in sys.path[first:] if entry not in path),
-    ]
+    _restore_path(original_path, temporary=path)
+
+
+def _restore_path(original: list[str], *, temporary: list[str]) -> None:
+    """Restore ``sys.path``, but keep the entries that an import has prepended or appended."""
+    positions = [index for index, entry in enumerate(sys.path) if entry in temporary]
+    start = min(positions, default=0)
+    prepended = sys.path[:start]
+    appended = [entry for entry in sys.path[start:] if entry not in temporary]
+    sys.path[:] = prepended + original + appended
 
 
 def _update_environment(values: Mapping[bytes, bytes | None]) -> None:
@@ -119,13 +133,14 @@ def _has_message(connection: socket.socket, seconds: float) -> bool:
 @contextmanager
 def _first_to_be_killed() -> Iterator[None]:
     """Make the kernel prefer this process to a training rank when memory runs out."""
-    before = ""
+    original = None
     with suppress(OSError):
-        before = _OOM_SCORE.read_text()
-        _OOM_SCORE.write_text("1000")
+        original = _OOM_SCORE.read_text()
+        _OOM_SCORE.write_text(_MAX_OOM_SCORE)
     yield
-    with suppress(OSError):
-        _OOM_SCORE.write_text(before)
+    if original is not None:
+        with suppress(OSError):
+            _OOM_SCORE.write_text(original)
 
 
 @contextmanager
@@ -137,7 +152,7 @@ def _low_priority_until_message(agent: socket.socket) -> Iterator[None]:
     done = threading.Event()
 
     def watch() -> None:
-        while not done.is_set() and not _has_message(agent, 0.05):
+        while not done.is_set() and not _has_message(agent, _POLL_SECONDS):
             pass
         cpu_priority.restore()
 
