@@ -52,6 +52,7 @@ from .decision.decide import decide
 from .decision.standbys import needs_standby
 from .decision.state import (
     Action,
+    AgentState,
     CheckHealth,
     Dying,
     End,
@@ -65,8 +66,8 @@ from .decision.state import (
     Post,
     Preloaded,
     PrepareStandbys,
+    PrintMessage,
     Registered,
-    Report,
     RequestExit,
     SaveEnded,
     SaveSnapshot,
@@ -74,7 +75,6 @@ from .decision.state import (
     StandbysChecked,
     StartRanks,
     StartupCompleted,
-    State,
     Ticked,
     Watch,
     initial_state,
@@ -93,7 +93,7 @@ from .ranks import Ranks
 from .ring_saver import RingSaver
 from .saver import Saver
 from .snapshot_store import SnapshotStore
-from .standbys import Host, Role, Standbys
+from .standbys import AgentCallbacks, StandbyRole, Standbys
 from .tracing import TracingPublisher
 from .worker_logs import WorkerLogs
 from .worker_process import ExitWatcher, ForkedProcess, LivenessLocks, WorkerProcess, worker_spec
@@ -155,7 +155,7 @@ class Agent:
         self._saver = self._create_saver()
         self._liveness: asyncio.Server | None = None
         self._forked: dict[str, ForkedProcess] = {}  # The connections of each running process.
-        callbacks = Host(
+        callbacks = AgentCallbacks(
             fork=self._fork_standby,
             share=self._share,
             is_shared=functools.partial(forkserver.has_shared, ready=True),
@@ -307,7 +307,7 @@ class Agent:
     def _dispatch(self, trigger: Input) -> None:
         decision = decide(self._state, trigger)
         self._state = decision.state
-        for action in decision.do:
+        for action in decision.actions:
             self._perform(action)
         if not self._state.healthy:
             self._ranks.stop_waiting()
@@ -542,7 +542,7 @@ class Agent:
                 self._running[worker].kill()
             case Watch(worker=worker) if worker in self._running:
                 self._watch(worker, self._running[worker])
-            case Report(text=text):
+            case PrintMessage(text=text):
                 self._report(text)
             case End():
                 if not self._ended.done():
@@ -637,9 +637,9 @@ class Agent:
         if running.ended:
             return
         pids = self._pids()
-        pid = pids.pop(worker)
+        pids.pop(worker, None)
         others = tuple(other for other in pids if procfs.is_terminating(pids[other]))
-        self._dispatch(Dying(worker, pid, time.monotonic(), others))
+        self._dispatch(Dying(worker, running.handle.pid, time.monotonic(), others))
 
     async def _fork(self, action: Fork) -> None:
         worker = action.worker
@@ -678,7 +678,9 @@ class Agent:
             self._ranks.add(worker, rank)
             address = rank.address
         elif self._context.preload:
-            self._standbys.start_recording(worker, Role(device=action.device), process.imports)
+            self._standbys.start_recording(
+                worker, StandbyRole(device=action.device), process.imports
+            )
         self._dispatch(Forked(worker, incarnation, process.handle.pid, time.monotonic(), address))
 
     async def _activate_or_fork(self, action: Fork, incarnation: int) -> ForkedProcess:
@@ -731,7 +733,9 @@ class Agent:
             memory=self._snapshots.shared_paths(),
         )
 
-    async def _fork_standby(self, worker: str, role: Role, plan: StandbyPlan) -> ForkedProcess:
+    async def _fork_standby(
+        self, worker: str, role: StandbyRole, plan: StandbyPlan
+    ) -> ForkedProcess:
         action = Fork(worker, attempt=0, last_incarnation=0, device=role.device)
         async with self._factory.lock:
             spec = replace(self._worker_spec(action, incarnation=0), standby=plan)
@@ -770,7 +774,7 @@ class Agent:
         await self._ranks.close()
 
 
-def _initial_state(context: AgentContext) -> State:
+def _initial_state(context: AgentContext) -> AgentState:
     state = initial_state(
         context.node,
         context.job,

@@ -16,7 +16,7 @@ from reknit._utils.worker_log_tail import service_of
 from reknit.bus.bus import Bus
 from reknit.events.subjects import valid_name
 
-from .decision.state import State, WorkerRecord
+from .decision.state import AgentState, WorkerRecord
 from .worker_logs import WorkerLogs
 
 # --- Health probes (--health-port) ---
@@ -27,7 +27,7 @@ from .worker_logs import WorkerLogs
 _PROBE_READ_TIMEOUT = 5.0  # Seconds allowed for reading an HTTP request.
 
 
-def probe_response(state: State, path: str) -> tuple[HTTPStatus, str]:
+def probe_response(state: AgentState, path: str) -> tuple[HTTPStatus, str]:
     """Return the HTTP status and body for a health probe.
 
     A node is not ready until its workers have synced the training state. This keeps the cluster
@@ -51,7 +51,7 @@ def _takes_part(record: WorkerRecord) -> bool:
 
 
 async def serve_probes(
-    host: str, port: int, state: Callable[[], State], report: Callable[[str], None]
+    host: str, port: int, state: Callable[[], AgentState], report: Callable[[str], None]
 ) -> None:
     """Serve `/livez` and `/readyz` on the agent's event loop, so that a hung agent fails them."""
 

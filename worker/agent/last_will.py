@@ -82,7 +82,7 @@ def read_will(agent: int, text: str) -> tuple[WillMessage, LivenessLock] | None:
         lock = LivenessLock(os.open(f"/proc/{agent}/fd/{will.lock_fd}", os.O_RDWR | os.O_CLOEXEC))
     except (OSError, msgspec.MsgspecError):
         return None
-    lock.sent()
+    lock.close_descriptor()
     return will, lock
 
 
@@ -131,7 +131,7 @@ class WillPublisher:
             bus = self._connect()
             if bus is None:
                 return
-            while not self._lock.broken(_WAIT_TIMEOUT):
+            while not self._lock.wait_for_release(_WAIT_TIMEOUT):
                 pass
             if procfs.is_ending(self._agent):  # An exec also releases the lock.
                 self._publish(bus)
@@ -144,7 +144,7 @@ class WillPublisher:
         from reknit.bus.bus_thread import BusThread  # noqa: PLC0415 - It would delay the start of the forkserver.
 
         pause = 0.0
-        while not self._lock.broken(pause):
+        while not self._lock.wait_for_release(pause):
             bus = BusThread(self._will.endpoint, source=f"guard/{self._will.node}")
             try:
                 bus.start(timeout=_CONNECT_TIMEOUT)

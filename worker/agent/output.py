@@ -159,7 +159,7 @@ exited.
 """
 
 
-class Output:
+class OutputPipe:
     """Reads one output stream of a worker process from a non-blocking pipe."""
 
     def __init__(

@@ -90,7 +90,7 @@ class ProcessFactory:
             liveness_lock = self._liveness_locks.make()
             if liveness_lock is not None:
                 on_error.callback(liveness_lock.close)
-                after_fork.callback(liveness_lock.sent)
+                after_fork.callback(liveness_lock.close_descriptor)
 
             handle = await asyncio.to_thread(
                 self._forkserver.fork,

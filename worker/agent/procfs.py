@@ -24,7 +24,7 @@ _START_TIME = 19
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class ProcessEntry:
     """A row of the process table."""
 
     parent: int  # PID of the parent process.
@@ -34,7 +34,7 @@ class Entry:
     state: str  # The kernel's state letter, such as R, S or Z.
 
 
-Table = Mapping[int, Entry]
+Table = Mapping[int, ProcessEntry]
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,23 +50,23 @@ def pids() -> set[int]:
     return {int(name) for name in os.listdir(_PROC) if name.isdecimal()}  # noqa: PTH208 - Only the names are needed.
 
 
-def table() -> dict[int, Entry]:
+def table() -> dict[int, ProcessEntry]:
     """Return all processes of the machine, by PID."""
     return entries(pids())
 
 
-def entries(selected: Iterable[int]) -> dict[int, Entry]:
+def entries(selected: Iterable[int]) -> dict[int, ProcessEntry]:
     """Return those of the selected processes that exist, by PID."""
     rows = {pid: entry(pid) for pid in sorted(selected)}
     return {pid: row for pid, row in rows.items() if row is not None}
 
 
-def entry(pid: int) -> Entry | None:
+def entry(pid: int) -> ProcessEntry | None:
     """Return the process table entry for a PID, or None if the process does not exist."""
     fields = _stat_fields(pid)
     if fields is None:
         return None
-    return Entry(
+    return ProcessEntry(
         parent=int(fields[_PARENT]),
         session=int(fields[_SESSION]),
         started=int(fields[_START_TIME]),

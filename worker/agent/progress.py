@@ -12,7 +12,7 @@ from typing import NamedTuple
 import msgspec
 
 from reknit.events import LoggedValue, NodeProgress, Stall, merge_metrics
-from reknit.worker.process.step_counter import UNKNOWN, Reading
+from reknit.worker.process.step_counter import UNKNOWN, CounterReading
 
 from .decision.frozen_process import MAX_SAMPLE_GAP
 
@@ -71,7 +71,7 @@ class RankProgress:
     """What the agent knows about the progress of one rank process."""
 
     def __init__(self) -> None:
-        self.counter = Reading()
+        self.counter = CounterReading()
         self.metrics: Mapping[str, LoggedValue] = {}
         self.steps = RateMeter()
         self.collectives = RateMeter()
@@ -79,7 +79,7 @@ class RankProgress:
         self._checked_at = 0.0
         self._idle_seconds = 0.0
 
-    def observe_counter(self, counter: Reading) -> None:
+    def observe_counter(self, counter: CounterReading) -> None:
         """Record the contents of the rank's step counter."""
         # The first reading may have the time of the restore, after which the script still has to
         # warm up.

@@ -30,7 +30,7 @@ class RankOutput:
         self._options = options
         self._log_directory: Path | None = None
         self._log_directory_error: OSError | None = None
-        self._writer = output.Writer()
+        self._writer = output.RankOutputWriter()
         self._warnings: set[str] = set()  # Every rank of every attempt sends the same ones.
 
     async def create_log_directory(self) -> None:

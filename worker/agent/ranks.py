@@ -48,10 +48,10 @@ from reknit.worker.restart.environment import (
 
 from .decision.state import (
     Blocked,
-    Connecting,
     Exited,
     Input,
     Post,
+    RankConnecting,
     RestartRequested,
     SnapshotsChanged,
 )
@@ -59,7 +59,7 @@ from .progress import node_progress
 from .rank_handle import RankProcess
 from .rank_output import STDIN, RankOutput
 from .snapshot_store import SnapshotStore
-from .standbys import Role
+from .standbys import StandbyRole
 from .worker_process import WorkerProcess
 
 _LISTEN_BACKLOG = 4096
@@ -134,7 +134,7 @@ class Ranks:
         if self._options.numa_binding != "off":
             self._cpus = await numa_binding.find_cpus(self._options.numa_binding)
 
-    def roles(self, nodes: Sequence[str], workers: Sequence[str]) -> dict[str, Role]:
+    def roles(self, nodes: Sequence[str], workers: Sequence[str]) -> dict[str, StandbyRole]:
         """Return the settings of the local ``workers`` that do not depend on the attempt.
 
         ``nodes`` has the node of each rank.
@@ -146,7 +146,9 @@ class Ranks:
             environment = lasting_environment(
                 nodes, rank, self._options, max_restarts=limit, inherited=os.environ
             )
-            roles[worker] = Role(environment, cpus=numa_binding.cpus_of(self._cpus, local_rank))
+            roles[worker] = StandbyRole(
+                environment, cpus=numa_binding.cpus_of(self._cpus, local_rank)
+            )
         return roles
 
     def add(self, worker: str, process: RankProcess) -> None:
@@ -478,7 +480,7 @@ class Ranks:
                 process.error = message.error
                 process.final_stall.freeze(time.monotonic())
             case agent_channel.Connecting():
-                self._dispatch_soon(Connecting(worker, time.monotonic()))
+                self._dispatch_soon(RankConnecting(worker, time.monotonic()))
             case agent_channel.Attach():
                 process.step_counter = descriptors[0]
                 self._attach(worker)

@@ -9,7 +9,7 @@ from reknit.events import Event, Terms, WorkerHeartbeat, WorkerRegistered, World
 from reknit.worker.state.save_requests import RingSave
 
 from .decision.ring_snapshot import (
-    SavedState,
+    RingSaveStatus,
     are_workers_saving,
     note_heartbeat,
     observe,
@@ -41,7 +41,7 @@ class RingSaver(Saver):
         super().__init__(context, snapshots, fork, post)
         self._world = world
         self._event_log = event_log
-        self._saved = SavedState()
+        self._saved = RingSaveStatus()
         self._terms: Terms | None = None
         self._reported: tuple[int, bool] | None = None
 

@@ -21,7 +21,7 @@ from reknit.worker.process.preloading.record import Import, ImportRecord
 from reknit.worker.process.preloading.standby import StandbyPlan
 
 from . import procfs
-from .decision.standbys import has_room, is_short
+from .decision.standbys import has_memory_for, is_memory_low
 from .worker_process import ForkedProcess
 
 _RETRY_SECONDS = 5.0
@@ -31,7 +31,7 @@ work.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Role:
+class StandbyRole:
     """What a process may already know about its place in the job when it imports packages."""
 
     # The variables of a rank.
@@ -42,23 +42,23 @@ class Role:
 
 @dataclasses.dataclass(slots=True)
 class _Standby:
-    role: Role
+    role: StandbyRole
     process: ForkedProcess
     is_ready: bool = False
 
 
 @dataclasses.dataclass(slots=True)
 class _Recording:
-    role: Role
+    role: StandbyRole
     record: ImportRecord
     has_started_up: bool = False
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Host:
+class AgentCallbacks:
     """What :class:`Standbys` needs from the agent."""
 
-    fork: Callable[[str, Role, StandbyPlan], Awaitable[ForkedProcess]]
+    fork: Callable[[str, StandbyRole, StandbyPlan], Awaitable[ForkedProcess]]
     # Starts a forkserver with these modules, unless one exists.
     share: Callable[[tuple[str, ...]], None]
     is_shared: Callable[[tuple[str, ...]], bool]  # Whether that forkserver is ready.
@@ -73,15 +73,15 @@ class Standbys:
     :meth:`expect` has named.
     """
 
-    def __init__(self, context: AgentContext, agent: Host) -> None:
+    def __init__(self, context: AgentContext, agent: AgentCallbacks) -> None:
         self._context = context
         self._agent = agent
         self._recordings: dict[str, _Recording] = {}
         self._published: ImportRecord | None = None
         self._common: ImportRecord | None = None
         self._common_sources: list[ImportRecord | None] = [None]
-        self._roles: dict[str, Role] = {}
-        self._expected: Mapping[str, Role] | None = None
+        self._roles: dict[str, StandbyRole] = {}
+        self._expected: Mapping[str, StandbyRole] | None = None
         self._standbys: dict[str, _Standby] = {}
         self._failed: set[str] = set()
         self._exiting: list[int] = []
@@ -135,7 +135,7 @@ class Standbys:
             self._agent.share(self.shared_modules)
 
     def start_recording(
-        self, worker: str, role: Role, connection: socket.socket, *, publish: bool = False
+        self, worker: str, role: StandbyRole, connection: socket.socket, *, publish: bool = False
     ) -> None:
         """Receive the imports of a worker whose script starts now.
 
@@ -164,7 +164,7 @@ class Standbys:
         """Forget the workers that no longer have a role. :meth:`maintain` stops their standbys."""
         self._roles = {worker: role for worker, role in self._roles.items() if has_role(worker)}
 
-    def expect(self, roles: Mapping[str, Role] | None) -> None:
+    def expect(self, roles: Mapping[str, StandbyRole] | None) -> None:
         """Prepare standbys for the roles of a planned resize, or with None for the current ones."""
         if roles != self._expected and self.status != "off":
             self._expected = roles
@@ -220,7 +220,7 @@ class Standbys:
             self.status = "ready"
             self._announce_once()
 
-    def _discard_outdated(self, roles: Mapping[str, Role]) -> None:
+    def _discard_outdated(self, roles: Mapping[str, StandbyRole]) -> None:
         for worker, standby in list(self._standbys.items()):
             if standby.role != roles.get(worker):
                 self._discard(worker)
@@ -236,7 +236,7 @@ class Standbys:
     def _have_workers_started_up(self) -> bool:
         return all(self._recordings[worker].has_started_up for worker in self._roles)
 
-    def _missing_standbys(self, roles: Mapping[str, Role]) -> dict[str, tuple[Import, ...]]:
+    def _missing_standbys(self, roles: Mapping[str, StandbyRole]) -> dict[str, tuple[Import, ...]]:
         """Return the imports of each standby that should be started, by worker."""
         missing = {}
         for worker, role in roles.items():
@@ -248,12 +248,12 @@ class Standbys:
     def _lacks_memory(
         self, missing: Mapping[str, Iterable[Import]], free_bytes: int, total_bytes: int
     ) -> bool:
-        if self._standbys and is_short(free_bytes, total_bytes):
+        if self._standbys and is_memory_low(free_bytes, total_bytes):
             return True
         if not missing:
             return False
         needed = sum(entry.resident_bytes for imports in missing.values() for entry in imports)
-        return not has_room(free_bytes, total_bytes, needed)
+        return not has_memory_for(free_bytes, total_bytes, needed)
 
     def _announce_once(self) -> None:
         if self._has_announced:
@@ -298,7 +298,7 @@ class Standbys:
             self._common_sources = sources
         return self._common
 
-    def _record_for(self, worker: str, role: Role) -> ImportRecord:
+    def _record_for(self, worker: str, role: StandbyRole) -> ImportRecord:
         """Return the most specific record that is valid for a worker in a role."""
         if worker in self._recordings:
             recording = self._recordings[worker]
@@ -332,7 +332,7 @@ class Standbys:
                 ImportsRecorded(run=self._context.run, imports=msgpack_codec.encode(common))
             )
 
-    async def _start(self, worker: str, role: Role, imports: tuple[Import, ...]) -> None:
+    async def _start(self, worker: str, role: StandbyRole, imports: tuple[Import, ...]) -> None:
         try:
             process = await self._agent.fork(
                 worker, role, StandbyPlan(imports, role.environment, role.cpus)
@@ -364,7 +364,7 @@ class Standbys:
         match channel.receive(standby.process.imports):
             case channel.Ready():
                 standby.is_ready = True
-            case channel.Failed(module=module, error=error):
+            case channel.ImportFailed(module=module, error=error):
                 self._note_failure(module, error)
                 self._discard(worker)
             case _:
@@ -381,14 +381,14 @@ class Standbys:
 
     def _receive_imports(self, recording: _Recording, connection: socket.socket) -> None:
         match channel.receive(connection):
-            case channel.Inherited(modules=modules):
+            case channel.ModulesInherited(modules=modules):
                 recording.record = record.extend(recording.record, shared=modules)
             case channel.Imported(recorded=entry):
                 recording.record = record.extend(recording.record, [entry])
             case channel.ImportingTorch():
                 self._agent.share(record.TORCH)
             # The standby was activated while it was importing.
-            case channel.Failed(module=module, error=error):
+            case channel.ImportFailed(module=module, error=error):
                 self._note_failure(module, error)
             case channel.StartedUp():
                 recording.has_started_up = True

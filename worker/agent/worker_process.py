@@ -25,7 +25,7 @@ from reknit.worker.process.script_runner import WorkerSpec
 from . import procfs
 from .decision.state import Exited, Fork
 from .forkserver import ProcessHandle
-from .output import Console, Output, SeenTracebacks
+from .output import Console, OutputPipe, SeenTracebacks
 from .worker_logs import WorkerLogs
 
 if TYPE_CHECKING:
@@ -163,7 +163,7 @@ class ExitWatcher:
 
     def _watch(self, lock: LivenessLock, on_death: Callable[[], None]) -> None:
         try:
-            while not lock.broken(_WAIT_TIMEOUT):
+            while not lock.wait_for_release(_WAIT_TIMEOUT):
                 if self._stopped:
                     return
             # An exec also releases the lock. The process then keeps running without being watched.
@@ -198,8 +198,8 @@ class WorkerProcess:
         self.watch = watch
         self._worker = worker
         self._logs = logs
-        self.out = Output(handle.stdout.fileno(), worker, logs, console, error=False, seen=seen)
-        self.err = Output(handle.stderr.fileno(), worker, logs, console, error=True, seen=seen)
+        self.out = OutputPipe(handle.stdout.fileno(), worker, logs, console, error=False, seen=seen)
+        self.err = OutputPipe(handle.stderr.fileno(), worker, logs, console, error=True, seen=seen)
         self.step = -1  # Latest step in the worker's heartbeats; -1 before the first one.
         self.oom_kills = procfs.OomKills()  # The counters at the time of the fork.
         self.ended = False  # Whether the process has been reaped.
@@ -211,11 +211,11 @@ class WorkerProcess:
         """Register the worker's output pipes and its exit callback with an event loop."""
         self._loop = loop
 
-        def resume(stream: Output) -> None:
+        def resume(stream: OutputPipe) -> None:
             if not self.ended:
                 loop.add_reader(stream.fd, read, stream)
 
-        def read(stream: Output) -> None:
+        def read(stream: OutputPipe) -> None:
             if self.is_congested():
                 loop.remove_reader(stream.fd)
                 loop.call_later(_CONGESTION_PAUSE, resume, stream)

@@ -54,9 +54,7 @@ def _hide_other_gpus(lease: int, torch: ModuleType) -> None:
     count = torch.cuda.device_count()  # This call queries NVML and does not initialize CUDA.
     if count < 2 or torch.cuda.is_initialized():
         return
-    visible = os.environ.get(_VISIBLE_GPUS)
-    if visible:
+    gpus = [str(index) for index in range(count)]
+    if visible := os.environ.get(_VISIBLE_GPUS):
         gpus = visible.split(",")[:count]
-    else:
-        gpus = [str(index) for index in range(count)]
     os.environ[_VISIBLE_GPUS] = gpus[lease % len(gpus)].strip()

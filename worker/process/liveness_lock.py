@@ -85,7 +85,7 @@ class LivenessLock:
         try:
             lock._initialize()
         except OSError:
-            lock.sent()
+            lock.close_descriptor()
             lock.close()
             raise
         return lock
@@ -153,7 +153,7 @@ class LivenessLock:
         self._call("pthread_mutex_lock", self._mutex)
         self._holder.value = os.getpid()
 
-    def broken(self, seconds: float) -> bool:
+    def wait_for_release(self, seconds: float) -> bool:
         """Wait up to `seconds` for the process that holds the lock to die or call exec.
 
         Returns False on timeout.
@@ -170,7 +170,7 @@ class LivenessLock:
         self._libc.pthread_mutex_unlock(self._mutex)
         return code == errno.EOWNERDEAD
 
-    def sent(self) -> None:
+    def close_descriptor(self) -> None:
         """Close the lock's file descriptor after it has been passed to the worker.
 
         The lock remains usable.
@@ -219,11 +219,11 @@ def unsupported_reason() -> str | None:
             return "not the GNU C library"
 
         lock = LivenessLock.make()
-        lock.sent()
+        lock.close_descriptor()
         holder = threading.Thread(target=lock.hold, name="liveness-self-test")
         holder.start()
         holder.join()
-        if lock.holder and lock.broken(_SELF_TEST_SECONDS):
+        if lock.holder and lock.wait_for_release(_SELF_TEST_SECONDS):
             lock.close()
             return None
     except (OSError, ValueError, AttributeError) as error:
@@ -235,7 +235,7 @@ def unsupported_reason() -> str | None:
 
 def _unpickle(descriptor: Any) -> LivenessLock:
     lock = LivenessLock(descriptor.detach())
-    lock.sent()
+    lock.close_descriptor()
     return lock
 
 

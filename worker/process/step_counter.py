@@ -20,11 +20,11 @@ from reknit._utils import memfd
 UNKNOWN = -1
 """The step of a counter until ``reknit.State`` has determined the step at which training starts."""
 
-_LAYOUT = struct.Struct("qdddqqqq")  # One code for each field of `Reading`.
+_LAYOUT = struct.Struct("qdddqqqq")  # One code for each field of `CounterReading`.
 _FIELD_BYTES = 8
 
 
-class Reading(NamedTuple):
+class CounterReading(NamedTuple):
     """The contents of a step counter."""
 
     step: int = UNKNOWN  # The number of completed steps, including those before the latest restart.
@@ -50,7 +50,7 @@ class StepCounter:
 
     def __init__(self) -> None:
         self.descriptor = memfd.create("reknit-step-counter")
-        os.write(self.descriptor, _LAYOUT.pack(*Reading()))
+        os.write(self.descriptor, _LAYOUT.pack(*CounterReading()))
         memory = memoryview(mmap.mmap(self.descriptor, _LAYOUT.size))
         # Each field is written with one aligned store. `pack_into` would first clear the memory.
         self._step = _field(memory, "step").cast("q")
@@ -94,16 +94,16 @@ class StepCounter:
 
 
 def _field(memory: memoryview, name: str) -> memoryview:
-    offset = Reading._fields.index(name) * _FIELD_BYTES
+    offset = CounterReading._fields.index(name) * _FIELD_BYTES
     return memory[offset : offset + _FIELD_BYTES]
 
 
-def read(descriptor: int | None) -> Reading:
+def read(descriptor: int | None) -> CounterReading:
     """Return the contents of a rank's step counter.
 
     The step is `UNKNOWN` if the rank has not sent a counter.
     """
     if descriptor is None:
-        return Reading()
+        return CounterReading()
     data = os.pread(descriptor, _LAYOUT.size, 0)
-    return Reading(*_LAYOUT.unpack(data))
+    return CounterReading(*_LAYOUT.unpack(data))

@@ -28,14 +28,14 @@ _ALL_RANKS = -1  # The key of the stream mask that applies to ranks without thei
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Route:
+class StreamRoute:
     """Whether a rank's stdout or stderr goes to a log file, to the console, or to both."""
 
     file: bool  # The stream is written to the rank's log file.
     console: bool  # The stream is shown. If it is also written to a file, each line gets a prefix.
 
 
-def route(options: RankOptions, local_rank: int, stream: int) -> Route:
+def route(options: RankOptions, local_rank: int, stream: int) -> StreamRoute:
     """Return where a rank's stdout (``stream=1``) or stderr (``stream=2``) should be written."""
 
     def is_selected(masks: Mapping[int, int]) -> bool:
@@ -46,10 +46,10 @@ def route(options: RankOptions, local_rank: int, stream: int) -> Route:
 
     is_shown = not options.local_ranks_filter or local_rank in options.local_ranks_filter
     if is_selected(options.tee):
-        return Route(file=True, console=is_shown)
+        return StreamRoute(file=True, console=is_shown)
     if is_selected(options.redirects):
-        return Route(file=True, console=False)
-    return Route(file=False, console=is_shown)
+        return StreamRoute(file=True, console=False)
+    return StreamRoute(file=False, console=is_shown)
 
 
 def line_prefix(
@@ -66,7 +66,7 @@ def create_log_directory(root: str, run_id: str) -> Path:
     return Path(tempfile.mkdtemp(prefix=f"{run_id.replace('/', '_')}_", dir=root)).absolute()
 
 
-class Writer:
+class RankOutputWriter:
     """Writes the output of ranks to files and the console in the background, without loss."""
 
     def __init__(self) -> None:

@@ -47,8 +47,8 @@ class Node:
     def feed(self, message: Input) -> list[Action]:
         decision = decide(self.state, message)
         self.state = decision.state
-        self.did.extend(decision.do)
-        return list(decision.do)
+        self.did.extend(decision.actions)
+        return list(decision.actions)
 
     def receive(self, event: Event, seq: int | None = None, ahead: float = 0.0) -> list[Action]:
         self.seq += 1

@@ -37,8 +37,8 @@ from .devices import lease_device
 from .frozen_process import StallState, StuckReport, update_stall
 from .state import (
     Action,
+    AgentState,
     Blocked,
-    Connecting,
     Decision,
     Dying,
     EventReceived,
@@ -50,15 +50,15 @@ from .state import (
     Input,
     Post,
     Preloaded,
+    PrintMessage,
+    RankConnecting,
     Registered,
-    Report,
     RestartRequested,
     SaveEnded,
     Signaled,
     SnapshotsChanged,
     StandbysChecked,
     StartupCompleted,
-    State,
     Ticked,
     WorkerRecord,
 )
@@ -71,7 +71,7 @@ both send one.
 """
 
 
-def decide(state: State, trigger: Input) -> Decision:
+def decide(state: AgentState, trigger: Input) -> Decision:
     """Apply one input to the agent's state, and return the new state and the actions to perform."""
     if state.mode == "ended":
         return Decision(state)
@@ -92,11 +92,11 @@ def decide(state: State, trigger: Input) -> Decision:
     return decision
 
 
-def _reconcile_resize(state: State, now: float) -> Decision:
+def _reconcile_resize(state: AgentState, now: float) -> Decision:
     return resize.reconcile(state, now, _on_event)
 
 
-def _dispatch(state: State, trigger: Input) -> Decision:  # noqa: C901, PLR0912 - There is one case for each input.
+def _dispatch(state: AgentState, trigger: Input) -> Decision:  # noqa: C901, PLR0912 - There is one case for each input.
     match trigger:
         case Dying():
             decision = exits.on_dying(state, trigger)
@@ -104,7 +104,7 @@ def _dispatch(state: State, trigger: Input) -> Decision:  # noqa: C901, PLR0912 
             decision = ranks.on_exit(state, trigger)
         case RestartRequested():
             decision = ranks.on_restart_requested(state, trigger)
-        case Connecting():
+        case RankConnecting():
             decision = ranks.on_connecting(state, trigger)
         case Blocked():
             decision = ranks.on_blocked(state, trigger)
@@ -140,7 +140,7 @@ def _dispatch(state: State, trigger: Input) -> Decision:  # noqa: C901, PLR0912 
     return decision
 
 
-def _on_event(state: State, trigger: EventReceived) -> Decision:  # noqa: PLR0911 - One return per event type.
+def _on_event(state: AgentState, trigger: EventReceived) -> Decision:  # noqa: PLR0911 - One return per event type.
     match trigger.event:
         case JobSubmitted(run=state.run):
             return Decision(replace(state, submitted=True))
@@ -163,7 +163,7 @@ def _on_event(state: State, trigger: EventReceived) -> Decision:  # noqa: PLR091
     return Decision(state)
 
 
-def _on_event_since_joining(state: State, event: Event, now: float) -> Decision:  # noqa: PLR0911 - One return per event type.
+def _on_event_since_joining(state: AgentState, event: Event, now: float) -> Decision:  # noqa: PLR0911 - One return per event type.
     match event:
         case DrainRequested(target=target, reason=reason, replace=replaced):
             return _drain(state, target, reason, now, replaced=replaced)
@@ -192,7 +192,7 @@ def _on_event_since_joining(state: State, event: Event, now: float) -> Decision:
     return Decision(state)
 
 
-def _leave_if_superseded(state: State, event: AgentJoined, now: float) -> Decision:
+def _leave_if_superseded(state: AgentState, event: AgentJoined, now: float) -> Decision:
     if event.host == state.host and event.pid == state.pid:
         return Decision(state)
     reason = f"another agent (pid {event.pid} on {event.host}) has taken the name {state.node}"
@@ -200,7 +200,7 @@ def _leave_if_superseded(state: State, event: AgentJoined, now: float) -> Decisi
 
 
 def _on_worker_event(
-    state: State, event: WorkerFailed | WorkerFinished | WorkerLeaving
+    state: AgentState, event: WorkerFailed | WorkerFinished | WorkerLeaving
 ) -> Decision:
     record = state.record(event.worker)
     if record is None or event.incarnation < record.incarnation:
@@ -215,7 +215,7 @@ def _on_worker_event(
     return Decision(state.with_record(record))
 
 
-def _stop(state: State, request: JobStopRequested, now: float) -> Decision:
+def _stop(state: AgentState, request: JobStopRequested, now: float) -> Decision:
     reason = "the run was stopped"
     if request.reason:
         reason += f": {request.reason}"
@@ -226,7 +226,7 @@ def _stop(state: State, request: JobStopRequested, now: float) -> Decision:
     return shutdown.leave(state, now, reason)
 
 
-def _drain(state: State, target: str, detail: str, now: float, *, replaced: bool) -> Decision:
+def _drain(state: AgentState, target: str, detail: str, now: float, *, replaced: bool) -> Decision:
     reason = f"drained: {detail}" if detail else "drained"
     if target == state.node:
         if state.mode == "draining" and state.exit_reason == _SIGNAL_REASON:
@@ -244,10 +244,10 @@ def _drain(state: State, target: str, detail: str, now: float, *, replaced: bool
 
     record = replace(record, wanted=False)
     decision = shutdown.request_exit(state.with_record(record), record, now, state.grace, reason)
-    return decision.preceded_by(Report(f"{target} is leaving: {reason}"))
+    return decision.preceded_by(PrintMessage(f"{target} is leaving: {reason}"))
 
 
-def _on_signal(state: State, trigger: Signaled) -> Decision:
+def _on_signal(state: AgentState, trigger: Signaled) -> Decision:
     if state.signals == 0:
         state = replace(state, signaled_at=trigger.now, stop_signal=trigger.number)
     elif trigger.now < state.signaled_at + _DUPLICATE_SIGNAL_SECONDS:
@@ -262,7 +262,7 @@ def _on_signal(state: State, trigger: Signaled) -> Decision:
     return shutdown.leave(state, trigger.now, _SIGNAL_REASON)
 
 
-def _on_forked(state: State, trigger: Forked) -> Decision:
+def _on_forked(state: AgentState, trigger: Forked) -> Decision:
     record = state.record(trigger.worker)
     if record is None:
         return Decision(state)
@@ -290,7 +290,7 @@ def _on_forked(state: State, trigger: Forked) -> Decision:
     return decision
 
 
-def _on_tick(state: State, trigger: Ticked) -> Decision:
+def _on_tick(state: AgentState, trigger: Ticked) -> Decision:
     decision = Decision(state)
     for record in state.records:
         sample = trigger.samples.get(record.worker)
@@ -318,11 +318,13 @@ def _report_stuck(
         seconds=notice.seconds,
     )
     message_id = f"stuck/{record.worker}/{record.incarnation}/{notice.state[0]}/{int(now * 1000)}"
-    message = Report(f"{record.worker} (pid {record.pid}): {notice.state}, {notice.seconds:.1f} s")
+    message = PrintMessage(
+        f"{record.worker} (pid {record.pid}): {notice.state}, {notice.seconds:.1f} s"
+    )
     return Post(event, message_id), message
 
 
-def _fork_due(state: State, now: float) -> Decision:
+def _fork_due(state: AgentState, now: float) -> Decision:
     if state.mode != "running" or membership.quarantine_blocks_forks(state):
         return Decision(state)
     decision = Decision(state)

@@ -13,7 +13,7 @@ from reknit._utils.errors import EXTERNAL_EXIT_CODES
 from reknit.events import WorkerDying, WorkerExited
 from reknit.job.status.exit_status import describe_exit_code, signal_name
 
-from .state import Decision, Dying, Exited, ForkFailed, Post, Report, State, WorkerRecord
+from .state import AgentState, Decision, Dying, Exited, ForkFailed, Post, PrintMessage, WorkerRecord
 
 # --- Restart backoff ---
 
@@ -99,7 +99,7 @@ def after_exit(
 # --- Exits ---
 
 
-def on_dying(state: State, trigger: Dying) -> Decision:
+def on_dying(state: AgentState, trigger: Dying) -> Decision:
     """Publish that a worker process is terminating, before its exit status is available."""
     record = state.living_record(trigger.worker, pid=trigger.pid)
     if record is None or record.phase == "forking":
@@ -134,7 +134,7 @@ def _is_done(record: WorkerRecord) -> bool:
     return bool(record.finished or record.error)
 
 
-def on_exit(state: State, trigger: Exited) -> Decision:
+def on_exit(state: AgentState, trigger: Exited) -> Decision:
     """Publish a worker's exit, and then decide whether to restart the worker."""
     record = state.living_record(trigger.worker, pid=trigger.pid)
     if record is None:
@@ -163,12 +163,12 @@ def on_exit(state: State, trigger: Exited) -> Decision:
     return _restart_or_retire(state, record, trigger, expected=expected).preceded_by(post)
 
 
-def on_fork_failed(state: State, trigger: ForkFailed) -> Decision:
+def on_fork_failed(state: AgentState, trigger: ForkFailed) -> Decision:
     """Retry a failed fork with backoff, as if a signal had killed the worker."""
     record = state.record(trigger.worker)
     if record is None or record.phase != "forking":
         return Decision(state)
-    message = Report(f"failed to start {record.worker}: {trigger.error}")
+    message = PrintMessage(f"failed to start {record.worker}: {trigger.error}")
     if not state.should_run(record):
         return Decision(state.with_record(replace(record, phase="empty")), (message,))
     plan = after_exit(
@@ -181,7 +181,9 @@ def on_fork_failed(state: State, trigger: ForkFailed) -> Decision:
     if plan.verdict == "given_up":
         record = replace(record, phase="empty", result="failed", failures=plan.failures)
         state = state.with_record(record).with_root_cause(message.text)
-        return Decision(state, (message, Report(f"giving up on {record.worker}: {plan.reason}")))
+        return Decision(
+            state, (message, PrintMessage(f"giving up on {record.worker}: {plan.reason}"))
+        )
 
     # Always wait, because whatever prevented the fork is probably still in effect.
     due = trigger.now + max(SHORTEST_PAUSE, plan.pause)
@@ -189,7 +191,7 @@ def on_fork_failed(state: State, trigger: ForkFailed) -> Decision:
     return Decision(state.with_record(record), (message,))
 
 
-def _is_exit_expected(state: State, record: WorkerRecord) -> bool:
+def _is_exit_expected(state: AgentState, record: WorkerRecord) -> bool:
     """Return whether a worker's exit is expected, because it finished or was drained or stopped."""
     if state.is_exiting or record.is_departing:
         return True
@@ -197,11 +199,11 @@ def _is_exit_expected(state: State, record: WorkerRecord) -> bool:
 
 
 def _restart_or_retire(
-    state: State, record: WorkerRecord, trigger: Exited, *, expected: bool
+    state: AgentState, record: WorkerRecord, trigger: Exited, *, expected: bool
 ) -> Decision:
     description = _describe_exit(record, trigger)
     if record.successor and not expected:
-        message = Report(f"{description}; {record.successor} replaces it")
+        message = PrintMessage(f"{description}; {record.successor} replaces it")
         record = replace(
             _reset_record(record), phase="empty", wanted=False, successor=None, result="ok"
         )
@@ -235,7 +237,7 @@ def _with_log(description: str, trigger: Exited) -> str:
     return f"{description}, see {trigger.log}" if trigger.log else description
 
 
-def _retire(state: State, record: WorkerRecord, trigger: Exited) -> Decision:
+def _retire(state: AgentState, record: WorkerRecord, trigger: Exited) -> Decision:
     """Record the outcome of a worker that is not restarted."""
     was_stopped = bool(record.stop_reason) or record.leaving
     has_failed = trigger.code != 0 and not was_stopped
@@ -251,10 +253,12 @@ def _retire(state: State, record: WorkerRecord, trigger: Exited) -> Decision:
 
     description = _describe_exit(record, trigger)
     state = state.with_root_cause(_with_log(_with_error(description, record), trigger))
-    return Decision(replace(state, code=1), (Report(f"{description} after its last step"),))
+    return Decision(replace(state, code=1), (PrintMessage(f"{description} after its last step"),))
 
 
-def _restart(state: State, record: WorkerRecord, trigger: Exited, description: str) -> Decision:
+def _restart(
+    state: AgentState, record: WorkerRecord, trigger: Exited, description: str
+) -> Decision:
     # A worker that its agent killed counts as failed, even if it managed to exit with code 0.
     code = -signal.SIGKILL if record.respawn else trigger.code
     plan = after_exit(
@@ -275,7 +279,7 @@ def _restart(state: State, record: WorkerRecord, trigger: Exited, description: s
         case "given_up":
             record = replace(record, phase="empty", result="failed")
             state = state.with_root_cause(_with_log(description, trigger))
-    return Decision(state.with_record(record), (Report(f"{description}; {plan.reason}"),))
+    return Decision(state.with_record(record), (PrintMessage(f"{description}; {plan.reason}"),))
 
 
 def _reset_record(record: WorkerRecord) -> WorkerRecord:

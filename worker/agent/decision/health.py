@@ -13,13 +13,13 @@ from dataclasses import replace
 from reknit.events import Event, NodeUnhealthy, NumericalFaultReported, WorkerFailed, WorldChanged
 
 from . import ranks
-from .state import CheckHealth, Decision, HealthChecked, Post, Report, State
+from .state import AgentState, CheckHealth, Decision, HealthChecked, Post, PrintMessage
 
 RETRY_SECONDS = 60.0
 """Seconds from the end of a failed check to the start of the next one."""
 
 
-def note_event(state: State, event: Event) -> State:
+def note_event(state: AgentState, event: Event) -> AgentState:
     """Track the job's attempts, and require a check if this node may have caused a failure."""
     health = state.health
     if health is None:
@@ -36,7 +36,7 @@ def note_event(state: State, event: Event) -> State:
     return replace(state, health=health)
 
 
-def _is_suspected(state: State, failure: WorkerFailed) -> bool:
+def _is_suspected(state: AgentState, failure: WorkerFailed) -> bool:
     if failure.rank < 0:  # Only the failures of restart mode have a rank.
         return False
     if failure.unattributed:
@@ -44,11 +44,11 @@ def _is_suspected(state: State, failure: WorkerFailed) -> bool:
     return state.record(failure.worker) is not None
 
 
-def _may_have_caused(state: State, report: NumericalFaultReported) -> bool:
+def _may_have_caused(state: AgentState, report: NumericalFaultReported) -> bool:
     return not state.saving.is_spare and report.requires_health_check(state.node)
 
 
-def reconcile(state: State, now: float) -> Decision:
+def reconcile(state: AgentState, now: float) -> Decision:
     """Start the check if it is due. Called after every reducer input."""
     health = state.health
     if health is None or not health.is_due(now):
@@ -61,10 +61,10 @@ def reconcile(state: State, now: float) -> Decision:
     decision = Decision(replace(state, health=health), (CheckHealth(),))
     if state.is_health_check_failing:
         return decision  # Retries are not reported.
-    return decision.then(Report("running the health check"))
+    return decision.then(PrintMessage("running the health check"))
 
 
-def on_checked(state: State, checked: HealthChecked) -> Decision:
+def on_checked(state: AgentState, checked: HealthChecked) -> Decision:
     """Let the node announce itself again if it has passed the check, or publish the failure."""
     health = state.health
     if health is None or health.running is None:
@@ -75,7 +75,7 @@ def on_checked(state: State, checked: HealthChecked) -> Decision:
         state = replace(state, announced=())
     if checked.error is None:
         health = replace(health, passed=health.running, running=None, retry_at=None)
-        return Decision(replace(state, health=health), (Report("the health check passed"),))
+        return Decision(replace(state, health=health), (PrintMessage("the health check passed"),))
     event = NodeUnhealthy(
         node=state.node, run=state.run, error=checked.error, output=checked.output
     )
@@ -88,4 +88,4 @@ def on_checked(state: State, checked: HealthChecked) -> Decision:
         f"{state.node} is quarantined, because its health check {checked.error}; the check is "
         f"repeated every {RETRY_SECONDS:g} s until it passes\n{checked.output}"
     )
-    return decision.then(Report(message.rstrip()))
+    return decision.then(PrintMessage(message.rstrip()))

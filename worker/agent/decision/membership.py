@@ -20,12 +20,12 @@ from reknit.events import (
 )
 
 from .shutdown import kill, request_exit, request_exit_all
-from .state import Decision, Report, State, Watch, WorkerRecord, add_worker
+from .state import AgentState, Decision, PrintMessage, Watch, WorkerRecord, add_worker
 
 # --- Admission, eviction and scaling ---
 
 
-def on_world(state: State, world: WorldChanged, now: float) -> Decision:
+def on_world(state: AgentState, world: WorldChanged, now: float) -> Decision:
     """Record which local workers are in a new membership, and which were evicted."""
     if world.run != state.run:
         return Decision(state)
@@ -43,7 +43,7 @@ def on_world(state: State, world: WorldChanged, now: float) -> Decision:
     return decision
 
 
-def on_targets(state: State, event: TargetsSet, now: float) -> Decision:
+def on_targets(state: AgentState, event: TargetsSet, now: float) -> Decision:
     """Start or drain workers to reach the count that the membership service has set."""
     if event.run != state.run:
         return Decision(state)
@@ -54,7 +54,7 @@ def on_targets(state: State, event: TargetsSet, now: float) -> Decision:
     return _scale_to_target(state, target, event.spares, now)
 
 
-def on_registered(state: State, event: WorkerRegistered) -> Decision:
+def on_registered(state: AgentState, event: WorkerRegistered) -> Decision:
     """Record that a local worker has requested admission, and start monitoring its process."""
     record = state.living_record(event.worker, pid=event.pid)
     if record is None or event.node != state.node:
@@ -66,7 +66,7 @@ def on_registered(state: State, event: WorkerRegistered) -> Decision:
     return Decision(state.with_record(record), (Watch(record.worker),))
 
 
-def on_leasing(state: State, event: WorkerLeasing) -> Decision:
+def on_leasing(state: AgentState, event: WorkerLeasing) -> Decision:
     """Record that a local worker has started or finished processing leased shards."""
     record = state.living_record(event.worker)
     if record is None or event.incarnation < record.incarnation:
@@ -76,10 +76,10 @@ def on_leasing(state: State, event: WorkerLeasing) -> Decision:
     return Decision(state.with_record(replace(record, leasing=True)), (Watch(record.worker),))
 
 
-def on_refused(state: State, event: WorkerRefused, now: float) -> Decision:
+def on_refused(state: AgentState, event: WorkerRefused, now: float) -> Decision:
     """Report that the job rejected this node or a worker, and stop it if that is permanent."""
     if event.worker == state.node:
-        message = Report(f"{state.node} was rejected by the job: {event.reason}")
+        message = PrintMessage(f"{state.node} was rejected by the job: {event.reason}")
         if not event.final:
             return Decision(state, (message,))
         state = replace(
@@ -93,7 +93,7 @@ def on_refused(state: State, event: WorkerRefused, now: float) -> Decision:
     refused = state.living_record(event.worker)
     if refused is None or event.incarnation < refused.incarnation:
         return Decision(state)
-    message = Report(f"{event.worker} was rejected by the job: {event.reason}")
+    message = PrintMessage(f"{event.worker} was rejected by the job: {event.reason}")
     if not event.final:
         return Decision(state, (message,))
     # The script also receives the rejection and exits with that error, so only set a deadline.
@@ -105,7 +105,7 @@ def on_refused(state: State, event: WorkerRefused, now: float) -> Decision:
     return Decision(state.with_record(record).with_root_cause(message.text), (message,))
 
 
-def on_declared_lost(state: State, event: WorkerUnreachable, now: float) -> Decision:
+def on_declared_lost(state: AgentState, event: WorkerUnreachable, now: float) -> Decision:
     """Replace a joining worker that was declared lost during a network partition."""
     record = state.record_in_phase(event.worker, "alive")
     if record is None or event.incarnation < record.incarnation:
@@ -115,7 +115,7 @@ def on_declared_lost(state: State, event: WorkerUnreachable, now: float) -> Deci
     )
 
 
-def replace_evicted(state: State, now: float) -> Decision:
+def replace_evicted(state: AgentState, now: float) -> Decision:
     """Replace evicted workers that have not rejoined within the eviction grace period."""
     decision = Decision(state)
     for record in state.records:
@@ -127,7 +127,9 @@ def replace_evicted(state: State, now: float) -> Decision:
     return decision
 
 
-def _on_evicted(state: State, record: WorkerRecord, world: WorldChanged, now: float) -> Decision:
+def _on_evicted(
+    state: AgentState, record: WorkerRecord, world: WorldChanged, now: float
+) -> Decision:
     record = replace(record, member=False)
     if record.phase != "alive" or record.is_departing:
         return Decision(state.with_record(record))
@@ -136,7 +138,7 @@ def _on_evicted(state: State, record: WorkerRecord, world: WorldChanged, now: fl
         # The process cannot rejoin. It has the grace period to exit, and its exit is reported.
         return Decision(state)
     reason = world.reason or "no reason given"
-    message = Report(
+    message = PrintMessage(
         f"{record.worker} was evicted in generation {world.generation} "
         f"({reason}); if it is still running, it has "
         f"{state.evict_grace:g} s to rejoin"
@@ -144,7 +146,7 @@ def _on_evicted(state: State, record: WorkerRecord, world: WorldChanged, now: fl
     return Decision(state, (message,))
 
 
-def _scale_to_target(state: State, target: int, spares: int, now: float) -> Decision:
+def _scale_to_target(state: AgentState, target: int, spares: int, now: float) -> Decision:
     kept = [record for record in state.wanted_records if record.successor is None]
     decision = Decision(state)
     for record in _select_for_removal(kept, len(kept) - target, spares):
@@ -155,9 +157,9 @@ def _scale_to_target(state: State, target: int, spares: int, now: float) -> Deci
         )
     for _ in range(target - len(kept)):
         state, _worker = add_worker(decision.state, now)
-        decision = Decision(state, decision.do)
+        decision = Decision(state, decision.actions)
     return decision.then(
-        Report(f"scaling {state.node} to {format_count(target, 'worker')} (was {len(kept)})")
+        PrintMessage(f"scaling {state.node} to {format_count(target, 'worker')} (was {len(kept)})")
     )
 
 
@@ -184,18 +186,18 @@ def _select_for_removal(kept: list[WorkerRecord], number: int, spares: int) -> l
 # successor fails to join, the old worker stays.
 
 
-def start_replacement(state: State, record: WorkerRecord, now: float, reason: str) -> Decision:
+def start_replacement(state: AgentState, record: WorkerRecord, now: float, reason: str) -> Decision:
     """Start a new worker that will replace a running worker."""
     if state.mode != "running":
         return Decision(state)
     if record.successor is not None or record.phase != "alive":
         return Decision(state)
     state, successor = add_worker(state, now)
-    message = Report(f"starting {successor} to replace {record.worker}: {reason}")
+    message = PrintMessage(f"starting {successor} to replace {record.worker}: {reason}")
     return Decision(state.with_record(replace(record, successor=successor)), (message,))
 
 
-def advance_replacements(state: State, now: float) -> Decision:
+def advance_replacements(state: AgentState, now: float) -> Decision:
     """Gracefully stop each worker whose replacement has joined the job.
 
     If the replacement failed, keep the worker.
@@ -208,7 +210,7 @@ def advance_replacements(state: State, now: float) -> Decision:
             continue
         successor = state.record(record.successor)
         if successor is None or not successor.busy:
-            message = Report(
+            message = PrintMessage(
                 f"keeping {record.worker}: its replacement {record.successor} failed to join"
             )
             decision = decision.with_record(replace(record, successor=None)).then(message)
@@ -230,7 +232,7 @@ def advance_replacements(state: State, now: float) -> Decision:
 # it.
 
 
-def on_quarantined(state: State, event: NodeQuarantined, ahead: float, now: float) -> Decision:
+def on_quarantined(state: AgentState, event: NodeQuarantined, ahead: float, now: float) -> Decision:
     """Start no workers while this node is quarantined for repeated failures.
 
     `ahead` is the broker's clock minus the agent's monotonic clock, in seconds. A quarantine for an
@@ -244,21 +246,21 @@ def on_quarantined(state: State, event: NodeQuarantined, ahead: float, now: floa
     remaining = min(event.until - ahead - now, event.seconds)
     if remaining <= 0.0:
         return Decision(state)
-    message = Report(
-        f"{state.node} is quarantined for {remaining:.0f} s ({event.reason}); no workers start on it "
-        "until then"
+    message = PrintMessage(
+        f"{state.node} is quarantined for {remaining:.0f} s ({event.reason}); no workers start "
+        "on it until then"
     )
     return Decision(replace(state, quarantined_until=now + remaining), (message,))
 
 
-def expire_quarantine(state: State, now: float) -> Decision:
+def expire_quarantine(state: AgentState, now: float) -> Decision:
     """Lift the node's quarantine if it has expired."""
     if state.quarantined_until is None or now < state.quarantined_until:
         return Decision(state)
-    message = Report(f"{state.node} is no longer quarantined; starting workers again")
+    message = PrintMessage(f"{state.node} is no longer quarantined; starting workers again")
     return Decision(replace(state, quarantined_until=None), (message,))
 
 
-def quarantine_blocks_forks(state: State) -> bool:
+def quarantine_blocks_forks(state: AgentState) -> bool:
     """Return whether the node's quarantine would keep a new worker from being admitted."""
     return state.quarantined_until is not None and state.training

@@ -27,14 +27,14 @@ from reknit.job.status.exit_status import signal_name
 from . import shutdown
 from .state import (
     NO_ATTEMPT,
+    AgentState,
     Blocked,
-    Connecting,
     Decision,
     Exited,
     Post,
+    RankConnecting,
     RestartRequested,
     StartRanks,
-    State,
     WorkerRecord,
 )
 
@@ -42,7 +42,7 @@ _RESTART_REASON = "the ranks restart"
 _RESPAWN_PAUSE = 0.5  # Seconds before an idle process that died is replaced.
 
 
-def on_world(state: State, world: WorldChanged, now: float) -> Decision:
+def on_world(state: AgentState, world: WorldChanged, now: float) -> Decision:
     """Stop this node's running ranks after a membership change, or start the assigned ones."""
     if world.run != state.run or world.generation <= state.attempt:
         return Decision(state)
@@ -65,7 +65,7 @@ def on_world(state: State, world: WorldChanged, now: float) -> Decision:
     return Decision(state, (StartRanks(world, serve_store=not state.untrusted),))
 
 
-def on_connecting(state: State, connecting: Connecting) -> Decision:
+def on_connecting(state: AgentState, connecting: RankConnecting) -> Decision:
     """Fail a rank that opens unauthenticated connections between the hosts of a secured cluster."""
     record = state.record_in_phase(connecting.worker, "alive")
     if record is None or not state.untrusted:
@@ -78,7 +78,7 @@ def on_connecting(state: State, connecting: Connecting) -> Decision:
     return _kill_failed(state, record, failure, connecting.now)
 
 
-def on_failure(state: State, failure: WorkerFailed, now: float) -> Decision:
+def on_failure(state: AgentState, failure: WorkerFailed, now: float) -> Decision:
     """Kill a rank that was reported as hung, since it is unlikely to react to SIGTERM."""
     if failure.unattributed:
         return Decision(state)
@@ -88,7 +88,7 @@ def on_failure(state: State, failure: WorkerFailed, now: float) -> Decision:
     return shutdown.kill(state, record, now, "it hangs")
 
 
-def on_blocked(state: State, blocked: Blocked) -> Decision:
+def on_blocked(state: AgentState, blocked: Blocked) -> Decision:
     """After a failure, kill a rank that waits in a collective and cannot handle its signal."""
     record = state.record_in_phase(blocked.worker, "ending")
     if record is None or not state.attempt_failed:
@@ -96,21 +96,21 @@ def on_blocked(state: State, blocked: Blocked) -> Decision:
     return shutdown.kill(state, record, blocked.now, record.stop_reason)
 
 
-def on_restart_requested(state: State, request: RestartRequested) -> Decision:
+def on_restart_requested(state: AgentState, request: RestartRequested) -> Decision:
     """Restart the ranks at the request of one of them, unless they are already being stopped."""
     if not state.are_ranks_running:
         return Decision(state)
     return restart(state, request.now, request.reason)
 
 
-def on_preloaded(state: State, now: float) -> Decision:
+def on_preloaded(state: AgentState, now: float) -> Decision:
     """On a spare node, replace the idle rank processes with new ones that have torch preloaded."""
     if not state.is_spare:
         return Decision(state)
     return replace_idle_processes(state, now)
 
 
-def on_exit(state: State, exited: Exited) -> Decision:
+def on_exit(state: AgentState, exited: Exited) -> Decision:
     """Publish the exit of a rank or of an idle process.
 
     If a rank failed, stop the other ranks of this node.
@@ -154,7 +154,7 @@ def _exit_error(record: WorkerRecord, exited: Exited, *, requested: bool) -> Ran
 
 
 def _exit_event(
-    state: State, record: WorkerRecord, exited: Exited, *, requested: bool
+    state: AgentState, record: WorkerRecord, exited: Exited, *, requested: bool
 ) -> WorkerExited:
     error = _exit_error(record, exited, requested=requested)
     is_expected = requested or exited.code == 0
@@ -194,7 +194,7 @@ def _unsaved_result_error(exited: Exited) -> RankError | None:
     return RankError(summary=summary, traceback="", origin="", fatal=True)
 
 
-def reconcile(state: State, now: float) -> Decision:
+def reconcile(state: AgentState, now: float) -> Decision:
     """Reconcile this node's rank processes with the desired number of ranks.
 
     Called after every reducer input.
@@ -215,7 +215,7 @@ def reconcile(state: State, now: float) -> Decision:
     return _announce_idle_processes(state)
 
 
-def _announce_idle_processes(state: State) -> Decision:
+def _announce_idle_processes(state: AgentState) -> Decision:
     members = idle_members(state)
     if not members or members == state.announced:
         return Decision(state)
@@ -234,7 +234,7 @@ def _announce_idle_processes(state: State) -> Decision:
     return Decision(state, (Post(ready, message_id),))
 
 
-def _supervise(state: State, now: float) -> Decision:
+def _supervise(state: AgentState, now: float) -> Decision:
     if state.stopping:
         return _end_attempt_if_stopped(state, now)
     if state.mode == "draining":
@@ -254,7 +254,7 @@ def _supervise(state: State, now: float) -> Decision:
     return Decision(state)
 
 
-def _end_attempt_if_stopped(state: State, now: float) -> Decision:
+def _end_attempt_if_stopped(state: AgentState, now: float) -> Decision:
     """Schedule new idle processes once all ranks have exited."""
     if state.living_ranks:
         return Decision(state)
@@ -265,14 +265,14 @@ def _end_attempt_if_stopped(state: State, now: float) -> Decision:
     return reconcile(replace(state, attempt=NO_ATTEMPT, announced=()), now)
 
 
-def _resize_reason(state: State, rank_count: int) -> str:
+def _resize_reason(state: AgentState, rank_count: int) -> str:
     has_new_target = rank_count == state.target and rank_count != len(state.announced)
     if has_new_target and state.target_reason:
         return state.target_reason
     return f"the number of ranks on node {state.node} changed to {rank_count}"
 
 
-def restart(state: State, now: float, reason: str) -> Decision:
+def restart(state: AgentState, now: float, reason: str) -> Decision:
     """Publish that this node's ranks exit for a planned restart, and stop them."""
     decision = Decision(state)
     for record in state.living_ranks:
@@ -281,7 +281,7 @@ def restart(state: State, now: float, reason: str) -> Decision:
     return decision.chain(_stop_attempt, now)
 
 
-def _stop_attempt(state: State, now: float) -> Decision:
+def _stop_attempt(state: AgentState, now: float) -> Decision:
     grace = state.grace
     if state.attempt_failed:
         grace = min(grace, state.failure_grace)
@@ -294,16 +294,16 @@ def _stop_attempt(state: State, now: float) -> Decision:
     return decision
 
 
-def _kill_failed(state: State, record: WorkerRecord, error: RankError, now: float) -> Decision:
+def _kill_failed(state: AgentState, record: WorkerRecord, error: RankError, now: float) -> Decision:
     return shutdown.kill(state, replace(record, rank_error=error), now, "it failed")
 
 
-def has_announced(state: State) -> bool:
+def has_announced(state: AgentState) -> bool:
     """Return whether the latest ``node.ready`` lists the idle processes that the node has now."""
     return bool(state.announced) and state.announced == idle_members(state)
 
 
-def replace_idle_processes(state: State, now: float) -> Decision:
+def replace_idle_processes(state: AgentState, now: float) -> Decision:
     """Kill the idle rank processes, so that new ones take their place."""
     decision = Decision(state)
     for record in state.records:
@@ -312,7 +312,7 @@ def replace_idle_processes(state: State, now: float) -> Decision:
     return decision
 
 
-def idle_members(state: State) -> tuple[Member, ...]:
+def idle_members(state: AgentState) -> tuple[Member, ...]:
     """Return the idle rank processes, or nothing unless exactly the desired ones are alive."""
     for record in state.records:
         desired_phase = "alive" if record.wanted else "empty"

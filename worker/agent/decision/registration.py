@@ -6,10 +6,10 @@ from dataclasses import replace
 
 from reknit.events import WorkerStarted
 
-from .state import Decision, Post, Registered, State, WorkerRecord
+from .state import AgentState, Decision, Post, Registered, WorkerRecord
 
 
-def started(state: State, record: WorkerRecord) -> Post:
+def started(state: AgentState, record: WorkerRecord) -> Post:
     """Return the action that announces a worker's process."""
     event = WorkerStarted(
         worker=record.worker,
@@ -21,7 +21,7 @@ def started(state: State, record: WorkerRecord) -> Post:
     return Post(event, f"started/{record.worker}/{record.incarnation}/{state.joined}")
 
 
-def on_registered(state: State, registered: Registered) -> Decision:
+def on_registered(state: AgentState, registered: Registered) -> Decision:
     """Announce the node's processes, its readiness and its health."""
     state = replace(state, joined=registered.seq)
     if not state.in_attempt:

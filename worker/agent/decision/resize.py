@@ -24,14 +24,14 @@ from reknit.events import (
 
 from . import ranks
 from .state import (
+    AgentState,
     Decision,
     EventReceived,
     Post,
     PrepareStandbys,
-    Report,
+    PrintMessage,
     Resize,
     StandbysChecked,
-    State,
 )
 
 PREPARE_TIMEOUT = 300.0
@@ -40,11 +40,11 @@ importing.
 """
 _HOLD_TIMEOUT = PREPARE_TIMEOUT + 30.0
 
-Handler = Callable[[State, EventReceived], Decision]
+Handler = Callable[[AgentState, EventReceived], Decision]
 """Handles an event without postponing it."""
 
 
-def on_event(state: State, received: EventReceived, handle: Handler) -> Decision:
+def on_event(state: AgentState, received: EventReceived, handle: Handler) -> Decision:
     """Handle an event of the job, or postpone it if it would resize this node."""
     match event := received.event:
         case ResizePlanned(run=state.run):
@@ -65,7 +65,7 @@ def _may_wait(event: Event) -> bool:
     return isinstance(event, TargetsSet)
 
 
-def _postpone(state: State, received: EventReceived, handle: Handler) -> Decision:
+def _postpone(state: AgentState, received: EventReceived, handle: Handler) -> Decision:
     """Postpone an event if it changes the node's workers or follows a postponed event."""
     held = (*state.resize.held, received)
     before = _future_workers(state, state.resize.held, handle)
@@ -82,13 +82,15 @@ def _postpone(state: State, received: EventReceived, handle: Handler) -> Decisio
     resizing = NodeResizing(
         node=state.node, run=state.run, generation=state.attempt, ranks=len(after)
     )
-    message = Report("training continues until the standby processes for the new size are ready")
+    message = PrintMessage(
+        "training continues until the standby processes for the new size are ready"
+    )
     return decision.then(
         Post(resizing, f"resizing/{state.node}/{state.attempt}/{received.seq}"), message
     )
 
 
-def on_standbys_checked(state: State, checked: StandbysChecked) -> Decision:
+def on_standbys_checked(state: AgentState, checked: StandbysChecked) -> Decision:
     """Record whether the standbys depend on their rank, and whether they are ready."""
     state = replace(state, depends_on_rank=checked.depends_on_rank)
     if not checked.are_ready:
@@ -96,7 +98,7 @@ def on_standbys_checked(state: State, checked: StandbysChecked) -> Decision:
     return _end_imports(state, checked.now)
 
 
-def _end_imports(state: State, now: float) -> Decision:
+def _end_imports(state: AgentState, now: float) -> Decision:
     """Stop waiting for the standbys. A joining node makes them its idle processes."""
     resize = state.resize
     if resize.plan is None or resize.stage != "importing":
@@ -107,7 +109,7 @@ def _end_imports(state: State, now: float) -> Decision:
     return Decision(state)
 
 
-def reconcile(state: State, now: float, handle: Handler) -> Decision:
+def reconcile(state: AgentState, now: float, handle: Handler) -> Decision:
     """Handle the postponed events that can no longer wait, or report that the node is prepared."""
     resize = state.resize
     may_hold = _is_training(state) and now < resize.held_until
@@ -130,7 +132,7 @@ def reconcile(state: State, now: float, handle: Handler) -> Decision:
     return decision.then(Post(prepared, f"prepared/{state.node}/{state.joined}/{resize.deadline}"))
 
 
-def _on_planned(state: State, plan: ResizePlanned, now: float, handle: Handler) -> Decision:
+def _on_planned(state: AgentState, plan: ResizePlanned, now: float, handle: Handler) -> Decision:
     if plan.ready:
         if plan.generation != state.attempt:
             return Decision(state)
@@ -150,12 +152,12 @@ def _on_planned(state: State, plan: ResizePlanned, now: float, handle: Handler) 
     return Decision(replace(state, resize=resize), (PrepareStandbys(nodes, workers),))
 
 
-def _is_training(state: State) -> bool:
+def _is_training(state: AgentState) -> bool:
     return state.are_ranks_running and state.mode == "running"
 
 
 def _future_workers(
-    state: State, events: tuple[EventReceived, ...], handle: Handler
+    state: AgentState, events: tuple[EventReceived, ...], handle: Handler
 ) -> tuple[str, ...]:
     """Return the workers that the node would have after some events."""
     for received in events:
@@ -165,7 +167,7 @@ def _future_workers(
     return tuple(record.worker for record in state.wanted_records)
 
 
-def _release(state: State, now: float, handle: Handler) -> Decision:
+def _release(state: AgentState, now: float, handle: Handler) -> Decision:
     decision = Decision(replace(state, resize=replace(state.resize, held=())))
     for received in state.resize.held:
         decision = decision.chain(handle, replace(received, now=now))

@@ -22,7 +22,7 @@ _RECENT_STEP = 2.0
 
 
 @dataclass(frozen=True, slots=True)
-class SavedState:
+class RingSaveStatus:
     """What an agent knows about the run's checkpoints, and whether its workers can write one."""
 
     step: int = 0  # The number of steps in the latest checkpoint.
@@ -34,7 +34,7 @@ class SavedState:
     finishing: frozenset[str] = frozenset()  # The workers that have left the training loop.
 
 
-def observe(saved: SavedState, event: Event, run: str) -> SavedState:
+def observe(saved: RingSaveStatus, event: Event, run: str) -> RingSaveStatus:
     """Return the state after the next event of the job."""
     match event:
         case CheckpointCommitted() if event.checkpoint.rpartition("-")[0] == run:
@@ -44,7 +44,7 @@ def observe(saved: SavedState, event: Event, run: str) -> SavedState:
     return saved
 
 
-def _on_restored(saved: SavedState, event: CheckpointRestored) -> SavedState:
+def _on_restored(saved: RingSaveStatus, event: CheckpointRestored) -> RingSaveStatus:
     if event.memory:
         return replace(saved, restored=event)
     saved = replace(saved, step=event.step, restored=event)
@@ -53,14 +53,16 @@ def _on_restored(saved: SavedState, event: CheckpointRestored) -> SavedState:
     return saved
 
 
-def would_lose_steps(saved: SavedState, snapshot_step: int, world: WorldChanged, node: str) -> bool:
+def would_lose_steps(
+    saved: RingSaveStatus, snapshot_step: int, world: WorldChanged, node: str
+) -> bool:
     """Return whether the snapshot has steps that neither a checkpoint nor another node has."""
     nodes = {member.node for member in world.members}
     is_handed_over = bool(nodes) and node not in nodes
     return snapshot_step > saved.step and not is_handed_over
 
 
-def note_heartbeat(saved: SavedState, heartbeat: WorkerHeartbeat, now: float) -> SavedState:
+def note_heartbeat(saved: RingSaveStatus, heartbeat: WorkerHeartbeat, now: float) -> RingSaveStatus:
     """Return the state after a heartbeat of a local worker."""
     if heartbeat.committed > saved.committed:
         saved = replace(saved, committed=heartbeat.committed, committed_at=now)
@@ -69,7 +71,7 @@ def note_heartbeat(saved: SavedState, heartbeat: WorkerHeartbeat, now: float) ->
     return replace(saved, finishing=saved.finishing - {heartbeat.worker})
 
 
-def are_workers_saving(saved: SavedState, workers: Collection[str], now: float) -> bool:
+def are_workers_saving(saved: RingSaveStatus, workers: Collection[str], now: float) -> bool:
     """Return whether the workers can save, in which case a saver would only compete with them."""
     are_training = saved.committed_at is not None and now - saved.committed_at < _RECENT_STEP
     return are_training or saved.finishing.issuperset(workers)

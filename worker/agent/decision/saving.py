@@ -10,7 +10,7 @@ from dataclasses import replace
 from reknit.events import CheckpointCommitted, Event, JobFinished, ResumeChecked, WorldChanged
 from reknit.job.run.grace import saver_delay
 
-from .state import Decision, Report, SaveSnapshot, SnapshotsChanged, State
+from .state import AgentState, Decision, PrintMessage, SaveSnapshot, SnapshotsChanged
 
 SAVE_TIMEOUT = 1800.0
 """Seconds for which a finished run may try to write its latest snapshot, for example to a file
@@ -18,7 +18,7 @@ system that hangs.
 """
 
 
-def note_event(state: State, event: Event) -> State:
+def note_event(state: AgentState, event: Event) -> AgentState:
     """Record checkpoint durations, and the events that determine how a snapshot is saved."""
     saving = state.saving
     match event:
@@ -45,23 +45,23 @@ def _is_caused_by_worker(failure: JobFinished) -> bool:
     return bool(failure.root_worker) or failure.unattributed
 
 
-def discard(state: State) -> State:
+def discard(state: AgentState) -> AgentState:
     """Let the agent exit without saving a snapshot or waiting for a save in progress."""
     return replace(state, saving=replace(state.saving, is_discarded=True))
 
 
-def on_snapshots_changed(state: State, changed: SnapshotsChanged) -> Decision:
+def on_snapshots_changed(state: AgentState, changed: SnapshotsChanged) -> Decision:
     """Record that the node may hold an unsaved snapshot."""
     saving = replace(state.saving, may_be_unsaved=True, ranks_are_saving=changed.ranks_are_saving)
     return Decision(replace(state, saving=saving))
 
 
-def on_save_ended(state: State) -> Decision:
+def on_save_ended(state: AgentState) -> Decision:
     """Record that a `SaveSnapshot` action has ended."""
     return Decision(replace(state, saving=replace(state.saving, is_running=False)))
 
 
-def reconcile(state: State, now: float) -> Decision:
+def reconcile(state: AgentState, now: float) -> Decision:
     """Start or abandon the save of an exiting agent. Called after every reducer input."""
     if not state.is_exiting:
         return Decision(state)
@@ -73,7 +73,7 @@ def reconcile(state: State, now: float) -> Decision:
     if now >= _deadline(state, since):
         decision = Decision(discard(state))
         if saving.is_running:
-            message = Report(f"failed to save the latest snapshot within {now - since:.0f} s")
+            message = PrintMessage(f"failed to save the latest snapshot within {now - since:.0f} s")
             decision = decision.then(message)
         return decision
     if saving.is_running or _may_workers_save(state, since, now):
@@ -82,7 +82,7 @@ def reconcile(state: State, now: float) -> Decision:
     return Decision(replace(state, saving=saving), (SaveSnapshot(saving.after_failure),))
 
 
-def _may_workers_save(state: State, exiting_since: float, now: float) -> bool:
+def _may_workers_save(state: AgentState, exiting_since: float, now: float) -> bool:
     """Return whether the workers are saving, or may still reach a step boundary in time to save."""
     if not any(record.rank is not None or record.registered for record in state.living_records):
         return False
@@ -91,7 +91,7 @@ def _may_workers_save(state: State, exiting_since: float, now: float) -> bool:
     return now < exiting_since + saver_delay(state.grace, state.saving.checkpoint_seconds)
 
 
-def _deadline(state: State, exiting_since: float) -> float:
+def _deadline(state: AgentState, exiting_since: float) -> float:
     if state.mode == "draining":
         return exiting_since + state.grace
     if state.signals:

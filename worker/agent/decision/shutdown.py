@@ -12,7 +12,17 @@ from reknit._utils.formatting import exception_line
 from reknit.events import AgentLeft, JobFinished
 
 from . import saving
-from .state import Decision, End, Kill, Post, Report, RequestExit, State, Ticked, WorkerRecord
+from .state import (
+    AgentState,
+    Decision,
+    End,
+    Kill,
+    Post,
+    PrintMessage,
+    RequestExit,
+    Ticked,
+    WorkerRecord,
+)
 
 REAP_SECONDS = 120.0
 """Seconds after SIGKILL before a process is considered stuck in the kernel.
@@ -30,7 +40,7 @@ GIVE_UP_SECONDS = 5.0
 
 
 def request_exit(
-    state: State, record: WorkerRecord, now: float, seconds: float, reason: str
+    state: AgentState, record: WorkerRecord, now: float, seconds: float, reason: str
 ) -> Decision:
     """Ask a worker to exit gracefully.
 
@@ -63,7 +73,12 @@ def request_exit(
 
 
 def kill(
-    state: State, record: WorkerRecord, now: float, reason: str | None, *, respawn: bool = False
+    state: AgentState,
+    record: WorkerRecord,
+    now: float,
+    reason: str | None,
+    *,
+    respawn: bool = False,
 ) -> Decision:
     """Kill a worker immediately. If `respawn` is set, a new process replaces it."""
     if record.phase == "waiting":
@@ -76,18 +91,18 @@ def kill(
     return Decision(state.with_record(dying), (Kill(record.worker),))
 
 
-def leave(state: State, now: float, reason: str) -> Decision:
+def leave(state: AgentState, now: float, reason: str) -> Decision:
     """Drain the node by stopping its workers gracefully, unless they are already being stopped."""
     if state.mode in {"draining", "failing"}:
         return Decision(state)
     if state.mode == "finishing":  # A save that is in progress gets the whole grace period.
         state = replace(state, saving=replace(state.saving, exiting_since=now))
     state = replace(state, mode="draining", exit_reason=reason)
-    message = Report(f"{state.node} is leaving: {reason}")
+    message = PrintMessage(f"{state.node} is leaving: {reason}")
     return request_exit_all(state, now, state.grace, reason).preceded_by(message)
 
 
-def leave_if_stalled(state: State, tick: Ticked) -> Decision:
+def leave_if_stalled(state: AgentState, tick: Ticked) -> Decision:
     """In ring mode, drain a node that has had no broker and no step for `join_timeout` seconds."""
     has_timeout = state.training_mode == "ring" and state.join_timeout > 0
     if not has_timeout or state.mode != "running":
@@ -104,16 +119,16 @@ def leave_if_stalled(state: State, tick: Ticked) -> Decision:
     return leave(replace(state, code=MISSING_NODES_EXIT_CODE), tick.now, reason)
 
 
-def leave_immediately(state: State, now: float, reason: str, code: int) -> Decision:
+def leave_immediately(state: AgentState, now: float, reason: str, code: int) -> Decision:
     """Kill all workers of the node, and then exit with `code`."""
     state = replace(state, mode="draining", exit_reason=reason, code=code, skip_grace=True)
-    decision = Decision(state, (Report(f"{state.node} is leaving immediately: {reason}"),))
+    decision = Decision(state, (PrintMessage(f"{state.node} is leaving immediately: {reason}"),))
     for record in state.records:
         decision = decision.chain(kill, record, now, reason)
     return decision
 
 
-def finish(state: State, event: JobFinished, now: float) -> Decision:
+def finish(state: AgentState, event: JobFinished, now: float) -> Decision:
     """Shut down the node at the end of the run.
 
     If training has reached its end, the scripts are allowed to finish, even if the run failed
@@ -144,14 +159,14 @@ def finish(state: State, event: JobFinished, now: float) -> Decision:
     return request_exit_all(state, now, min(state.grace, FAIL_FAST_SECONDS), "the run failed")
 
 
-def _has_training_ended(state: State) -> bool:
+def _has_training_ended(state: AgentState) -> bool:
     if not any(record.finished for record in state.records):
         return False
     members = [record for record in state.records if record.member and record.busy]
     return all(record.finished for record in members)
 
 
-def _let_scripts_finish(state: State, now: float, reason: str) -> Decision:
+def _let_scripts_finish(state: AgentState, now: float, reason: str) -> Decision:
     decision = Decision(replace(state, mode="finishing", exit_reason=reason))
     for record in state.records:
         # A worker that is not a member would wait for admission forever.
@@ -160,7 +175,7 @@ def _let_scripts_finish(state: State, now: float, reason: str) -> Decision:
     return decision
 
 
-def enforce_deadlines(state: State, now: float) -> Decision:
+def enforce_deadlines(state: AgentState, now: float) -> Decision:
     """Kill the workers that have missed their deadline, and abandon those that survive SIGKILL."""
     reap_seconds = REAP_SECONDS if state.mode == "running" else REAP_SECONDS_WHILE_LEAVING
     decision = Decision(state)
@@ -173,13 +188,15 @@ def enforce_deadlines(state: State, now: float) -> Decision:
                     kill, record, now, record.stop_reason, respawn=record.respawn
                 )
                 detail = f"did not exit in time ({record.stop_reason}) and was killed"
-                decision = decision.then(Report(f"{record.worker} (pid {record.pid}) {detail}"))
+                decision = decision.then(
+                    PrintMessage(f"{record.worker} (pid {record.pid}) {detail}")
+                )
             case "forking" if now >= record.deadline and state.mode != "running":
                 decision = decision.chain(_give_up, record, now)
     return decision
 
 
-def exit_if_idle(state: State, now: float) -> Decision:
+def exit_if_idle(state: AgentState, now: float) -> Decision:
     """Stop the agent if it has no workers left to supervise."""
     if any(record.busy for record in state.records):
         if state.linger_until is not None:
@@ -197,7 +214,7 @@ def exit_if_idle(state: State, now: float) -> Decision:
     return Decision(state)
 
 
-def _exit_after_outcome(state: State, now: float) -> Decision:
+def _exit_after_outcome(state: AgentState, now: float) -> Decision:
     """Wait for the run's outcome in an agent without workers, and exit after a timeout."""
     has_failed = any(record.result == "failed" for record in state.wanted_records)
     has_registered = any(record.ever_registered for record in state.wanted_records)
@@ -214,7 +231,7 @@ def _exit_after_outcome(state: State, now: float) -> Decision:
     return _end(replace(state, exit_reason="all workers of the node have finished"))
 
 
-def request_exit_all(state: State, now: float, seconds: float, reason: str) -> Decision:
+def request_exit_all(state: AgentState, now: float, seconds: float, reason: str) -> Decision:
     """Ask all workers of the node to exit gracefully within `seconds`."""
     decision = Decision(state)
     for record in state.records:
@@ -222,18 +239,18 @@ def request_exit_all(state: State, now: float, seconds: float, reason: str) -> D
     return decision
 
 
-def _give_up(state: State, record: WorkerRecord, now: float) -> Decision:
+def _give_up(state: AgentState, record: WorkerRecord, now: float) -> Decision:
     if record.phase == "forking":
         return Decision(state.with_record(replace(record, phase="empty", result="failed")))
     # The worker is not restarted, because the process may still hold its device.
     seconds = now - record.killed_at
-    message = Report(
+    message = PrintMessage(
         f"{record.worker}: PID {record.pid} not reaped: still running {seconds:.0f} s after SIGKILL"
     )
     return Decision(state.with_record(replace(record, phase="empty", result="failed")), (message,))
 
 
-def _end(state: State) -> Decision:
+def _end(state: AgentState) -> Decision:
     done = state.mode != "draining" and state.code == 0
     gave_up = state.mode == "running" and state.code == 1
     left = AgentLeft(
@@ -246,7 +263,7 @@ def _end(state: State) -> Decision:
     )
 
 
-def _failure_summary(state: State, event: JobFinished) -> str:
+def _failure_summary(state: AgentState, event: JobFinished) -> str:
     """Return the final message for a failed run: the reason, and the first worker's error."""
     reason = event.reason or "no reason given"
     lines = [f"the run failed: {reason}"]
@@ -257,7 +274,7 @@ def _failure_summary(state: State, event: JobFinished) -> str:
     return "\n".join(lines)
 
 
-def _describe_first_failure(state: State, worker: str) -> str:
+def _describe_first_failure(state: AgentState, worker: str) -> str:
     description = f"first failure: {worker}"
     record = state.record(worker)
     if record is None:

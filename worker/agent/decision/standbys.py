@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from .state import State
+from .state import AgentState
 
 _RESERVE = 0.05
 """The share of the node's memory that must stay free. Standbys start only with twice as much."""
 
 
-def needs_standby(state: State, worker: str) -> bool:
+def needs_standby(state: AgentState, worker: str) -> bool:
     """Return whether a worker is expected to run again with the same role.
 
     The idle processes of a spare node have no role.
@@ -22,11 +22,11 @@ def needs_standby(state: State, worker: str) -> bool:
     return not is_idle_on_spare
 
 
-def has_room(free_bytes: int, total_bytes: int, needed_bytes: int) -> bool:
+def has_memory_for(free_bytes: int, total_bytes: int, needed_bytes: int) -> bool:
     """Return whether standbys that need ``needed_bytes`` may start."""
     return free_bytes - needed_bytes >= 2 * _RESERVE * total_bytes
 
 
-def is_short(free_bytes: int, total_bytes: int) -> bool:
+def is_memory_low(free_bytes: int, total_bytes: int) -> bool:
     """Return whether running standbys must stop."""
     return free_bytes < _RESERVE * total_bytes

@@ -165,7 +165,7 @@ class Saving:
 
 
 @dataclass(frozen=True, slots=True)
-class State:
+class AgentState:
     """The state of the agent's reducer: the status of the node and of each local worker."""
 
     node: str  # Name of the node.
@@ -291,13 +291,13 @@ class State:
             return None
         return record
 
-    def with_record(self, record: WorkerRecord) -> State:
+    def with_record(self, record: WorkerRecord) -> AgentState:
         """Return a copy of the agent state in which one worker's record is replaced."""
         records = {existing.worker: existing for existing in self.records}
         records[record.worker] = record
         return dataclasses.replace(self, records=tuple(records.values()))
 
-    def with_root_cause(self, description: str) -> State:
+    def with_root_cause(self, description: str) -> AgentState:
         """Return the state with a failure as its root cause, unless it has an earlier one."""
         if self.root_cause is not None:
             return self
@@ -319,13 +319,13 @@ def initial_state(
     evict_grace: float,
     host: str,
     pid: int,
-) -> State:
+) -> AgentState:
     """Return the initial state of an agent's reducer."""
     records = tuple(WorkerRecord(_worker_id(node, i)) for i in range(nproc))
-    return State(node, job, run, grace, evict_grace, records, host=host, pid=pid, target=nproc)
+    return AgentState(node, job, run, grace, evict_grace, records, host=host, pid=pid, target=nproc)
 
 
-def add_worker(state: State, now: float) -> tuple[State, str]:
+def add_worker(state: AgentState, now: float) -> tuple[AgentState, str]:
     """Schedule the start of an additional worker. Returns the new state and the worker's ID."""
     for record in state.records:
         if record.wanted or record.refused:
@@ -443,7 +443,7 @@ class Exited:
 
 
 @dataclass(frozen=True, slots=True)
-class Connecting:
+class RankConnecting:
     """Reducer input: a rank has started to use the connections of ``torch.distributed``."""
 
     worker: str
@@ -538,7 +538,7 @@ Input = (
     | Exited
     | Ticked
     | Signaled
-    | Connecting
+    | RankConnecting
     | Blocked
     | HealthChecked
     | Preloaded
@@ -631,7 +631,7 @@ class Post:
 
 
 @dataclass(frozen=True, slots=True)
-class Report:
+class PrintMessage:
     """Action: print a message on stderr."""
 
     text: str
@@ -655,7 +655,7 @@ Action = (
     | Kill
     | Watch
     | Post
-    | Report
+    | PrintMessage
     | End
 )
 
@@ -664,28 +664,28 @@ Action = (
 class Decision:
     """The result of the agent's reducer: the next state and the actions to perform."""
 
-    state: State
-    do: tuple[Action, ...] = ()
+    state: AgentState
+    actions: tuple[Action, ...] = ()
 
-    def then(self, *do: Action) -> Decision:
+    def then(self, *actions: Action) -> Decision:
         """Return a copy of this decision with actions appended."""
-        return Decision(self.state, self.do + do)
+        return Decision(self.state, self.actions + actions)
 
     def preceded_by(self, action: Action) -> Decision:
         """Return a copy of this decision with an action prepended."""
-        return Decision(self.state, (action, *self.do))
+        return Decision(self.state, (action, *self.actions))
 
     def with_record(self, record: WorkerRecord) -> Decision:
         """Return a copy of this decision in which one worker's record is replaced."""
-        return Decision(self.state.with_record(record), self.do)
+        return Decision(self.state.with_record(record), self.actions)
 
     def chain(
         self,
-        rule: Callable[Concatenate[State, _P], Decision],
+        rule: Callable[Concatenate[AgentState, _P], Decision],
         /,
         *args: _P.args,
         **kwargs: _P.kwargs,
     ) -> Decision:
         """Apply a further rule to this decision's state, and append the rule's actions."""
         following = rule(self.state, *args, **kwargs)
-        return Decision(following.state, self.do + following.do)
+        return Decision(following.state, self.actions + following.actions)

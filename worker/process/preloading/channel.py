@@ -13,7 +13,7 @@ from .record import Import
 _MAX_MESSAGE_BYTES = 128 * 1024
 
 
-class Inherited(msgspec.Struct, frozen=True, tag=True):
+class ModulesInherited(msgspec.Struct, frozen=True, tag=True):
     """The script starts, and these modules of ``SHARED`` were loaded before any of its code."""
 
     modules: tuple[str, ...]
@@ -37,7 +37,7 @@ class Ready(msgspec.Struct, frozen=True, tag=True):
     """A standby has completed its imports."""
 
 
-class Failed(msgspec.Struct, frozen=True, tag=True):
+class ImportFailed(msgspec.Struct, frozen=True, tag=True):
     """An import has failed in a standby, which exits."""
 
     module: str
@@ -51,7 +51,7 @@ class Activate(msgspec.Struct, frozen=True, tag=True):
     low_priority: bool
 
 
-Message = Inherited | ImportingTorch | Imported | StartedUp | Ready | Failed | Activate
+Message = ModulesInherited | ImportingTorch | Imported | StartedUp | Ready | ImportFailed | Activate
 
 
 def send(channel: socket.socket, message: Message) -> bool:

@@ -90,10 +90,9 @@ def for_any_rank(record: ImportRecord) -> ImportRecord:
 def common(first: ImportRecord, second: ImportRecord) -> ImportRecord:
     """Return what two records that :func:`for_any_rank` has shortened have in common."""
     modules = {entry.module for entry in second.imports}
-    return ImportRecord(
-        tuple(entry for entry in first.imports if entry.module in modules),
-        tuple(name for name in first.shared if name in second.shared),
-    )
+    imports = tuple(entry for entry in first.imports if entry.module in modules)
+    shared = tuple(name for name in first.shared if name in second.shared)
+    return ImportRecord(imports, shared)
 
 
 def shared_modules(record: ImportRecord) -> tuple[str, ...]:

@@ -53,7 +53,7 @@ def start(agent: socket.socket, script_directory: str, inherited: tuple[str, ...
     """
     global _recorder  # noqa: PLW0603 - A process runs one script.
     _recorder = _Recorder(agent, script_directory)
-    channel.send(agent, channel.Inherited(inherited))
+    channel.send(agent, channel.ModulesInherited(inherited))
     sys.meta_path.insert(0, _recorder)
 
 

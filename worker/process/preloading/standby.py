@@ -97,7 +97,7 @@ def _repeat(entry: Import, script_directory: str, agent: socket.socket) -> None:
         importlib.import_module(entry.module)
     except BaseException as error:  # noqa: BLE001 - The process is in an unknown state, whatever was raised.
         summary = f"{type(error).__name__}: {error}"
-        channel.send(agent, channel.Failed(entry.module, summary[:_MAX_ERROR_CHARACTERS]))
+        channel.send(agent, channel.ImportFailed(entry.module, summary[:_MAX_ERROR_CHARACTERS]))
         os._exit(1)
     _update_environment(replaced)
     _restore_path(original_path, temporary=path)

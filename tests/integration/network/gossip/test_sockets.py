@@ -30,7 +30,7 @@ async def start_nodes(size: int, preset: Preset) -> dict[str, GossipTransport]:
     nodes: dict[str, GossipTransport] = {}
     for i in range(size):
         node = GossipTransport(f"n{i}", preset, secret="s", changed=lambda _: None)
-        assert await node.open("127.0.0.1") == ""
+        assert await node.open("127.0.0.1") is None
         node.start(1)
         node.meet([split(nodes["n0"].address)] if nodes else [])
         nodes[f"n{i}"] = node
@@ -102,7 +102,7 @@ def test_malformed_and_unauthenticated_packets_are_dropped() -> None:
         try:
             await until(lambda: agree(nodes), "all nodes know each other")
             intruder = GossipTransport("x", FAST, secret="other", changed=lambda _: None)
-            assert await intruder.open("127.0.0.1") == ""
+            assert await intruder.open("127.0.0.1") is None
             intruder.start(1)
             intruder.meet([split(n.address) for n in nodes.values()])
             with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as raw:
@@ -131,7 +131,7 @@ def test_ipv6() -> None:
         nodes: dict[str, GossipTransport] = {}
         for name in ("a", "b"):
             node = GossipTransport(name, FAST, secret="s", changed=lambda _: None)
-            assert await node.open("::1") == ""
+            assert await node.open("::1") is None
             node.start(1)
             nodes[name] = node
         nodes["a"].meet([split(nodes["b"].address)])

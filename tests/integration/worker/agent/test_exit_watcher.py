@@ -90,12 +90,12 @@ def pages() -> int:
 
 def make_lock() -> LivenessLock:
     lock = LivenessLock.make()
-    lock.sent()
+    lock.close_descriptor()
     return lock
 
 
 def test_liveness_locks_are_supported() -> None:
-    assert liveness_lock.unsupported_reason() == ""
+    assert liveness_lock.unsupported_reason() is None
 
 
 def test_exit_is_reported_before_process_is_reaped() -> None:
@@ -118,9 +118,9 @@ def test_stopped_process_keeps_lock() -> None:
     lock = make_lock()
     with child(lock) as pid:
         os.kill(pid, signal.SIGSTOP)
-        assert not lock.broken(0.2)
+        assert not lock.wait_for_release(0.2)
         os.kill(pid, signal.SIGKILL)
-        assert lock.broken(30)
+        assert lock.wait_for_release(30)
     lock.close()
 
 
@@ -133,9 +133,9 @@ def test_exit_of_forked_child_does_not_release_lock() -> None:
 
     lock = make_lock()
     with child(lock, then=fork) as pid:
-        assert not lock.broken(0.3)
+        assert not lock.wait_for_release(0.3)
         assert lock.holder == pid
-    assert lock.broken(30)
+    assert lock.wait_for_release(30)
     lock.close()
 
 
@@ -211,7 +211,7 @@ def test_kernel_without_memfd_is_detected(monkeypatch: pytest.MonkeyPatch) -> No
 def test_kernel_without_owner_death_notification_is_detected(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(LivenessLock, "broken", lambda *_: False)
+    monkeypatch.setattr(LivenessLock, "wait_for_release", lambda *_: False)
     assert "does not report" in liveness_lock.unsupported_reason()
 
 

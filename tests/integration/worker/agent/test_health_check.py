@@ -15,13 +15,13 @@ from support.agents import alive
 @pytest.mark.parametrize(
     ("command", "error", "output"),
     [
-        ("echo fine", "", "fine"),
+        ("echo fine", None, "fine"),
         ("seq 100000; echo lost >&2; exit 3", "exited with code 3", "100000\nlost"),
         ("kill -SEGV $$", "was killed by signal 11 (SIGSEGV)", ""),
     ],
 )
 def test_result_has_the_exit_status_and_the_end_of_the_output(
-    command: str, error: str, output: str
+    command: str, error: str | None, output: str
 ) -> None:
     result = asyncio.run(HealthCheck(command, TIMEOUT).run())
     assert result.error == error
@@ -30,7 +30,7 @@ def test_result_has_the_exit_status_and_the_end_of_the_output(
 
 
 def test_command_fails_when_it_times_out() -> None:
-    async def run() -> str:
+    async def run() -> str | None:
         result = await HealthCheck("sleep 1000", 0.05).run()
         await asyncio.to_thread(
             until, lambda: psutil.Process().children() == before, "the exit of the command"

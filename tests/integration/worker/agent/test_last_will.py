@@ -138,4 +138,4 @@ def test_invalid_last_will_is_ignored() -> None:
     assert will is not None
     assert last_will.read_will(os.getpid(), will.text) is not None
     assert last_will.read_will(os.getpid(), "{}") is None
-    assert last_will.read_will(os.getpid(), will.text.replace('"line":', '"line":9')) is None
+    assert last_will.read_will(os.getpid(), will.text.replace('"lock_fd":', '"lock_fd":9')) is None

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from harness.waiting import until
 from reknit._utils import state_files
-from reknit.worker.agent.output import Console, Output
+from reknit.worker.agent.output import Console, OutputPipe
 from reknit.worker.agent.worker_logs import WorkerLogs
 
 
@@ -46,7 +46,7 @@ def test_output_is_split_into_lines(tmp_path: Path) -> None:
     log = WorkerLogs(tmp_path / "logs")
     fd, end = os.pipe()
     os.set_blocking(fd, False)
-    stream = Output(fd, "w0-1", log, display, error=True)
+    stream = OutputPipe(fd, "w0-1", log, display, error=True)
     stream.read()
     os.write(end, b"one\ntwo\r\nthr")
     stream.read()
@@ -73,7 +73,7 @@ def test_unterminated_line_is_truncated(tmp_path: Path) -> None:
     display = Console(io.BytesIO(), io.BytesIO())
     fd, end = os.pipe()
     os.set_blocking(fd, False)
-    stream = Output(fd, "w", WorkerLogs(None), display, error=True)
+    stream = OutputPipe(fd, "w", WorkerLogs(None), display, error=True)
     for _ in range(5):
         os.write(end, b"x" * 60000)
         stream.read()

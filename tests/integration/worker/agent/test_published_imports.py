@@ -6,7 +6,7 @@ import socket
 
 from reknit.config.child_process_env import AgentContext, Endpoint
 from reknit.events import Event
-from reknit.worker.agent.standbys import Host, Role, Standbys
+from reknit.worker.agent.standbys import AgentCallbacks, StandbyRole, Standbys
 from reknit.worker.process.preloading import channel
 from support.buses import until
 
@@ -23,7 +23,7 @@ async def test_attempt_that_is_stopped_during_its_imports_publishes_no_record() 
         script="train.py",
         log_dir="",
     )
-    host = Host(
+    host = AgentCallbacks(
         fork=None,
         share=lambda _: None,
         is_shared=lambda _: False,
@@ -35,8 +35,8 @@ async def test_attempt_that_is_stopped_during_its_imports_publishes_no_record() 
     async def attempt(*messages: channel.StartedUp, inherits: tuple[str, ...]) -> None:
         agent, rank = socket.socketpair(type=socket.SOCK_SEQPACKET)
         with agent, rank:
-            standbys.start_recording("a-0", Role(), agent, publish=True)
-            for message in (*messages, channel.Inherited(inherits)):
+            standbys.start_recording("a-0", StandbyRole(), agent, publish=True)
+            for message in (*messages, channel.ModulesInherited(inherits)):
                 channel.send(rank, message)
             await until(lambda: standbys.shared_modules == inherits, "the messages")
 

@@ -37,7 +37,7 @@ def send_death_notices(rings: Rings, dead: str) -> None:
     """
     driver, line = rings.workers[dead].driver, LivenessLock.make()
     line.note = driver.state.generation
-    line.sent()
+    line.close_descriptor()
     line.close()
     notices = broker_outage.DeathNotices(driver.context)
     notices.forked(dead, 0, line)

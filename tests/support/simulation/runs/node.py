@@ -50,7 +50,7 @@ class Node:
         self.world: events.WorldChanged | None = None  # The attempt of the rank, if it is running.
         self.step: int | None = None  # That of the snapshot in memory.
         self.renewed_at: float | None = None
-        self.agent: agent.State | None = None
+        self.agent: agent.AgentState | None = None
         self._agent_code: int | None = None
         self._finished: events.JobFinished | None = None
         self._is_refused = False
@@ -350,8 +350,10 @@ class Node:
     def dispatch(self, trigger: agent.Input) -> None:
         decision = decide(self.agent, trigger)
         self.agent = decision.state
-        self._unsent += [action.event for action in decision.do if isinstance(action, agent.Post)]
-        for action in decision.do:
+        self._unsent += [
+            action.event for action in decision.actions if isinstance(action, agent.Post)
+        ]
+        for action in decision.actions:
             match action:
                 case agent.Fork():
                     pid = self.history.unique()

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from reknit.worker.agent.decision.state import Mode, State, WorkerRecord
+from reknit.worker.agent.decision.state import AgentState, Mode, WorkerRecord
 from reknit.worker.agent.endpoints import probe_response
 
 MEMBER = WorkerRecord("n-0", phase="alive", registered=True, member=True)
@@ -26,7 +26,7 @@ MEMBER = WorkerRecord("n-0", phase="alive", registered=True, member=True)
 def test_node_is_ready_when_one_of_its_workers_participates(
     mode: Mode, record: WorkerRecord, status: int
 ) -> None:
-    state = State("n", "j", "r", 30.0, 30.0, (record,), mode=mode)
+    state = AgentState("n", "j", "r", 30.0, 30.0, (record,), mode=mode)
     assert [probe_response(state, path)[0] for path in ("/readyz", "/livez", "/")] == [
         status,
         200,

@@ -9,7 +9,7 @@ import os
 from pathlib import Path
 
 from reknit._utils import state_files
-from reknit.worker.agent.output import Console, Output, SeenTracebacks, TracebackFilter
+from reknit.worker.agent.output import Console, OutputPipe, SeenTracebacks, TracebackFilter
 from reknit.worker.agent.worker_logs import WorkerLogs
 
 BOOM = b'Traceback (most recent call last):\n  File "t.py", line 3, in <module>\n    f(%s)\nValueError: boom'
@@ -75,7 +75,7 @@ def test_logs_keep_tracebacks_that_console_deduplicates(tmp_path: Path) -> None:
         fd, end = os.pipe()
         os.set_blocking(fd, False)
         log = WorkerLogs(tmp_path)
-        stream = Output(fd, worker, log, display, error=True, seen=seen)
+        stream = OutputPipe(fd, worker, log, display, error=True, seen=seen)
         os.write(end, text + b"last")
         os.close(end)
         stream.read()

@@ -30,7 +30,7 @@ from reknit.services.monitor.history import History
 from reknit.services.monitor.metrics import MetricSet, add_job
 from reknit.services.monitor.state import View
 from reknit.worker.agent.progress import RankProgress, RateMeter, node_progress
-from reknit.worker.process.step_counter import Reading
+from reknit.worker.process.step_counter import CounterReading
 
 
 def after(status: Status, *events: Event) -> Status:
@@ -73,7 +73,7 @@ def test_step_time_excludes_the_first_step_and_covers_slow_steps() -> None:
         (102, 560.0),
         (103, 600.0),
     ]:
-        rank.observe_counter(Reading(step, at))
+        rank.observe_counter(CounterReading(step, at))
         progress = node_progress([rank])
         assert progress is not None
         step_times.append(progress.step_seconds)
@@ -160,19 +160,19 @@ def test_worked_time_excludes_the_setup_and_a_final_hang() -> None:
         rank.observe_report(now, collectives, {})
     assert rank.worked_seconds(lifetime=900) == 30
     for step, at in [(0, 100), (1, 120), (5, 130)]:
-        rank.observe_counter(Reading(step, at))
+        rank.observe_counter(CounterReading(step, at))
     assert rank.worked_seconds(lifetime=900) == 10
 
 
 def test_idle_time_counts_only_in_the_loop_and_while_the_agent_runs() -> None:
     rank = RankProgress()
     rank.observe_looping(0, looping=True)
-    rank.observe_counter(Reading(1, 1.0))
+    rank.observe_counter(CounterReading(1, 1.0))
     assert rank.with_idle_time(None, 3600, stall_after=5) is None
     stalls = [rank.with_idle_time(None, now, stall_after=5) for now in range(3601, 3611)]
     assert stalls[-1].idle_seconds == 12
-    rank.observe_counter(Reading(1, 1.0, is_saving=1))
+    rank.observe_counter(CounterReading(1, 1.0, is_saving=1))
     assert rank.with_idle_time(None, 3611, stall_after=5) is None
-    rank.observe_counter(Reading(1, 1.0))
+    rank.observe_counter(CounterReading(1, 1.0))
     rank.observe_looping(3611, looping=False)
     assert rank.with_idle_time(None, 3612, stall_after=0) is None

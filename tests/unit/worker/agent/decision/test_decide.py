@@ -26,7 +26,7 @@ from reknit.worker.agent.decision.state import (
     ForkFailed,
     Kill,
     Post,
-    Report,
+    PrintMessage,
     RequestExit,
     Watch,
 )
@@ -160,7 +160,7 @@ def test_scripts_that_never_join_exit_successfully() -> None:
     assert not node.all(End)
     node.exit(1, 0)
     assert [e.expected for e in node.all(WorkerExited)] == [True, True]
-    assert not node.all(Report), "the launcher, not the agent, reports that no worker joined"
+    assert not node.all(PrintMessage), "the launcher, not the agent, reports that no worker joined"
     assert node.last(AgentLeft).node == "w0"
     assert node.last(End) == End(0)
 
@@ -264,7 +264,9 @@ def test_eviction_is_reported_only_when_worker_is_not_dying() -> None:
     node = Node(3).train()
     node.dying(0)
     node.world(2)
-    assert [r.text.split()[0] for r in node.all(Report) if "was evicted" in r.text] == ["w0-1"]
+    assert [r.text.split()[0] for r in node.all(PrintMessage) if "was evicted" in r.text] == [
+        "w0-1"
+    ]
     node.exit(0, -9)
     assert not node.record(0).dying
 
@@ -330,7 +332,7 @@ def test_rejected_worker_is_not_restarted() -> None:
             worker="w0-0", incarnation=node.record().incarnation, reason="seed is 1, the job's is 0"
         )
     )
-    assert any("seed is 1" in s.text for s in node.all(Report))
+    assert any("seed is 1" in s.text for s in node.all(PrintMessage))
     node.exit(0, 1)
     node.tick(40)
     assert [f.worker for f in node.all(Fork)] == ["w0-0", "w0-1"]

@@ -14,7 +14,7 @@ from reknit.events import (
     WorkerExited,
     WorkerFailed,
 )
-from reknit.worker.agent.decision.state import End, Fork, Kill, Report, RequestExit, Signaled
+from reknit.worker.agent.decision.state import End, Fork, Kill, PrintMessage, RequestExit, Signaled
 from support.worker.nodes import JOINED, Node
 
 
@@ -145,7 +145,7 @@ def test_agent_exits_when_killed_process_is_not_reaped() -> None:
     node.feed(Signaled(signal.SIGTERM, node.now))
     node.tick(6)
     node.tick(6)
-    assert any("PID 101 not reaped" in s.text for s in node.all(Report))
+    assert any("PID 101 not reaped" in s.text for s in node.all(PrintMessage))
     assert node.last(End) == End(0)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from reknit.events import NodeQuarantined
-from reknit.worker.agent.decision.state import Fork, Report
+from reknit.worker.agent.decision.state import Fork, PrintMessage
 from support.worker.nodes import Node
 
 AHEAD = 1.7e9
@@ -35,7 +35,7 @@ def test_quarantine_delays_restarts_and_keeps_running_workers() -> None:
     assert [record.phase for record in node.state.records] == ["alive", "waiting"]
     node.tick(1.0)
     assert forked(node) == ["w0-1"]
-    assert any("no longer quarantined" in report.text for report in node.all(Report))
+    assert any("no longer quarantined" in report.text for report in node.all(PrintMessage))
     node.fork()
     node.exit(1, 1)
     node.tick(1.0)

@@ -9,13 +9,13 @@ from reknit.events import DrainRequested, Event, Member, NodePrepared, NodeResiz
 from reknit.worker.agent.decision.decide import decide
 from reknit.worker.agent.decision.resize import PREPARE_TIMEOUT
 from reknit.worker.agent.decision.state import (
+    AgentState,
     Decision,
     EventReceived,
     Post,
     PrepareStandbys,
     Signaled,
     StandbysChecked,
-    State,
     Ticked,
     WorkerRecord,
 )
@@ -28,7 +28,7 @@ RECORDS = tuple(
     WorkerRecord(one.worker, "alive", incarnation=1, pid=one.pid, rank=one.pid - 1)
     for one in MEMBERS
 )
-TRAINING = State(
+TRAINING = AgentState(
     "a",
     "job",
     "run",
@@ -44,20 +44,20 @@ DEPENDENT = replace(TRAINING, depends_on_rank=True)
 PLAN = ResizePlanned(run="run", generation=3, layout=(("a", 1), ("b", 2)))
 
 
-def receive(state: State, event: Event) -> Decision:
+def receive(state: AgentState, event: Event) -> Decision:
     return decide(state, EventReceived(event, 10, 0.0))
 
 
 def posted(decision: Decision) -> list[Event]:
-    return [action.event for action in decision.do if isinstance(action, Post)]
+    return [action.event for action in decision.actions if isinstance(action, Post)]
 
 
 def test_drain_waits_until_all_nodes_are_prepared() -> None:
     held = receive(DEPENDENT, DrainRequested(target="a-0"))
     assert posted(held) == [NodeResizing(node="a", run="run", generation=3, ranks=1)]
     planned = receive(held.state, PLAN)
-    assert planned.do == (PrepareStandbys(("a", "b", "b"), ("a-1",)),)
-    assert decide(planned.state, StandbysChecked(1.0, True, False)).do == ()
+    assert planned.actions == (PrepareStandbys(("a", "b", "b"), ("a-1",)),)
+    assert decide(planned.state, StandbysChecked(1.0, True, False)).actions == ()
     prepared = decide(planned.state, StandbysChecked(2.0, True, True))
     assert posted(prepared) == [NodePrepared(node="a", run="run", generation=3, layout=PLAN.layout)]
     assert not prepared.state.stopping
@@ -74,7 +74,7 @@ def test_drain_does_not_wait_for_a_plain_script_or_after_an_alert() -> None:
 def test_signal_ends_the_wait() -> None:
     held = receive(DEPENDENT, DrainRequested(target="a", reason="preempted")).state
     stopped = decide(held, Signaled(signal.SIGTERM, 1.0)).state
-    assert (stopped.stopping, stopped.why) == (True, "drained: preempted")
+    assert (stopped.stopping, stopped.exit_reason) == (True, "drained: preempted")
 
 
 def test_nothing_waits_forever() -> None:

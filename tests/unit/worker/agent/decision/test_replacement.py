@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from reknit.events import DrainRequested
-from reknit.worker.agent.decision.state import End, Fork, Report, RequestExit
+from reknit.worker.agent.decision.state import End, Fork, PrintMessage, RequestExit
 from support.worker.nodes import Node
 
 REQUEST = DrainRequested(target="w0-0", reason="it leaks", replace=True)
@@ -54,7 +54,7 @@ def test_old_worker_is_kept_when_replacement_fails() -> None:
     node.exit(1, 1)  # The script fails before joining, so a retry would fail too.
     node.tick()
     assert node.record(0).phase == "alive"
-    assert "keeping w0-0" in node.last(Report).text
+    assert "keeping w0-0" in node.last(PrintMessage).text
     assert not node.all(RequestExit)
     node.receive(REQUEST)
     assert [f.worker for f in node.all(Fork)][2:] == ["w0-1"], (

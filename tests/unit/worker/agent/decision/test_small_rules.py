@@ -46,7 +46,7 @@ def test_thread_count_follows_flag_then_environment(
     requested: int, environ: dict[str, str], number: int, why: str
 ) -> None:
     got = choose_threads(requested, environ)
-    assert (got.number, got.why) == (number, why)
+    assert (got.number, got.reason) == (number, why)
 
 
 def test_foreign_variables_are_those_of_other_launchers() -> None:
@@ -103,22 +103,22 @@ def test_restart_backoff_is_exponential_and_capped() -> None:
         (0, False, False, 0, 1, "done", 0),
         (0, True, True, 3, 1, "done", 0),
         (1, False, False, 0, 1, "given_up", 0),  # The script failed at startup.
-        (1, True, True, 0, 1, "again", 0),
-        (1, True, True, 1, 1, "again", 0.5),
+        (1, True, True, 0, 1, "restart", 0),
+        (1, True, True, 1, 1, "restart", 0.5),
         # An earlier incarnation had joined, so the failure may be transient.
-        (1, False, True, 1, 1, "again", 0.5),
-        (-9, False, False, 0, 1, "again", 0),  # A signal is not a script error.
-        (143, False, False, 0, 1, "again", 0),  # The worker received SIGTERM before it joined.
-        (75, False, False, 0, 1, "again", 0),  # The broker was unreachable.
+        (1, False, True, 1, 1, "restart", 0.5),
+        (-9, False, False, 0, 1, "restart", 0),  # A signal is not a script error.
+        (143, False, False, 0, 1, "restart", 0),  # The worker received SIGTERM before it joined.
+        (75, False, False, 0, 1, "restart", 0),  # The broker was unreachable.
         (77, False, False, 0, 1, "given_up", 0),  # The broker rejected the credentials.
-        (-9, False, False, 3, 1, "again", 2),
+        (-9, False, False, 3, 1, "restart", 2),
         (-9, False, False, 4, 1, "given_up", 0),  # Retries are limited.
-        (1, True, True, 20, 1, "again", 30),
-        (-9, True, True, 20, 1, "again", 29),
-        (-9, True, True, 2, 5, "again", 0),
-        (-9, True, True, 20, 61, "again", 0),  # The backoff resets after a long healthy period.
+        (1, True, True, 20, 1, "restart", 30),
+        (-9, True, True, 20, 1, "restart", 29),
+        (-9, True, True, 2, 5, "restart", 0),
+        (-9, True, True, 20, 61, "restart", 0),  # The backoff resets after a long healthy period.
         # Time spent before registering does not reset the backoff.
-        (-9, False, True, 2, 61, "again", 1),
+        (-9, False, True, 2, 61, "restart", 1),
     ],
 )
 def test_restart_policy_after_exit(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from reknit.worker.agent.decision.standbys import has_room, is_short
+from reknit.worker.agent.decision.standbys import has_memory_for, is_memory_low
 from reknit.worker.process.preloading import record
 from reknit.worker.process.preloading.record import TORCH, Import, ImportRecord
 
@@ -70,7 +70,7 @@ def test_only_other_packages_may_read_the_rank() -> None:
 
 
 def test_standbys_leave_a_reserve_of_memory() -> None:
-    assert has_room(30, 100, 20)
-    assert not has_room(30, 100, 21)
-    assert not is_short(5, 100)
-    assert is_short(4, 100)
+    assert has_memory_for(30, 100, 20)
+    assert not has_memory_for(30, 100, 21)
+    assert not is_memory_low(5, 100)
+    assert is_memory_low(4, 100)

@@ -1,16 +1,16 @@
 """Tests for attributing the processes in a process table to workers."""
 
 from reknit.worker.agent.orphans import ProcessOwners
-from reknit.worker.agent.procfs import Entry, descendants
+from reknit.worker.agent.procfs import ProcessEntry, descendants
 
 GUARD, FORK, A, B = 10, 11, 20, 30
 
 
-def row(parent: int, session: int, started: int = 1, state: str = "S") -> Entry:
-    return Entry(parent=parent, session=session, started=started, state=state)
+def row(parent: int, session: int, started: int = 1, state: str = "S") -> ProcessEntry:
+    return ProcessEntry(parent=parent, session=session, started=started, state=state)
 
 
-def base() -> dict[int, Entry]:
+def base() -> dict[int, ProcessEntry]:
     return {
         1: row(0, 1),
         5: row(1, 5),
@@ -22,7 +22,7 @@ def base() -> dict[int, Entry]:
 
 
 def left_by_a(
-    table: dict[int, Entry],
+    table: dict[int, ProcessEntry],
     owners: ProcessOwners | None = None,
     marks: dict[int, str] | None = None,
 ) -> set[int]:
@@ -31,7 +31,7 @@ def left_by_a(
         pid: row(GUARD, r.session, r.started, r.state) if r.parent == A else r
         for pid, r in table.items()
     }
-    return (owners or ProcessOwners((marks or {}).get if marks else lambda _: "")).of(
+    return (owners or ProcessOwners((marks or {}).get if marks else lambda _: None)).of(
         table, "w-a", A, {"w-b": B}, GUARD
     )  # type: ignore[arg-type]
 
@@ -60,7 +60,7 @@ def test_worker_owns_new_orphan_in_another_session() -> None:
 
 
 def test_orphan_previously_owned_by_another_worker_is_spared() -> None:
-    owners = ProcessOwners(lambda _: "")
+    owners = ProcessOwners(lambda _: None)
     owners.observe(base() | {31: row(B, 31)}, {"w-a": A, "w-b": B}, GUARD)
     assert left_by_a(base() | {31: row(GUARD, 31)}, owners) == set()
 
@@ -68,19 +68,19 @@ def test_orphan_previously_owned_by_another_worker_is_spared() -> None:
 def test_orphan_is_attributed_by_its_environment() -> None:
     marks = {31: "w-b", 21: "w-a"}
     table = base() | {31: row(GUARD, 31), 21: row(GUARD, 21)}
-    owners = ProcessOwners(lambda pid: marks.get(pid, ""))
+    owners = ProcessOwners(marks.get)
     assert left_by_a(table, owners) == {21}
 
 
 def test_preexisting_unrelated_process_is_spared() -> None:
-    owners = ProcessOwners(lambda _: "")
+    owners = ProcessOwners(lambda _: None)
     unrelated = {40: row(GUARD, 40)}
     owners.observe(base() | unrelated, {"w-a": A, "w-b": B}, GUARD)
     assert left_by_a(base() | unrelated, owners) == set()
 
 
 def test_reused_pid_is_not_attributed_to_old_owner() -> None:
-    owners = ProcessOwners(lambda _: "")
+    owners = ProcessOwners(lambda _: None)
     owners.observe(base() | {21: row(A, 21, started=5)}, {"w-a": A, "w-b": B}, GUARD)
     assert left_by_a(base() | {21: row(1, 21, started=9)}, owners) == set()
 
