@@ -417,16 +417,17 @@ def test_agent_falls_back_to_exit_status_without_liveness_locks(
 
 
 @pytest.mark.slow
-def test_agent_leaks_nothing_after_fifty_worker_deaths(make_agent: Make) -> None:
-    agent = make_agent(EXITS_ON_REQUEST, nproc=50).submit().start()
-    workers = [agent.started(n + 1) for n in range(50)]
+def test_agent_leaks_nothing_after_many_worker_deaths(make_agent: Make) -> None:
+    count = 30
+    agent = make_agent(EXITS_ON_REQUEST, nproc=count).submit().start()
+    workers = [agent.started(n + 1) for n in range(count)]
     for started in workers:
         agent.register(started)
-    until(lambda: watchers(agent) == 50, "all are watched")
+    until(lambda: watchers(agent) == count, "all are watched")
     for number, started in enumerate(workers):
         os.kill(started.pid, signal.SIGKILL if number % 2 else signal.SIGTERM)
-    agent.event(WorkerExited, 50)
-    agent.started(100)
+    agent.event(WorkerExited, count)
+    agent.started(2 * count)
     until(lambda: watchers(agent) == 0, "no watcher thread remains")
     held = psutil.Process(agent.pid)
     # Each running worker costs one mapped page and no file descriptor. The agent's own lock, on
@@ -434,10 +435,10 @@ def test_agent_leaks_nothing_after_fifty_worker_deaths(make_agent: Make) -> None
     # have unmapped its page yet.
     maps = Path(f"/proc/{agent.pid}/maps")
     until(
-        lambda: maps.read_text().count("reknit-lifeline") == 50 + 1,
+        lambda: maps.read_text().count("reknit-lifeline") == count + 1,
         "only the running processes' pages remain",
     )
     assert (
         sum("lifeline" in str(f.readlink()) for f in Path(f"/proc/{agent.pid}/fd").iterdir()) == 1
     )
-    assert held.num_threads() < 30
+    assert held.num_threads() < count

@@ -17,7 +17,7 @@ from reknit.worker.process import agent_channel as channel
 
 def fork_idle_rank():
     ours, theirs = channel.pair()
-    spec = WorkerSpec(worker="n-0", context="{}", script="unused.py", args=(), module=False, threads=1)
+    spec = WorkerSpec("n-0", context="{}", script="unused.py", args=(), module=False, threads=1)
     return forkserver.fork(spec, theirs), ours
 
 if __name__ == "__main__":

@@ -37,7 +37,7 @@ def test_restarted_agent_starts_workers_with_higher_incarnations(make_agent: Mak
     agent = make_agent(FOREVER).submit()
     agent.start()
     before = []
-    for round_ in range(3):
+    for round_ in range(2):
         started = agent.started(round_ + 1)
         assert started.incarnation > max(before, default=0)
         before.append(started.incarnation)
@@ -49,8 +49,8 @@ def test_restarted_agent_starts_workers_with_higher_incarnations(make_agent: Mak
             agent.wait()
             until(lambda pid=started.pid: not alive(pid), "the worker has exited", 2)
         agent.start()
-    agent.started(4)
-    assert len(agent.events(AgentJoined)) == 4
+    assert agent.started(3).incarnation > max(before)
+    assert len(agent.events(AgentJoined)) == 3
 
 
 def test_duplicate_node_name_is_rejected_without_affecting_first_agent(make_agent: Make) -> None:

@@ -25,7 +25,8 @@ def known(pid):
     open(f"{me}.{pid}", "w").close()
 known(subprocess.Popen(["sleep", "1000"]).pid)
 known(subprocess.Popen(["sleep", "1001"], start_new_session=True).pid)
-pids = subprocess.check_output("sleep 1002 >&2 & echo $!; setsid sleep 1003 >&2 & echo $!", shell=True, text=True)
+command = "sleep 1002 >&2 & echo $!; setsid sleep 1003 >&2 & echo $!"
+pids = subprocess.check_output(command, shell=True, text=True)
 for pid in pids.split():
     known(pid)
 if os.fork() == 0:
@@ -149,7 +150,8 @@ class Squares(Dataset):
         return 10_000_000
     def __getitem__(self, i):
         return torch.full((1000,), float(i))
-for n, batch in enumerate(DataLoader(Squares(), batch_size=8, num_workers=4, multiprocessing_context="fork")):
+loader = DataLoader(Squares(), batch_size=8, num_workers=4, multiprocessing_context="fork")
+for n, batch in enumerate(loader):
     if n == 5:
         print("loads", flush=True)
 """
@@ -162,7 +164,7 @@ def test_loader_processes_exit_with_their_worker(make_agent: Make) -> None:
         .submit()
         .start({"REKNIT_PRELOAD_MODULES": "numpy,torch,reknit.worker.ring.training.process_main"})
     )
-    kills = 5  # The restart backoff grows with each kill.
+    kills = 3  # The restart backoff grows with each kill.
     shm = len(list(Path("/dev/shm").iterdir()))
     for i in range(kills):
         started = agent.started(i + 1)

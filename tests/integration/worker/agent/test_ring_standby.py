@@ -20,7 +20,8 @@ import sibling, heavy
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.worker.process.preloading import recorder
 incarnation = from_env(WORKER, WorkerContext).incarnation
-Path(f"result-{os.getpid()}").write_text(f"{preloaded} {heavy.argv} {heavy.thread.is_alive()} {incarnation}")
+result = f"{preloaded} {heavy.argv} {heavy.thread.is_alive()} {incarnation}"
+Path(f"result-{os.getpid()}").write_text(result)
 recorder.finish()  # Joining the ring does this.
 time.sleep(1000)
 """

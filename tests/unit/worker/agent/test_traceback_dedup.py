@@ -12,7 +12,10 @@ from reknit._utils import state_files
 from reknit.worker.agent.output import Console, OutputPipe, SeenTracebacks, TracebackFilter
 from reknit.worker.agent.worker_logs import WorkerLogs
 
-BOOM = b'Traceback (most recent call last):\n  File "t.py", line 3, in <module>\n    f(%s)\nValueError: boom'
+BOOM = (
+    b"Traceback (most recent call last):\n"
+    b'  File "t.py", line 3, in <module>\n    f(%s)\nValueError: boom'
+)
 
 
 def shown(stream: TracebackFilter, text: bytes) -> list[bytes]:
