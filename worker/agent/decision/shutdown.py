@@ -149,7 +149,7 @@ def finish(state: AgentState, event: JobFinished, now: float) -> Decision:
 
     reason = f"the run failed: {event.reason}"
     state = replace(state, code=1)
-    if event.outcome == "failed" and _has_training_ended(state):
+    if _has_training_ended(state):
         # The workers have already saved the final state, or have failed to.
         return _let_scripts_finish(saving.discard(state), now, reason)
 
