@@ -24,7 +24,7 @@ def _interrupted(_number: int, _frame: object) -> None:
 
 
 def _open_streams() -> None:
-    """Reopen closed standard streams as /dev/null, so that no other file gets their descriptor numbers."""
+    """Reopen closed standard streams as /dev/null, so that no file takes their descriptors."""
     for number, name in enumerate(("stdin", "stdout", "stderr")):
         try:
             os.fstat(number)
@@ -32,7 +32,8 @@ def _open_streams() -> None:
             # open() returns the lowest free descriptor, which is `number`.
             null = os.open(os.devnull, os.O_RDWR)
             os.set_inheritable(null, True)
-            setattr(sys, name, open(number, "w" if number else "r", closefd=False))  # noqa: SIM115
+            mode = "r" if name == "stdin" else "w"
+            setattr(sys, name, open(number, mode, closefd=False))  # noqa: SIM115
 
 
 def main() -> None:
@@ -45,6 +46,7 @@ def main() -> None:
     if sys.argv[1:2] == ["run"]:  # These signals are meant for the ranks, which do not exist yet.
         signal.signal(signal.SIGUSR1, signal.SIG_IGN)
         signal.signal(signal.SIGUSR2, signal.SIG_IGN)
+
     default = signal.getsignal(signal.SIGINT)
     if default is signal.default_int_handler:
         signal.signal(signal.SIGINT, _interrupted)

@@ -60,12 +60,12 @@ def _top(
 
 
 def command_handler(function: Callable[P, int | None]) -> Callable[P, None]:
-    """Decorate a command so that its return value, or the error that it raises, becomes the exit code."""
+    """Decorate a command so that its return value or its error becomes the exit code."""
 
     @functools.wraps(function)
     def guarded(*args: P.args, **kwargs: P.kwargs) -> None:
         try:
-            code = function(*args, **kwargs) or 0
+            code = function(*args, **kwargs)
         except ReknitError as error:
             output.fail(error)
             code = error.exit_code
@@ -84,12 +84,13 @@ def command_handler(function: Callable[P, int | None]) -> Callable[P, None]:
     return guarded
 
 
-def application(requested: str = "") -> typer.Typer:
-    """Return the typer application with only the command ``requested`` loaded, to reduce startup time.
+def application(requested: str | None = None) -> typer.Typer:
+    """Return the typer application with only one command loaded, to reduce startup time.
 
     If ``requested`` is not a command name, all commands are loaded.
     """
-    for name in [requested] if requested in _COMMANDS else _COMMANDS:
+    names = [requested] if requested in _COMMANDS else _COMMANDS
+    for name in names:
         importlib.import_module(f".commands.{name}", __package__)
     return app
 

@@ -79,10 +79,10 @@ class SectionedGroup(TyperGroup):
         Long summaries are wrapped, not truncated.
         """
         width = max(map(len, self.list_commands(ctx)), default=0)
-        rows = {
-            name: (name.ljust(width), (cmd.help or "").partition("\n")[0])
-            for name, cmd in self.commands.items()
-        }
+        rows = {}
+        for name, command in self.commands.items():
+            summary, _, _ = (command.help or "").partition("\n")
+            rows[name] = (name.ljust(width), summary)
         _write_sections(formatter, COMMAND_SECTIONS, rows)
 
 
@@ -91,13 +91,15 @@ class SectionedCommand(TyperCommand):
 
     def format_options(self, ctx: Any, formatter: Any) -> None:
         """Write the arguments and options in `--help`, with the options grouped into sections."""
-        params = self.get_params(ctx)
-        rows = {str(param.name): row for param in params if (row := param.get_help_record(ctx))}
-        sections = {
-            "Arguments": [
-                str(param.name) for param in params if param.param_type_name == "argument"
-            ]
-        }
+        rows = {}
+        arguments = []
+        for param in self.get_params(ctx):
+            if row := param.get_help_record(ctx):
+                rows[str(param.name)] = row
+            if param.param_type_name == "argument":
+                arguments.append(str(param.name))
+
+        sections = {"Arguments": arguments}
         sections |= {title: list(names) for title, names in OPTION_SECTIONS.items()}
         listed = {name for names in sections.values() for name in names}
         for name in rows:
@@ -109,13 +111,17 @@ class SectionedCommand(TyperCommand):
 def _default_section(name: str) -> str:
     if name not in NAMES:
         return "Other options"
-    return MODE_SECTIONS.get(modes_of(name)) or _SECTION_OF_GROUP[group_of(name)]
+    modes = modes_of(name)
+    if modes in MODE_SECTIONS:
+        return MODE_SECTIONS[modes]
+    return _SECTION_OF_GROUP[group_of(name)]
 
 
 def _write_sections(
     formatter: Any, sections: Mapping[str, Sequence[str]], rows: Mapping[str, tuple[str, str]]
 ) -> None:
     for title, names in sections.items():
-        if section_rows := [rows[name] for name in names if name in rows]:
+        section_rows = [rows[name] for name in names if name in rows]
+        if section_rows:
             with formatter.section(title):
                 formatter.write_dl(section_rows, col_max=26)

@@ -1,11 +1,11 @@
-"""Options that several commands share, and the flags that are generated from `reknit.config.settings`."""
+"""Options that several commands share, and the flags that are generated from the settings."""
 
 from __future__ import annotations
 
 import functools
 import inspect
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -16,6 +16,8 @@ from reknit.config.home import Home
 from reknit.config.resolve import resolve
 from reknit.config.settings import NAMES, Settings, about, get_help_text
 from reknit.config.value_types import InvalidValueError, convert
+
+_REPEATABLE_SETTINGS = ("labels",)
 
 JobFlag = Annotated[
     str | None,
@@ -49,22 +51,20 @@ def value(kind: Any) -> Callable[[str | float], Any]:
 
 
 def settings(**flags: Any) -> Settings:
-    """Resolve reknit's settings from the flags, environment and config file, and export those for child processes."""
+    """Resolve the settings from the flags, environment and config file, and export them."""
     try:
-        here = Path.cwd()
+        directory = Path.cwd()
     except FileNotFoundError:
         raise UsageError(
             "the working directory no longer exists", hint="change to an existing directory"
         ) from None
-    found = resolve(flags, os.environ, here)
+
+    resolved = resolve(flags, os.environ, directory)
     # Child processes must use the same directory, even if it comes from reknit.toml.
-    if found.control.home:
-        os.environ["REKNIT_HOME"] = str(Home.at(found.control.home).root)
-    os.environ.update(found.exported())
-    return found
-
-
-_LISTS = ("labels",)  # Settings whose flags can be repeated.
+    if resolved.control.home:
+        os.environ["REKNIT_HOME"] = str(Home.at(resolved.control.home).root)
+    os.environ.update(resolved.exported())
+    return resolved
 
 
 def with_settings(function: Callable[..., int]) -> Callable[..., int]:
@@ -75,35 +75,60 @@ def with_settings(function: Callable[..., int]) -> Callable[..., int]:
     names = [name for name in NAMES if about(name).metadata["flags"] is not None]
 
     @functools.wraps(function)
-    def resolved(**given: Any) -> int:
-        flags = {name: given.pop(name) for name in names}
-        return function(
-            settings(**{name: None if value == [] else value for name, value in flags.items()}),
-            **given,
-        )
+    def wrapper(**arguments: Any) -> int:
+        flags = {name: arguments.pop(name) for name in names}
+        for name in _REPEATABLE_SETTINGS:
+            if not flags[name]:  # typer passes an empty list if the flag is absent.
+                flags[name] = None
+        return function(settings(**flags), **arguments)
 
+    expose_flags(wrapper, function, {name: _annotation(name) for name in names})
+    return wrapper
+
+
+def expose_flags(
+    wrapper: Callable[..., Any], function: Callable[..., Any], flags: Mapping[str, Any]
+) -> None:
+    """Set the signature from which typer derives the options of a decorated command.
+
+    Args:
+        wrapper: The function that typer calls. It supplies the first argument of `function`.
+        function: The command, whose remaining parameters are kept.
+        flags: The annotations of the additional parameters that `wrapper` consumes, by name.
+    """
     signature = inspect.signature(function, eval_str=True)
-    own = list(signature.parameters.values())[1:]
-    resolved.__signature__ = signature.replace(parameters=[*own, *map(_parameter, names)])  # type: ignore[attr-defined]
-    return resolved
+    _, *parameters = signature.parameters.values()
+    parameters += [
+        inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=annotation)
+        for name, annotation in flags.items()
+    ]
+    wrapper.__signature__ = signature.replace(parameters=parameters)  # type: ignore[attr-defined]
 
 
-def _parameter(name: str) -> inspect.Parameter:
+def _annotation(name: str) -> Any:
+    """Return the type annotation that declares a setting's flag to typer."""
     field = about(name)
-    default = field.default
-    switch = isinstance(field.default, bool)
-    kind = bool if switch else list[str] if name in _LISTS else str
-    # Defaults that are empty, 0 or boolean are not appended to the help text.
-    shown = f" [default: {default:g}]" if isinstance(default, float) else f" [default: {default}]"
-    help_text = get_help_text(name) + (shown if default and not switch else "")
-    plain = name.replace("_", "-")
-    flags = field.metadata["flags"] or [f"--{plain}/--no-{plain}" if switch else f"--{plain}"]
-    metavar = field.metadata["metavar"]
-    hidden = field.metadata["hidden"]
-    option = typer.Option(
-        *flags, help=help_text, metavar=None if switch else metavar, hidden=hidden
-    )
-    annotation = Annotated[kind | None, option]  # type: ignore[valid-type]
-    return inspect.Parameter(
-        name, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=annotation
-    )
+    dashed_name = name.replace("_", "-")
+    help_text = get_help_text(name)
+    kind: Any
+    if isinstance(field.default, bool):
+        kind = bool
+        default_flag = f"--{dashed_name}/--no-{dashed_name}"
+        metavar = None
+    else:
+        kind = list[str] if name in _REPEATABLE_SETTINGS else str
+        default_flag = f"--{dashed_name}"
+        metavar = field.metadata["metavar"]
+        help_text += _describe_default(field.default)
+
+    flags = field.metadata["flags"] or [default_flag]
+    option = typer.Option(*flags, help=help_text, metavar=metavar, hidden=field.metadata["hidden"])
+    return Annotated[kind | None, option]
+
+
+def _describe_default(default: object) -> str:
+    if not default:
+        return ""
+    if isinstance(default, float):
+        return f" [default: {default:g}]"
+    return f" [default: {default}]"

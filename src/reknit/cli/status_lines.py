@@ -14,82 +14,99 @@ from reknit.job.status.worker_counts import format_worker_counts
 
 _RING_COLUMNS = ("worker", "node", "pid", "state", "phase", "step", "slots", "memory", "note")
 _RESTART_COLUMNS = ("worker", "node", "rank", "pid", "state", "memory", "note")
-SERVER = ("server", "address", "state", "share", "bandwidth", "chunks")
-ALERT = ("severity", "alert", "about", "reason")
+SERVER_COLUMNS = ("server", "address", "state", "share", "bandwidth", "chunks")
+ALERT_COLUMNS = ("severity", "alert", "about", "reason")
 
 
 def summary_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
     """Return the label and text of each summary line at the top of the `reknit status` output."""
-    world = report["world"]
-    lines = [
-        ("job", f"{report['job']}  ({report['script'] or 'no run'})"),
-        ("state", report["state"] + (f": {report['reason']}" if report["reason"] else "")),
-    ]
-    if report["state"] == "unknown":
-        lines.append(("note", "the following values are from the event log and may be out of date"))
-    if report["has_lost_events"]:
-        lines.append(
-            (
-                "history",
-                "the event log was lost; earlier failures, alerts and ledger records are missing",
-            )
-        )
+    lines = _state_lines(report)
     if report["mode"] != "ring":
         lines += [("mode", "restart"), ("restarts", _restarts(report))]
-    if world["generation"] or not report["leases"]:
+    if report["world"]["generation"] or not report["leases"]:
         lines += _progress_lines(report)
     lines += [("resume", line.removeprefix("resume ")) for line in report["resume"]["summary"]]
     lines += [("numerics", line) for line in report["numerical_faults"]["summary"]]
     lines += [("shards", line) for line in leases.summary_lines(report["leases"])]
-    if world["generation"]:
-        how = ", graceful" if world["planned"] else ""
-        lines.append(
-            (
-                "members",
-                f"generation {world['generation']}{how}, {_size(report)}: {world['reason']}",
-            )
-        )
-    if world["size_limit"] is not None:
-        lines.append(("size", world["size_limit"]))
-    lines += (
-        _idle_lines(report)
-        + _growth_lines(report)
-        + _standby_lines(report)
-        + _gradient_lines(report)
-    )
-    if report["checkpoint"]["step"] >= 0:
-        lines.append(
-            ("saved", f"step {report['checkpoint']['step']}: {report['checkpoint']['path']}")
-        )
-    if warning := report["checkpoint"]["warning"]:
-        lines.append(("warning", warning))
-    if nodes := report["checkpoint"]["memory"]["nodes"]:
-        held = report["checkpoint"]["memory"]
-        size = format_bytes(held["bytes"]) + " each" * (len(nodes) > 1)
-        lines.append(
-            ("snapshot", f"step {held['step']}: in the memory of {format_names(nodes, 3)}, {size}")
-        )
-    elif (step := report["progress"]["snapshot_step"]) is not None:
-        lines.append(("snapshot", f"step {step}: in memory"))
-    lines += [
-        ("exact", f"no: {describe_nondeterminism(worker, why)}")
-        for worker, why in report["inexact"].items()
-    ]
-    if awaited := [h for h in report["hosts"] if not h["nodes"]]:
-        text = ", ".join(
-            f"{h['host']} ({h['slots']} workers)" if h["slots"] else h["host"] for h in awaited
-        )
-        lines.append(("expected", text))
+    lines += _membership_lines(report)
+    lines += _idle_lines(report)
+    lines += _growth_lines(report)
+    lines += _standby_lines(report)
+    lines += _gradient_lines(report)
+    lines += _checkpoint_lines(report)
+    for worker, cause in report["inexact"].items():
+        lines.append(("exact", f"no: {describe_nondeterminism(worker, cause)}"))
+
+    expected_hosts = [_describe_host(host) for host in report["hosts"] if not host["nodes"]]
+    if expected_hosts:
+        lines.append(("expected", ", ".join(expected_hosts)))
     return lines
 
 
+def _state_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
+    script = report["script"] or "no run"
+    state = report["state"]
+    if report["reason"]:
+        state += f": {report['reason']}"
+
+    lines = [("job", f"{report['job']}  ({script})"), ("state", state)]
+    if report["state"] == "unknown":
+        lines.append(("note", "the following values are from the event log and may be out of date"))
+    if report["has_lost_events"]:
+        text = "the event log was lost; earlier failures, alerts and ledger records are missing"
+        lines.append(("history", text))
+    return lines
+
+
+def _membership_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
+    world = report["world"]
+    lines = []
+    if world["generation"]:
+        generation = f"generation {world['generation']}"
+        if world["planned"]:
+            generation += ", graceful"
+        lines.append(("members", f"{generation}, {_size(report)}: {world['reason']}"))
+    if world["size_limit"] is not None:
+        lines.append(("size", world["size_limit"]))
+    return lines
+
+
+def _checkpoint_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
+    checkpoint = report["checkpoint"]
+    lines = []
+    if checkpoint["step"] >= 0:
+        lines.append(("saved", f"step {checkpoint['step']}: {checkpoint['path']}"))
+    if checkpoint["warning"]:
+        lines.append(("warning", checkpoint["warning"]))
+
+    snapshot = checkpoint["memory"]
+    reported_step = report["progress"]["snapshot_step"]
+    if snapshot["nodes"]:
+        nodes = format_names(snapshot["nodes"], 3)
+        size = format_bytes(snapshot["bytes"])
+        if len(snapshot["nodes"]) > 1:
+            size += " each"
+        lines.append(("snapshot", f"step {snapshot['step']}: in the memory of {nodes}, {size}"))
+    elif reported_step is not None:
+        lines.append(("snapshot", f"step {reported_step}: in memory"))
+    return lines
+
+
+def _describe_host(host: dict[str, Any]) -> str:
+    if host["slots"]:
+        return f"{host['host']} ({host['slots']} workers)"
+    return str(host["host"])
+
+
 def _idle_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
-    """Return the summary line that names the nodes without workers, because the worker table omits them."""
+    """Return the line that names the nodes without workers, which the worker table omits."""
     if report["state"] not in {"running", "degraded"}:
         return []
     busy = {worker["node"] for worker in report["workers"] if worker["state"] not in GONE}
     idle = [node["node"] for node in report["nodes"] if node["up"] and node["node"] not in busy]
-    return [("idle", f"no workers on {format_names(idle, 8)}")] if idle else []
+    if not idle:
+        return []
+    return [("idle", f"no workers on {format_names(idle, 8)}")]
 
 
 def _growth_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
@@ -99,22 +116,22 @@ def _growth_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
         return []
     text = format_names(deferred["nodes"], 4)
     if deferred["until"] is not None:
-        text += (
-            datetime.datetime.fromtimestamp(deferred["until"]).astimezone().strftime(" until %T")
-        )
+        until = datetime.datetime.fromtimestamp(deferred["until"]).astimezone()
+        text += f" until {until:%T}"
     return [("waiting", f"{text}, because {deferred['reason']}")]
 
 
 def _standby_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
-    """Say whether a restart would be fast, and name the nodes on which it would not."""
-    known = [node for node in report["nodes"] if node["up"] and node.get("standbys")]
-    groups = {
-        state: [node["node"] for node in known if node["standbys"] == state]
-        for state in ("preparing", "off")
-    }
-    if not known or report["outcome"]:
+    """Return the line that shows whether a restart would be fast, and where it would not."""
+    nodes = [node for node in report["nodes"] if node["up"] and node.get("standbys")]
+    if not nodes or report["outcome"]:
         return []
-    parts = [f"{state} on {format_names(nodes, 3)}" for state, nodes in groups.items() if nodes]
+
+    parts = []
+    for state in ("preparing", "off"):
+        names = [node["node"] for node in nodes if node["standbys"] == state]
+        if names:
+            parts.append(f"{state} on {format_names(names, 3)}")
     return [("standbys", "; ".join(parts) or "ready")]
 
 
@@ -134,31 +151,29 @@ def _gradient_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
 
 
 def _restarts(report: dict[str, Any]) -> str:
-    """Format a job's restart count for `reknit status`, with the latest error unless the job has failed."""
+    """Format the number of restarts, with the latest error unless the job has failed."""
     count = report["world"]["restarts"]
     failure = report["failure"]
-    return (
-        f"{count} (latest failure: {failure['error']})"
-        if failure and report["outcome"] != "failed"
-        else str(count)
-    )
+    if failure and report["outcome"] != "failed":
+        return f"{count} (latest failure: {failure['error']})"
+    return str(count)
 
 
 def _size(report: dict[str, Any]) -> str:
     size = report["world"]["size"]
     spares = report["world"]["spares"]
-    return (
-        format_worker_counts(size - spares, spares)
-        if report["mode"] == "ring"
-        else format_count(size, "rank")
-    )
+    if report["mode"] == "ring":
+        return format_worker_counts(size - spares, spares)
+    return format_count(size, "rank")
 
 
 def _progress_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
-    """Return the summary lines with the step, the loss and the speed, and with the script's other metrics."""
+    """Return the lines with the step, the loss, the speed and the script's other metrics."""
     progress = report["progress"]
-    step = "unknown" if progress["committed"] is None else progress["committed"]
-    parts = [f"{step} of {progress['steps']}" if progress["steps"] else str(step)]
+    step = "unknown" if progress["committed"] is None else str(progress["committed"])
+    if progress["steps"]:
+        step += f" of {progress['steps']}"
+    parts = [step]
     if progress["loss"] is not None or progress["loss_finite"] is False:
         parts.append(format_metric("loss", progress["loss"]))
     if progress["committed"] is None and progress["collective_rate"] is not None:
@@ -169,10 +184,14 @@ def _progress_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
         parts.append(f"{progress['rate']:,.0f} samples/s")
     if progress["seconds_left"] and report["state"] in {"running", "degraded"}:
         parts.append(f"{progress['seconds_left']:.0f} s left")
+    lines = [("steps", "  ".join(parts))]
+
     metrics = [
         format_metric(name, value) for name, value in progress["metrics"].items() if name != "loss"
     ]
-    return [("steps", "  ".join(parts)), *([("metrics", "  ".join(metrics))] if metrics else [])]
+    if metrics:
+        lines.append(("metrics", "  ".join(metrics)))
+    return lines
 
 
 def worker_columns(report: dict[str, Any]) -> tuple[str, ...]:
@@ -184,32 +203,33 @@ def worker_columns(report: dict[str, Any]) -> tuple[str, ...]:
 
 
 def workers(report: dict[str, Any]) -> list[tuple[object, ...]]:
-    """Return the rows of the worker table in `reknit status`, with the columns of `worker_columns`."""
+    """Return the rows of the worker table, with the columns of `worker_columns`."""
     rows = [_cells(worker) for worker in report["workers"] if is_listed(report, worker)]
     return [tuple(row.get(column, "") for column in worker_columns(report)) for row in rows]
 
 
 def _cells(worker: dict[str, Any]) -> dict[str, Any]:
+    memory = f"{worker['rss'] / 2**20:.0f} MiB" if worker.get("rss") else ""
     return worker | {
         "pid": worker["pid"] or "",
-        "memory": f"{worker['rss'] / 2**20:.0f} MiB" if worker.get("rss") else "",
+        "memory": memory,
         "note": worker["stuck"] or worker["note"],
     }
 
 
 def servers(report: dict[str, Any]) -> list[tuple[object, ...]]:
-    """Return the rows of the table of reduction servers in `reknit status`, with the columns of `SERVER`."""
-    return [
-        (
-            server["server"],
-            server["address"],
-            "not responding" if server["state"] == "silent" else server["state"],
-            f"{server['share']:.0%}",
-            format_bandwidth(server["bandwidth"]) if server["bandwidth"] else "",
-            "" if server["state"] == "silent" else server["chunks"],
-        )
-        for server in report["reduction"]["servers"]
-    ]
+    """Return the rows of the table of reduction servers, with the columns of `SERVER_COLUMNS`."""
+    return [_server_row(server) for server in report["reduction"]["servers"]]
+
+
+def _server_row(server: dict[str, Any]) -> tuple[object, ...]:
+    state = server["state"]
+    chunks = server["chunks"]
+    if state == "silent":
+        state = "not responding"
+        chunks = ""
+    bandwidth = format_bandwidth(server["bandwidth"]) if server["bandwidth"] else ""
+    return server["server"], server["address"], state, f"{server['share']:.0%}", bandwidth, chunks
 
 
 def alerts(report: dict[str, Any]) -> list[tuple[object, ...]]:
@@ -217,18 +237,20 @@ def alerts(report: dict[str, Any]) -> list[tuple[object, ...]]:
 
     Alerts with the same name and severity are merged into one row.
     """
-    kinds: dict[tuple[str, str], list[dict[str, Any]]] = {}
+    groups: dict[tuple[str, str], list[dict[str, Any]]] = {}
     # A job can end before the monitor clears the alert of a failure from which the ranks have
     # recovered.
     recovered = report["mode"] != "ring" and report["outcome"] in {"completed", "stopped"}
     for alert in report["alerts"]:
         if recovered and alert["alert"] == "worker-failed":
             continue
-        kinds.setdefault((alert["severity"], alert["alert"]), []).append(alert)
-    return [
-        (*kind, format_names([alert["subject"] for alert in found], 3), found[0]["reason"])
-        for kind, found in kinds.items()
-    ]
+        groups.setdefault((alert["severity"], alert["alert"]), []).append(alert)
+
+    rows: list[tuple[object, ...]] = []
+    for (severity, name), group in groups.items():
+        subjects = format_names([alert["subject"] for alert in group], 3)
+        rows.append((severity, name, subjects, group[0]["reason"]))
+    return rows
 
 
 def is_listed(report: dict[str, Any], worker: dict[str, Any]) -> bool:
@@ -236,8 +258,6 @@ def is_listed(report: dict[str, Any], worker: dict[str, Any]) -> bool:
 
     Workers that have gracefully left a running job are hidden.
     """
-    return (
-        bool(report["outcome"])
-        or worker["state"] != "finished"
-        or worker["worker"] in report["world"]["members"]
-    )
+    if report["outcome"]:
+        return True
+    return worker["state"] != "finished" or worker["worker"] in report["world"]["members"]

@@ -7,7 +7,7 @@
   passes to its workers.
 * `home` is the layout of the state directory. `socket_directory` and `worker_log_tail` locate
   sockets and read logs.
-* `scaling_goal` parses `--autoscale`, and `host_discovery` and `host_list` read the host list of
+* `scaling_goal` parses `--autoscale`, and `host_discovery` and `host_list` parse the host list of
   `--discover`.
 * `address` and `labels` parse network addresses and node labels.
 """

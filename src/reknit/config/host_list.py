@@ -1,7 +1,7 @@
 """Parses the host list of `--discover`, and matches nodes to its entries. All functions are pure.
 
 Each line is `host` or `host:slots`, as in the output of Horovod's discovery scripts.
-`reknit.config.host_discovery` reads the list and resolves the names in it.
+`reknit.launcher.host_list_watcher` reads the list and resolves the names in it.
 """
 
 from __future__ import annotations

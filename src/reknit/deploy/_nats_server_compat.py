@@ -10,14 +10,14 @@ from pathlib import Path
 
 
 def has_known_layout(directory: Path) -> bool:
-    """Return whether the store of a server that has exited is empty, or has the files that `log_files` expects."""
+    """Return whether a stopped server's store is empty or has the files of `log_files`."""
     has_data = any(path.is_file() for path in (directory / "jetstream").rglob("*"))
     suffixes = {path.suffix for path in log_files(directory)}
     return not has_data or {".inf", ".blk"} <= suffixes
 
 
 def log_files(directory: Path) -> list[Path]:
-    """Return the relative paths of the streams' metadata, followed by those of their blocks, oldest first."""
+    """Return the relative paths of the streams' metadata, then of their blocks, oldest first."""
     metadata = []
     blocks = []
     # Unlike `glob`, `iterdir` reports errors. An event log that cannot be listed must not appear to

@@ -1,7 +1,7 @@
 """Finds a job's broker: the one given with `--nats`, the one of `reknit up`, or the job's own.
 
-Commands that inspect a job use `with reading(home, job) as (endpoint, live): ...`. `reknit
-run` and `reknit up` lock a control directory themselves and call `start_broker`.
+Commands that inspect a job use `reading`. `reknit run` and `reknit up` lock a control directory
+themselves, and call `start_broker`.
 """
 
 from __future__ import annotations
@@ -59,6 +59,7 @@ def given(nats: str, replicas: int = 0) -> Endpoint:
                 hint="set --nats to the endpoint.json in a job's directory",
             )
         return msgspec.structs.replace(endpoint, replicas=replicas or endpoint.replicas)
+
     brokers = [_parse_address(part.strip()) for part in nats.split(",")]
     logins = {(broker.user, broker.password) for broker in brokers} - {("", "")}
     if len(logins) > 1:
@@ -69,7 +70,8 @@ def given(nats: str, replicas: int = 0) -> Endpoint:
                 "one address"
             ),
         )
-    user, password = next(iter(logins), ("", ""))
+
+    user, password = logins.pop() if logins else ("", "")
     url = ",".join(broker.url for broker in brokers)
     endpoint = Endpoint(url=url, user=user, password=password, replicas=replicas)
     # The user name matches the configuration in infra/nats.
@@ -79,7 +81,7 @@ def given(nats: str, replicas: int = 0) -> Endpoint:
 
 
 def _endpoint_in_credentials(file: Path) -> Endpoint | None:
-    """Return the broker endpoint that a credentials file specifies, or None if `file` is not a credentials file."""
+    """Return the endpoint in a credentials file, or None if `file` is another kind of file."""
     path = str(file.absolute())
     try:
         if b'"credentials"' not in file.read_bytes():
@@ -91,23 +93,27 @@ def _endpoint_in_credentials(file: Path) -> Endpoint | None:
             f"the credentials file {file} is accessible to all users of this machine",
             hint=f"restrict its permissions with `chmod 600 {file}`",
         )
-    if not read_key(path).url:
+    url = read_key(path).url
+    if not url:
         raise UsageError(
             f"the credentials file {file} has no broker address",
             hint="create a new file with `reknit secure node NAME`",
         )
-    return Endpoint(url=read_key(path).url, key=path)
+    return Endpoint(url=url, key=path)
 
 
 def _parse_address(nats: str) -> Endpoint:
     """Parse the address of a single broker."""
-    url = urllib.parse.urlsplit(nats if "://" in nats else f"nats://{nats}")
+    address = nats if "://" in nats else f"nats://{nats}"
+    url = urllib.parse.urlsplit(address)
     try:
         port = url.port or DEFAULT_PORT
     except ValueError:
-        port = -1
-    known = url.scheme in {"nats", "tls"} and bool(url.hostname) and not url.path.strip("/")
-    if not known or url.hostname is None or port < 0 or any(c.isspace() for c in nats):
+        port = None
+
+    has_space = any(character.isspace() for character in nats)
+    is_well_formed = url.scheme in {"nats", "tls"} and not url.path.strip("/") and not has_space
+    if not is_well_formed or not url.hostname or port is None:
         raise UsageError(
             f"invalid broker address {_without_credentials(nats)!r}",
             hint=(
@@ -126,29 +132,26 @@ def _without_credentials(nats: str) -> str:
     return ",".join(part.strip().rpartition("@")[2] for part in nats.split(","))
 
 
-def store_id(directory: ControlDirectory, what: str = "password") -> str:
-    """Return a value that identifies a broker's data directory, or an empty string if the directory has no data.
-
-    The value is the field `what` of the `credentials.json` in that directory.
-    """
+def _store_id(directory: ControlDirectory, field: str) -> str | None:
+    """Return a field of the credentials in a broker's store, or None if there is no store."""
     try:
-        return str(json.loads((directory.store / "credentials.json").read_text())[what])
+        return str(json.loads((directory.store / "credentials.json").read_text())[field])
     except (OSError, ValueError, KeyError, TypeError):
-        return ""
+        return None
 
 
 def store_directory(home: Home, job: JobDirectory) -> ControlDirectory | None:
-    """Return the local directory that stores the job's event log, or None if the job uses an external broker."""
+    """Return the local directory with the job's event log, or None for an external broker."""
     endpoint = job.endpoint()
-    what = (
-        "server_name" if endpoint is not None and (endpoint.key or endpoint.store) else "password"
-    )
-    known = (endpoint.store or endpoint.password) if endpoint is not None else ""
-    if known and known == store_id(home.up, what):
-        return home.up
-    own = store_id(job, what)
-    if own and (endpoint is None or known == own):
-        return job
+    if endpoint is None:
+        return job if _store_id(job, "password") else None
+
+    has_server_name = bool(endpoint.key or endpoint.store)
+    field = "server_name" if has_server_name else "password"
+    expected = endpoint.store or endpoint.password
+    for directory in (home.up, job):
+        if expected and _store_id(directory, field) == expected:
+            return directory
     return None
 
 
@@ -172,12 +175,13 @@ def start_broker(
     """
     wait_for_store(directory.store)
     secure = Home(directory.home).secure
+    authority = secure if secure.exists() else None
     broker = Broker(
         directory.store,
         port,
         host=host or loopback(),
         die_with_parent=True,
-        secure=secure if secure.exists() else None,
+        secure=authority,
         credentials=credentials,
         temporary=temporary,
         ping_interval=ping_interval,
@@ -194,7 +198,7 @@ def start_broker(
 
 
 def wait_for_store(store: Path) -> None:
-    """Wait up to 5 seconds for a previous broker process to exit and unlock the data directory `store`."""
+    """Wait up to 5 seconds for a previous broker process to exit and unlock its store."""
     try:
         fd = os.open(store / "lock", os.O_RDWR | os.O_CLOEXEC)
     except OSError:
@@ -207,7 +211,7 @@ def wait_for_store(store: Path) -> None:
 
 @contextlib.contextmanager
 def reading(home: Home, job: JobDirectory) -> Iterator[tuple[Endpoint, bool]]:
-    """Yield the endpoint of the broker with the job's event log, and whether that broker was already running.
+    """Yield the endpoint of a job's broker, and whether that broker was already running.
 
     If the broker is not running, a temporary one is started for the duration of the context.
     """
@@ -221,11 +225,13 @@ def reading(home: Home, job: JobDirectory) -> Iterator[tuple[Endpoint, bool]]:
             )
         yield endpoint, True
         return
+
     with directory.control(READ, wait=0.3) as acquired:
         if acquired:
             with _temporary_broker(directory) as endpoint:
                 yield endpoint, False
             return
+
     with contextlib.ExitStack() as stack:
         deadline = time.monotonic() + READER_TIMEOUT
         while directory.holder().startswith(READ):

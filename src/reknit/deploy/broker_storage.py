@@ -63,6 +63,7 @@ class BrokerStorage:
         """
         if self._copy is not None and self._is_complete(self.directory):
             return
+
         self._release()
         working = self._leftover()
         self._is_recorded = working is not None
@@ -72,6 +73,7 @@ class BrokerStorage:
             working = self._create()
         if working is None:
             return
+
         descriptor = os.open(working, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         self._resources.callback(os.close, descriptor)
         with contextlib.suppress(OSError):
@@ -82,7 +84,7 @@ class BrokerStorage:
             self._claim_store(working)
 
     def maintain(self) -> None:
-        """Start to copy new events and to replace a missing reserve, unless that is still in progress."""
+        """Start to copy new events and to replace a missing reserve, unless that is under way."""
         if self._writer.idle:
             self._writer.submit(self._copy_events)
             self._writer.submit(self._replace_reserve)
@@ -104,6 +106,7 @@ class BrokerStorage:
         self._release()
         if working == self._store:
             return None
+
         cause = self.copy_error if has_finished else "the file system is not responding"
         if not has_known_layout(working):
             return (
@@ -125,7 +128,7 @@ class BrokerStorage:
         self.directory = self._store
 
     def _leftover(self) -> Path | None:
-        """Return the working directory of the store's previous broker, if it still exists on this machine."""
+        """Return the working directory of the store's previous broker, if it still exists."""
         with contextlib.suppress(OSError):
             working = Path(os.fsdecode(self._record.read_bytes()))
             if working.name.startswith(self._prefix) and self._is_complete(working):
@@ -133,7 +136,7 @@ class BrokerStorage:
         return None
 
     def _is_complete(self, working: Path) -> bool:
-        """Return False if a cleanup of TMPDIR has deleted a working directory or a part of its event log."""
+        """Return False if a cleanup of TMPDIR has deleted a part of the working directory."""
         return working.is_dir() and set(log_files(self._store)) <= set(log_files(working))
 
     def _create(self) -> Path | None:
@@ -154,7 +157,7 @@ class BrokerStorage:
         return None
 
     def _claim_store(self, working: Path) -> None:
-        """Record the working directory, or raise `OSError` if a broker on another machine has replaced the record."""
+        """Record the working directory. Raise `OSError` if another broker has taken over."""
         if not self._is_recorded:
             with DurableFile(self._record, 0o600) as file:
                 file.write(os.fsencode(working))
@@ -212,7 +215,7 @@ class _Contents:
 
 
 def _role(metadata_file: Path) -> tuple[bool, str]:
-    """Return what a file has in common with its counterpart in a new incarnation of the same stream."""
+    """Return a key that also matches the file's counterpart in a new incarnation of its stream."""
     return metadata_file.parent.name.startswith(LEDGER.prefix), metadata_file.name
 
 
@@ -232,7 +235,7 @@ class LogCopy:
         self._contents: dict[Path, _Contents] = {}
 
     def is_outdated(self) -> bool:
-        """Return whether the source has changed since the last update, without using the destination."""
+        """Return whether the source has changed since the last update. Reads only the source."""
         return self._current_versions() != self._versions
 
     def update(self) -> None:
@@ -242,6 +245,7 @@ class LogCopy:
         remaining = {_role(name) for name in versions}
         if any(name.stem == "meta" and _role(name) not in remaining for name in removed):
             raise OSError(errno.ENOENT, f"another program has deleted files in {self.source}")
+
         for name in removed:
             (self._destination / name).unlink(missing_ok=True)
             self._contents.pop(name, None)
@@ -265,6 +269,7 @@ class LogCopy:
         present = self._contents.pop(name, None)  # After a failed write, the contents are unknown.
         if present is None and target.exists():
             present = _Contents.of(target.read_bytes())
+
         if present is None or present != _Contents.of(data[: present.size]):
             make_directory(target.parent, 0o700)
             with DurableFile(target, 0o600) as replacement:

@@ -1,4 +1,4 @@
-"""Starts, finds and supervises the NATS broker and the services for a launcher (a `reknit run` process).
+"""Starts, finds and supervises the NATS broker and the services.
 
 The process that starts a broker also runs the four services: one launcher of the job in an embedded
 control plane, or `reknit up`. Every other launcher only connects, and reports the services that do
@@ -18,6 +18,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from pathlib import Path
+from typing import NamedTuple
 
 from reknit._utils import output, state_files
 from reknit._utils.background_tasks import Tasks
@@ -38,6 +39,7 @@ from . import broker_lookup
 from .dashboard_url import read_token, with_token
 from .embedded_broker import Broker, Credentials
 from .job_reader import ping_all
+from .notify import Notify
 from .process_supervisor import ProcessSupervisor, module
 
 SERVICES = ("membership", "shards", "checkpoint", "monitor")
@@ -54,6 +56,9 @@ PING_INTERVAL = 1.0
 # Replaces `PING_INTERVAL` while all services have replied to the last ping.
 _HEALTHY_PING_INTERVAL = 3.0
 _PING_TIMEOUT = 0.8
+_DISCONNECTED_CHECK_INTERVAL = 0.25
+_LOCK_TIMEOUT = 0.3
+_MIN_RETRY_PAUSE = 0.1
 _MAX_RETRY_PAUSE = 5.0
 _RESTART_MODE_BROKER_PING_INTERVAL = 5
 """Seconds between the broker's pings.
@@ -66,16 +71,29 @@ _NOTICE_DELAY = 5.0
 _START_SERVICES_HINT = (
     f"use the broker of `reknit up`, or run `reknit service NAME` for each of {', '.join(SERVICES)}"
 )
-_TRACES = "REKNIT_TRACE_DIR"
-_TOKEN_FILE = "REKNIT_MONITOR_TOKEN_FILE"  # noqa: S105 - a variable name
+_TRACE_DIR_VARIABLE = "REKNIT_TRACE_DIR"
+_TOKEN_FILE_VARIABLE = "REKNIT_MONITOR_TOKEN_FILE"  # noqa: S105 - a variable name
 
-Notify = Callable[[str, bool], None]  # Receives a message, and whether it is a warning.
+
+class DashboardMessage(NamedTuple):
+    """A message with the dashboard's URL, or with the reason why it is unavailable."""
+
+    text: str
+    is_available: bool
 
 
 @dataclasses.dataclass(slots=True)
-class _Service:
+class _ServiceHealth:
     has_replied: bool = False
     missed_pings: int = 0
+
+    @property
+    def is_healthy(self) -> bool:
+        return self.has_replied and self.missed_pings == 0
+
+    @property
+    def is_hung(self) -> bool:
+        return self.has_replied and self.missed_pings >= MAX_MISSED_PINGS
 
 
 class ControlPlane:
@@ -93,7 +111,7 @@ class ControlPlane:
         self._broker_ping_interval = _RESTART_MODE_BROKER_PING_INTERVAL if restart_mode_only else 1
         # The directory with the broker's store; None for an external broker.
         self.directory = directory
-        self.ours = False  # Whether this process runs the broker.
+        self.hosts_broker = False  # Whether this process runs the broker.
         self._is_external = False
         self._logs = logs
         self._supervisor = supervisor
@@ -101,25 +119,25 @@ class ControlPlane:
         self._broker: Broker | None = None
         self._endpoint: Endpoint | None = None
         self._lock = contextlib.ExitStack()
-        self._services = {name: _Service() for name in SERVICES}
+        self._services = {name: _ServiceHealth() for name in SERVICES}
         self._host = loopback()
         self._port = 0
         self._credentials: Credentials | None = None
         self.storage_problem: str | None = None  # Why the local broker cannot store events.
         self._copy_error: str | None = None
         self._storage_checker = BackgroundWriter("broker-storage")
-        self._dashboard = ("", False)
+        self._dashboard: DashboardMessage | None = None
         self._dashboard_read: Future[None] | None = None
 
     @property
     def endpoint(self) -> Endpoint:
-        """The broker's URL and credentials, which are available once a broker has been selected or started."""
+        """The broker's URL and credentials. A broker must have been selected or started."""
         assert self._endpoint is not None
         return self._endpoint
 
     @property
-    def marks(self) -> tuple[ProcessId, ...]:
-        """The PID and start time of the broker process, or an empty tuple if this launcher does not run the broker."""
+    def process_ids(self) -> tuple[ProcessId, ...]:
+        """The broker's process, or an empty tuple if another process runs the broker."""
         pid = self._broker_pid
         return (ProcessId.of(pid, "broker"),) if pid else ()
 
@@ -131,14 +149,13 @@ class ControlPlane:
     def _dashboard_port_file(self) -> Path:
         return self._logs.path / DASHBOARD_PORT_FILE
 
-    def dashboard_message(self) -> tuple[str, bool]:
-        """Return a message with the dashboard's URL or error, and whether the dashboard is available.
+    def dashboard_message(self) -> DashboardMessage | None:
+        """Return the message about the dashboard, if this process runs the monitor service.
 
-        The message is empty unless this launcher runs the monitor service. Each call refreshes it
-        in the background.
+        Each call refreshes the message in the background.
         """
         is_reading = self._dashboard_read is not None and not self._dashboard_read.done()
-        if self.ours and not is_reading:
+        if self.hosts_broker and not is_reading:
             self._dashboard_read = state_files.writer.call(self._read_dashboard)
         return self._dashboard
 
@@ -151,29 +168,29 @@ class ControlPlane:
         self._endpoint = endpoint
 
     def configure(self, endpoint: Endpoint, host: str, port: int, credentials: Credentials) -> None:
-        """Set the broker's address and credentials in advance, so that they are the same whichever node starts it."""
+        """Fix the broker's address and credentials, so that any node can start it."""
         self._endpoint = endpoint
         self._host = host
         self._port = port
         self._credentials = credentials
 
-    def own(self, holder: str, *, host: str = "", port: int = 0) -> bool:
+    def try_start_broker(self, holder: str, *, host: str = "", port: int = 0) -> bool:
         """Start the local NATS broker. Return False if another process already runs it.
 
         Call this on the main thread, because the kernel kills the broker when the thread that
         started it exits.
         """
         assert self.directory is not None
-        self._host = host or self._host
-        # A read-only command releases the lock quickly, so wait for it.
-        timeout = (
-            broker_lookup.READER_TIMEOUT
-            if self.directory.holder().startswith(broker_lookup.READ)
-            else 0.3
-        )
+        if host:
+            self._host = host
+        timeout = _LOCK_TIMEOUT
+        if self.directory.holder().startswith(broker_lookup.READ):
+            # A read-only command releases the lock quickly, so wait for it.
+            timeout = broker_lookup.READER_TIMEOUT
         if not self._lock.enter_context(self.directory.control(holder, wait=timeout)):
             self._lock.close()
             return False
+
         try:
             self._broker = broker_lookup.start_broker(
                 self.directory,
@@ -186,17 +203,18 @@ class ControlPlane:
         except BaseException:
             self._lock.close()
             raise
-        self.ours = True
+
+        self.hosts_broker = True
         if self._credentials is None:
             self._endpoint = self._broker.endpoint
         self.directory.save_endpoint(self.endpoint)
         return True
 
     async def start_or_join(self, holder: str, *, host: str = "", port: int = 0) -> None:
-        """Start the local NATS broker, or use it if another process on this machine already runs it."""
+        """Start the local broker, or use it if another process on this machine runs it."""
         assert self.directory is not None
         deadline = time.monotonic() + _JOIN_TIMEOUT
-        while not self.own(holder, host=host, port=port):
+        while not self.try_start_broker(holder, host=host, port=port):
             endpoint = self.directory.endpoint()
             if endpoint is not None:
                 with contextlib.suppress(ControlPlaneUnreachable):
@@ -212,16 +230,14 @@ class ControlPlane:
                 )
             await asyncio.sleep(0.05)
 
-    # ---------------------------------------------------------------------------------------------------- services
-
     async def serve(self, names: tuple[str, ...] = SERVICES) -> None:
         """Start the services that are not running yet, if this process runs the broker."""
         for name in names:
-            if self.ours and not self._supervisor.was_started(name):
+            if self.hosts_broker and not self._supervisor.was_started(name):
                 await self._start(name)
 
     async def require_membership_service(self, bus: Bus, timeout: float | None) -> None:
-        """Wait for the membership service of an external control plane, which may start later than this node.
+        """Wait for an external membership service, which may start later than this node.
 
         Raises:
             ControlPlaneUnreachable: If the service does not reply within `timeout` seconds.
@@ -236,21 +252,21 @@ class ControlPlane:
             if timeout is not None and waited >= timeout:
                 raise ControlPlaneUnreachable(problem, hint=_START_SERVICES_HINT)
             if waited >= _NOTICE_DELAY and not has_warned:
-                self._notify(f"waiting, because {problem}; {_START_SERVICES_HINT}", True)
+                self._notify(f"waiting, because {problem}; {_START_SERVICES_HINT}", warning=True)
                 has_warned = True
             await asyncio.sleep(PING_INTERVAL)
 
     async def _start(self, name: str) -> None:
         env = {
             child_process_env.ENDPOINT: child_process_env.to_env(self.endpoint),
-            _TRACES: str(self._logs.traces),
+            _TRACE_DIR_VARIABLE: str(self._logs.traces),
         }
         if isinstance(self.directory, JobDirectory):  # The job's own broker serves no other jobs.
             env[JOB] = self.directory.name
         if name == "monitor":
             await asyncio.wrap_future(state_files.writer.call(self._remove_dashboard_files))
             env[MONITOR_PORT_FILE] = str(self._dashboard_port_file)
-            env[_TOKEN_FILE] = str(self._logs.path / TOKEN_FILE)
+            env[_TOKEN_FILE_VARIABLE] = str(self._logs.path / TOKEN_FILE)
             # The monitor reads the workers' log files from there.
             env["REKNIT_HOME"] = str(self._logs.home)
         await self._supervisor.start(
@@ -267,26 +283,24 @@ class ControlPlane:
     async def _ping_services(self, bus: Bus) -> set[str]:
         return await ping_all(bus, {name: (name, PING) for name in SERVICES}, _PING_TIMEOUT)
 
-    async def wait_for_services(self, bus: Bus, within: float) -> list[str]:
-        """Wait up to `within` seconds for all services to reply.
+    async def wait_for_services(self, bus: Bus, timeout: float) -> list[str]:
+        """Wait up to `timeout` seconds for all services to reply.
 
         Return the names of those that did not.
         """
-        deadline = time.monotonic() + within
+        deadline = time.monotonic() + timeout
         missing = list(SERVICES)
         while missing and time.monotonic() < deadline:
             responding = await self._ping_services(bus)
             missing = [name for name in SERVICES if name not in responding]
         return missing
 
-    # ------------------------------------------------------------------------------------------------------- watch
-
     async def watch(self, bus: Bus, on_broker_restart: Callable[[], None]) -> None:
         """Restart the broker and the services whenever they fail, until the task is canceled.
 
         `on_broker_restart` is called each time a new broker process starts.
         """
-        if not (self.ours or self._is_external):
+        if not (self.hosts_broker or self._is_external):
             return  # Another launcher of this job supervises them.
         async with Tasks() as tasks:
             if self.endpoint.key:
@@ -301,23 +315,25 @@ class ControlPlane:
             try:
                 await asyncio.wrap_future(state_files.writer.call(self._broker.reload))
             except (ReknitError, OSError) as error:
-                self._notify(f"failed to reload the broker's certificates: {error}", True)
+                self._notify(f"failed to reload the broker's certificates: {error}", warning=True)
                 await asyncio.sleep(_MAX_RETRY_PAUSE)
 
     async def _supervise(self, bus: Bus, on_broker_restart: Callable[[], None]) -> None:
         pinged_at = time.monotonic()
         known_pid = self._broker_pid
         checked_at = pinged_at
-        pause = 0.1
+        pause = _MIN_RETRY_PAUSE
         disconnected = asyncio.Event()  # The exit of the broker breaks the connection.
         bus.on_disconnect.append(disconnected.set)
         while True:
+            timeout = PING_INTERVAL if bus.connected else _DISCONNECTED_CHECK_INTERVAL
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(PING_INTERVAL if bus.connected else 0.25):
+                async with asyncio.timeout(timeout):
                     await disconnected.wait()
             disconnected.clear()
             if self._supervisor.stopping():
                 return
+
             try:
                 if time.monotonic() - checked_at >= PING_INTERVAL:
                     checked_at = time.monotonic()
@@ -326,14 +342,13 @@ class ControlPlane:
                 if self._broker_pid != known_pid:
                     known_pid = self._broker_pid
                     on_broker_restart()
-                pause = 0.1
+                pause = _MIN_RETRY_PAUSE
             except (ReknitError, OSError) as error:
-                self._notify(f"failed to restart the broker: {error}", True)
+                self._notify(f"failed to restart the broker: {error}", warning=True)
                 await asyncio.sleep(pause)
                 pause = min(_MAX_RETRY_PAUSE, pause * 2)
-            are_healthy = all(
-                one.has_replied and not one.missed_pings for one in self._services.values()
-            )
+
+            are_healthy = all(service.is_healthy for service in self._services.values())
             interval = _HEALTHY_PING_INTERVAL if are_healthy else PING_INTERVAL
             if time.monotonic() - pinged_at >= interval and bus.connected:
                 pinged_at = time.monotonic()
@@ -342,24 +357,26 @@ class ControlPlane:
     def _restart_broker_if_exited(self) -> None:
         if self._broker is not None and not self._broker.alive:
             assert self.directory is not None
-            self._notify("the broker exited; restarting it while training continues", True)
+            self._notify("the broker exited; restarting it while training continues", warning=True)
             broker_lookup.wait_for_store(self.directory.store)
             self._broker.start()
 
     async def _check_storage(self) -> None:
-        """Maintain the local broker's storage, restart the broker after a failed write, and report each change once."""
+        """Maintain the local broker's storage, and restart the broker after a failed write."""
         broker = self._broker
         if broker is None:
             return
+
         broker.storage.maintain()
         copy_error = broker.storage.copy_error
         if copy_error is not None and self._copy_error is None:
             self._notify(
                 f"failed to copy events to {broker.store}: {copy_error}; retrying while the job "
                 "runs",
-                True,
+                warning=True,
             )
         self._copy_error = copy_error
+
         failure = await asyncio.wrap_future(self._storage_checker.call(broker.check_storage))
         if failure is None:
             self.storage_problem = None
@@ -369,14 +386,14 @@ class ControlPlane:
             self._notify(
                 "restarted the broker, which has space again after a failed write to "
                 f"{failure.cause}",
-                True,
+                warning=True,
             )
         elif self.storage_problem is None:
             self.storage_problem = f"the broker cannot store events in {failure.cause}"
             self._notify(
                 f"{self.storage_problem}; free some space, or the job cannot recover from a "
                 "failure",
-                True,
+                warning=True,
             )
 
     async def _watch_services(self, bus: Bus) -> None:
@@ -388,24 +405,19 @@ class ControlPlane:
             if name in responding or not bus.connected:
                 state.missed_pings = 0
                 continue
+
             state.missed_pings += 1
-            if not self.ours:
+            if not self.hosts_broker:
                 if state.missed_pings == MAX_MISSED_PINGS:
                     self._notify(
                         f"the {name} service is not responding; check that `reknit up` or `reknit "
                         f"service {name}` runs",
-                        True,
+                        warning=True,
                     )
-            elif (
-                state.has_replied
-                and state.missed_pings >= MAX_MISSED_PINGS
-                and self._supervisor.pid(name)
-            ):
-                self._notify(f"the {name} service is not responding; restarting it", True)
+            elif state.is_hung and self._supervisor.pid(name):
+                self._notify(f"the {name} service is not responding; restarting it", warning=True)
                 state.has_replied = False
                 self._supervisor.signal(name, signal.SIGKILL)
-
-    # --------------------------------------------------------------------------------------------------------- end
 
     def stop(self) -> None:
         """Stop the broker gracefully and release the lock on its data directory."""
@@ -415,12 +427,14 @@ class ControlPlane:
             self._notify(
                 f"failed to stop the broker: the state directory {self._logs.home} is not "
                 "responding",
-                True,
+                warning=True,
             )
 
     def _stop(self) -> None:
-        if self._broker is not None and (warning := self._broker.stop()):
-            self._notify(warning, True)
+        if self._broker is not None:
+            warning = self._broker.stop()
+            if warning is not None:
+                self._notify(warning, warning=True)
         self._lock.close()
 
     def kill(self) -> None:
@@ -431,29 +445,27 @@ class ControlPlane:
 
 def read_dashboard_message(
     directory: ControlDirectory, endpoint: Endpoint | None
-) -> tuple[str, bool]:
-    """Return a message with the dashboard's URL or error, and whether the dashboard is available.
-
-    The message is empty until the monitor service has started.
-    """
+) -> DashboardMessage | None:
+    """Return the message about the dashboard, or None until the monitor service has started."""
     try:
         content = (directory.path / DASHBOARD_PORT_FILE).read_text().strip()
     except OSError:
-        return "", False
+        return None
     if not content.isdecimal():
-        return f"dashboard unavailable: {content}", False
+        return DashboardMessage(f"dashboard unavailable: {content}", is_available=False)
+
     url = with_token(
         f"http://{join(loopback(), int(content))}/",
         read_token(directory.path / TOKEN_FILE),
         on_terminal=output.is_terminal(sys.stderr),
         secured=endpoint is None or bool(endpoint.key),
     )
-    return f"dashboard: {url}", True
+    return DashboardMessage(f"dashboard: {url}", is_available=True)
 
 
 @contextlib.contextmanager
 def temporary_membership_service(endpoint: Endpoint) -> Iterator[None]:
-    """Run the membership service on a broker that a command has started for a job without launchers."""
+    """Run the membership service for a job without launchers, on a temporary broker."""
     env = os.environ | {
         child_process_env.ENDPOINT: child_process_env.to_env(endpoint.acting_as("service", "*"))
     }

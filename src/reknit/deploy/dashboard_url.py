@@ -25,8 +25,12 @@ def with_token(url: str, token: str | None, *, on_terminal: bool, secured: bool)
     A pipe or a file may be a log that other users can read, such as the output file of a Slurm job.
     It therefore receives only the view token, and no token in a secured cluster.
     """
-    if token is None or (secured and not on_terminal):
+    if token is None:
         return url
-    shown = token if on_terminal else view_token(token)
+    if not on_terminal:
+        if secured:
+            return url
+        token = view_token(token)
+
     # Browsers do not send the fragment to a server, so it appears in no proxy's log.
-    return f"{url}#{urlencode({'token': shown})}"
+    return f"{url}#{urlencode({'token': token})}"

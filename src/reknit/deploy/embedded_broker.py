@@ -38,11 +38,12 @@ from reknit._utils.prctl import with_parent_death_signal
 from reknit.config.address import join
 from reknit.config.address_family import family_of, loopback
 from reknit.config.child_process_env import Endpoint
-from reknit.config.home import lock as locked
+from reknit.config.home import lock as try_lock
 from reknit.config.home import name_holder, write_private
 from reknit.security.key_file import BROKER_NAME, broker_context, key_path, read_key
 
 from .broker_storage import SERVER_LOG, BrokerStorage
+from .local_addresses import WILDCARDS
 
 _SECURITY_CONFIG = "security.conf"
 _SECURITY_FILES = ("authorities.pem", "broker.pem", _SECURITY_CONFIG)
@@ -51,11 +52,9 @@ SYSTEM_ACCOUNT = "SYS"
 MAX_PAYLOAD = 8 * 1024 * 1024  # Bytes; enough for a membership event with thousands of members.
 _LOG_LIMIT = 16 * 1024 * 1024
 _NO_SPACE = ("no space left on device", "disk quota exceeded")
-_WRITE_ERRORS = ("ritical write error", "failed to store")
-"""Substrings that indicate a failed write in nats-server's log.
-
-The second also occurs in harmless messages.
-"""
+# These substrings indicate a failed write in nats-server's log.
+_FATAL_WRITE_ERROR = "ritical write error"  # The first letter occurs in both cases.
+_WRITE_ERRORS = (_FATAL_WRITE_ERROR, "failed to store")  # The second one can be harmless.
 _LOG_SCAN_BYTES = 1 << 16
 _NO_LIMIT = 1 << 60
 _ATTEMPTS = 5
@@ -78,7 +77,7 @@ class Credentials(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class BrokerStore:
-    """The data directory of an embedded NATS broker, with its configuration, credentials and log."""
+    """The data directory of an embedded broker, with its configuration, credentials and log."""
 
     def __init__(self, path: Path) -> None:
         self.path = path.absolute()
@@ -98,7 +97,7 @@ class BrokerStore:
             raise UsageError(
                 f"cannot use the broker's data directory {self.path}: {error}"
             ) from error
-        if not locked(lock):
+        if not try_lock(lock):
             holder = os.pread(lock, 32, 0).decode(errors="replace").strip() or "unknown"
             os.close(lock)
             raise UsageError(
@@ -107,10 +106,10 @@ class BrokerStore:
             )
         return lock
 
-    def credentials(self, known: Credentials | None = None) -> Credentials:
+    def credentials(self, default: Credentials | None = None) -> Credentials:
         """Return the broker's saved credentials.
 
-        If there are none, save and return `known` or newly generated ones.
+        If there are none, save and return `default` or newly generated ones.
         """
         path = self.path / "credentials.json"
         if path.exists():
@@ -121,7 +120,7 @@ class BrokerStore:
                     f"{path} is damaged: {error}",
                     hint="remove the file, and give the new credentials to all clients",
                 ) from error
-        created = known or Credentials(
+        created = default or Credentials(
             server_name=f"reknit-{secrets.token_hex(6)}",
             user="reknit",
             password=secrets.token_hex(24),
@@ -153,7 +152,7 @@ class BrokerStore:
             return 0
 
     def log_since(self, offset: int, limit: int = _LOG_TAIL) -> list[str]:
-        """Return the lines of nats-server's log after byte `offset`, reading at most the last `limit` bytes."""
+        """Return the lines of the server's log after `offset`, within its last `limit` bytes."""
         size = self.log_size()
         if size < offset:  # The server has rotated its log.
             offset = 0
@@ -173,27 +172,28 @@ def _copy_changed(secure: Path, store: Path) -> bool:
     changed = False
     for name in _SECURITY_FILES:
         try:
-            wanted = (secure / "broker" / name).read_bytes()
+            contents = (secure / "broker" / name).read_bytes()
         except OSError as error:
             hint = "run `reknit secure init` to recreate the file"
             raise UsageError(
                 f"failed to read {error.filename}: {error.strerror}", hint=hint
             ) from error
-        if not (store / name).exists() or (store / name).read_bytes() != wanted:
-            write_private(store / name, wanted)
+        if not (store / name).exists() or (store / name).read_bytes() != contents:
+            write_private(store / name, contents)
             changed = True
     return changed
 
 
 def _migrate_event_log(secure: Path | None, store: Path, plain_account: str) -> None:
-    """Move the event log to the directory of the current NATS account, which changes when the cluster is secured."""
-    wanted = (
-        store / "jetstream" / (read_key(str(key_path(secure))).account if secure else plain_account)
-    )
+    """Move the event log to the current NATS account, which changes when a cluster is secured."""
+    account = plain_account
+    if secure is not None:
+        account = read_key(str(key_path(secure))).account
+    target = store / "jetstream" / account
     with contextlib.suppress(ValueError):  # No event log exists yet.
         (streams,) = store.glob("jetstream/*/streams")
-        if not wanted.exists():
-            streams.parent.rename(wanted)
+        if not target.exists():
+            streams.parent.rename(target)
 
 
 def binary() -> Path:
@@ -213,16 +213,16 @@ def binary() -> Path:
     raise UsageError(f"the package {_PACKAGE} contains no nats-server for this platform", hint=hint)
 
 
-def write_error(line: str) -> str:
-    """Return the cause if a line of nats-server's log reports a fatal write error, or else an empty string."""
+def write_error(line: str) -> str | None:
+    """Return the cause if a line of nats-server's log reports a fatal write error."""
     for marker in _WRITE_ERRORS:
         _, found, rest = line.partition(marker)
         for cause in _NO_SPACE:
             if cause in rest:
                 return cause
-        if found and marker == _WRITE_ERRORS[0]:
+        if found and marker == _FATAL_WRITE_ERROR:
             return rest.strip(": ")
-    return ""
+    return None
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -270,7 +270,7 @@ class Broker:
         self._temporary = temporary
         self._given_credentials = credentials
         self._secure = secure
-        self._key = str(key_path(secure)) if secure else ""
+        self._key = str(key_path(secure)) if secure else None
         self._files = BrokerStore(store)
         self.store = self._files.path
         self.host = host
@@ -281,9 +281,9 @@ class Broker:
         self._endpoint: Endpoint | None = None
         # Reused if the store is lost, so that clients can reconnect.
         self._credentials: Credentials | None = None
-        self._port = 0
+        self._port: int | None = None
         self._checked_log_size = 0  # Size of the server's log at the last storage check.
-        self._write_error = ""
+        self._write_error: str | None = None
 
     @property
     def _working_files(self) -> BrokerStore:
@@ -325,6 +325,7 @@ class Broker:
             return self.endpoint
         if self._die_with_parent and threading.current_thread() is not threading.main_thread():
             raise ReknitError("a broker with die_with_parent must be started from the main thread")
+
         program = binary()
         lock = self._files.lock()
         try:
@@ -336,52 +337,44 @@ class Broker:
             self.storage.open()
             if self._secure:
                 _copy_changed(self._secure, self.storage.directory)
-            for attempt in range(1, _ATTEMPTS + 1):
-                port, fresh = self._choose_port()
-                try:
-                    self._launch(program, port, credentials, lock)
-                    break
-                except _PortTaken as taken:
-                    # Another process took the port after it was selected, so select a new one.
-                    if not fresh or attempt == _ATTEMPTS:
-                        raise self._port_error(port) from taken
+            port = self._launch_on_free_port(program, credentials, lock)
         except BaseException:
             self.stop()
             raise
         finally:
             os.close(lock)
+
         if not self._temporary and self._files.saved_port() != port:
             self._files.save_port(port)
         self._port = port
-        self._write_error = ""
-        self._endpoint = Endpoint(
-            url=f"nats://{join(_reachable(self.host), port)}",
+        self._write_error = None
+        self._endpoint = self._build_endpoint(port, credentials)
+        return self._endpoint
+
+    def _build_endpoint(self, port: int, credentials: Credentials) -> Endpoint:
+        url = f"nats://{join(_reachable(self.host), port)}"
+        if self._key is not None:
+            return Endpoint(url=url, key=self._key, store=credentials.server_name)
+        return Endpoint(
+            url=url,
             user=credentials.user,
             password=credentials.password,
             system_user=credentials.system_user,
             system_password=credentials.system_password,
         )
-        if self._key:
-            self._endpoint = Endpoint(
-                url=self._endpoint.url, key=self._key, store=credentials.server_name
-            )
-        return self._endpoint
 
     def reload(self) -> None:
         """Make nats-server reload its certificates and security settings if they have changed.
 
         Call this periodically.
         """
-        if (
-            self._secure
-            and self._process
-            and self.alive
-            and _copy_changed(self._secure, self.storage.directory)
-        ):
+        if self._secure is None or self._process is None:
+            return
+        if self.alive and _copy_changed(self._secure, self.storage.directory):
             self._process.send_signal(signal.SIGHUP)
 
     def stop(self, grace: float = 5.0) -> str | None:
-        """Stop nats-server gracefully if it is running, and kill it if it has not exited after `grace` seconds.
+        """Stop nats-server gracefully, and kill it if it has not exited after `grace` seconds.
 
         Returns:
             A warning if the store lacks the latest events.
@@ -422,34 +415,50 @@ class Broker:
         files = self._working_files
         log_size = files.log_size()
         for line in files.log_since(self._checked_log_size, limit=_LOG_SCAN_BYTES):
-            self._write_error = write_error(line) or self._write_error
+            if cause := write_error(line):
+                self._write_error = cause
         self._checked_log_size = log_size
+
         try:
             state_files.probe(files.path)  # On a full disk, the server cannot log its error either.
         except OSError as error:
-            self._write_error = self._write_error or (error.strerror or str(error)).lower()
-        if not self._write_error:
+            if self._write_error is None:
+                self._write_error = (error.strerror or str(error)).lower()
+        if self._write_error is None:
             return None
         return StorageFailure(f"{files.path}: {self._write_error}", self.storage.free_space())
 
-    # ------------------------------------------------------------------------------------------------------ parts
+    def _launch_on_free_port(self, program: Path, credentials: Credentials, lock: int) -> int:
+        """Start the server, and return its port."""
+        fixed_port = self._fixed_port()
+        # Another process can take a port after it was selected. Then select a new one.
+        attempts = _ATTEMPTS if fixed_port is None else 1
+        for _ in range(attempts):
+            port = self._free_port() if fixed_port is None else fixed_port
+            with contextlib.suppress(_PortTaken):
+                self._launch(program, port, credentials, lock)
+                return port
+        raise self._port_error(port)
 
-    def _choose_port(self) -> tuple[int, bool]:
-        """Return the port to listen on, and whether it is a newly selected free port."""
+    def _fixed_port(self) -> int | None:
+        """Return the port at which clients expect the server, or None if any port is suitable."""
         if self._requested_port:
-            return self._requested_port, False
-        previous = self._port if self._temporary else self._files.saved_port() or self._port
-        if previous:
-            return previous, False
-        host = _reachable("localhost") if self.host == "localhost" else self.host
+            return self._requested_port
+        if self._temporary:
+            return self._port
+        return self._files.saved_port() or self._port
+
+    def _free_port(self) -> int:
+        host = loopback() if self.host == "localhost" else self.host
         with socket.socket(family_of(host)) as probe:
             probe.bind((host, 0))
-            return int(probe.getsockname()[1]), True
+            return int(probe.getsockname()[1])
 
     def _launch(self, program: Path, port: int, credentials: Credentials, lock: int) -> None:
         config = self._working_files.config
         write_private(config, self._config(port, credentials).encode())
-        log_from = self._checked_log_size = self._working_files.log_size()
+        log_from = self._working_files.log_size()
+        self._checked_log_size = log_from
         command = [str(program), "--config", config.name]
         if self._die_with_parent:
             command = with_parent_death_signal(command)
@@ -464,16 +473,16 @@ class Broker:
             start_new_session=True,
         )
         name_holder(lock, str(self._process.pid))
+
         deadline = time.monotonic() + _STARTUP_TIMEOUT
-        problem = ""
+        problem = None
         while time.monotonic() < deadline:
             code = self._process.poll()
             if code is not None:
                 self._process = None
                 lines = self._working_files.log_since(log_from)
-                messages = " / ".join(
-                    [line for line in lines if "[FTL]" in line or "[ERR]" in line] or lines[-3:]
-                )
+                errors = [line for line in lines if "[FTL]" in line or "[ERR]" in line]
+                messages = " / ".join(errors or lines[-3:])
                 if "address already in use" in messages:
                     raise _PortTaken
                 raise ControlPlaneUnreachable(
@@ -529,7 +538,10 @@ class Broker:
             del config["accounts"], config["system_account"]
         # The configuration language has no Unicode escapes.
         text = json.dumps(config, indent=1, ensure_ascii=False)
-        return f"{text[1:-1]}include {_SECURITY_CONFIG}\n" if self._secure else text
+        if not self._secure:
+            return text
+        # `include` is valid only without the outer braces.
+        return f"{text[1:-1]}include {_SECURITY_CONFIG}\n"
 
     def _port_error(self, port: int) -> PortInUseError:
         if self._requested_port:
@@ -544,18 +556,18 @@ class Broker:
 
 
 class _PortTaken(Exception):
-    pass
+    """The server has exited because its port is in use."""
 
 
 def _reachable(host: str) -> str:
-    return loopback() if host in ("0.0.0.0", "::", "localhost") else host  # noqa: S104 - compared, not bound
+    """Return an address at which this machine reaches a server that listens on `host`."""
+    if host in WILDCARDS or host == "localhost":
+        return loopback()
+    return host
 
 
-def _probe(host: str, port: int, credentials: Credentials, key: str) -> str:
-    """Check that the expected NATS broker is listening at an address.
-
-    Return an error message, or "" on success.
-    """
+def _probe(host: str, port: int, credentials: Credentials, key: str | None) -> str | None:
+    """Return an error message unless the expected NATS broker is listening at an address."""
     login = json.dumps(
         {
             "verbose": False,
@@ -566,23 +578,24 @@ def _probe(host: str, port: int, credentials: Credentials, key: str) -> str:
         }
     )
     try:
-        with (
-            socket.create_connection((host, port), timeout=1.0) as plain,
-            broker_context(key).wrap_socket(plain, server_hostname=BROKER_NAME)
-            if key
-            else plain as probe,
-            probe.makefile("rb") as lines,
-        ):
+        with contextlib.ExitStack() as stack:
+            probe = stack.enter_context(socket.create_connection((host, port), timeout=1.0))
+            if key:
+                encrypted = broker_context(key).wrap_socket(probe, server_hostname=BROKER_NAME)
+                probe = stack.enter_context(encrypted)
+            lines = stack.enter_context(probe.makefile("rb"))
+
             info = lines.readline()
             if not info.startswith(b"INFO "):
                 return "the process on that port is not a NATS server"
             if json.loads(info[5:]).get("server_name") != credentials.server_name:
                 return "a different NATS server is listening on that port"
             if key:
-                return ""
+                return None
+
             probe.sendall(f"CONNECT {login}\r\nPING\r\n".encode())
             reply = lines.readline().strip()
-            return "" if reply == b"PONG" else reply.decode(errors="replace")
+            return None if reply == b"PONG" else reply.decode(errors="replace")
     except (OSError, ValueError) as error:
         return str(error)
 
@@ -591,11 +604,9 @@ def _port_owner(port: int) -> str:
     """Describe the process that listens on a port, if this user is allowed to see it."""
     with contextlib.suppress(psutil.Error, OSError):
         for connection in psutil.net_connections("tcp"):
-            if (
-                connection.status == psutil.CONN_LISTEN
-                and connection.laddr
-                and connection.laddr.port == port
-            ):
+            if connection.status != psutil.CONN_LISTEN:
+                continue
+            if connection.laddr and connection.laddr.port == port:
                 if connection.pid is None:
                     break
                 return f"pid {connection.pid} ({psutil.Process(connection.pid).name()})"

@@ -1,4 +1,4 @@
-"""Finds the job that a command refers to, and reads its event log and status, even after the job has finished.
+"""Finds the job that a command refers to, and reads its event log and status.
 
 Example::
 
@@ -51,6 +51,7 @@ _HEARTBEAT_WINDOW = 0.8  # Seconds. It covers the longest interval of an agent, 
 T = TypeVar("T")
 SOURCE = "cli"
 _REPLY_TIMEOUT = 0.4  # Seconds to wait for a launcher's reply to a liveness request.
+ACTIVE_RUN = "_run"  # Request to which a job's launchers reply with the ID of the active run.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -61,7 +62,7 @@ class JobReader:
     job: str
     directory: JobDirectory
     live: bool  # False if the broker was started only to read the event log.
-    endpoint: Endpoint  # The broker's endpoint.
+    endpoint: Endpoint
 
     async def log(self, areas: Sequence[str] | None = None) -> list[Received]:
         """Return the job's stored events in order.
@@ -71,22 +72,26 @@ class JobReader:
         return await self.bus.backlog(job=self.job, areas=areas)
 
     async def heartbeats(self, seconds: float) -> list[AnyHeartbeat]:
-        """Collect heartbeats for `seconds`, and return the latest heartbeat of each worker, node and server.
+        """Listen for `seconds`, and return the latest heartbeat of each sender.
 
         The result is empty if the job's broker is not running.
         """
+        if not self.live:
+            return []
         latest: dict[str, AnyHeartbeat] = {}
-        if self.live:
-            await self.bus.subscribe_heartbeats(
-                lambda _job, heartbeat: latest.update({_sender_of(heartbeat): heartbeat}),
-                job=self.job,
-            )
-            await asyncio.sleep(seconds)
+
+        def on_heartbeat(_job: str, heartbeat: AnyHeartbeat) -> None:
+            latest[_sender_of(heartbeat)] = heartbeat
+
+        await self.bus.subscribe_heartbeats(on_heartbeat, job=self.job)
+        await asyncio.sleep(seconds)
         return list(latest.values())
 
     async def alive(self, nodes: Sequence[str]) -> set[str]:
         """Return the subset of `nodes` on which `reknit run` is running and responds to a ping."""
-        return await responding_nodes(self.bus, self.job, nodes) if self.live else set()
+        if not self.live:
+            return set()
+        return await responding_nodes(self.bus, self.job, nodes)
 
     def liveness_without_heartbeats(self, status: Status) -> Liveness:
         """Return whether the job can still be running, given that none of its nodes responds."""
@@ -97,7 +102,7 @@ class JobReader:
 
 
 def _sender_of(heartbeat: AnyHeartbeat) -> str:
-    """Return a key that identifies the sender of a heartbeat among the workers, nodes and servers of a job."""
+    """Return a key that identifies the sender among a job's workers, nodes and servers."""
     match heartbeat:
         case WorkerHeartbeat():
             return f"worker/{heartbeat.worker}"
@@ -107,22 +112,19 @@ def _sender_of(heartbeat: AnyHeartbeat) -> str:
             return f"server/{heartbeat.server}"
 
 
-ACTIVE_RUN = "_run"  # Request to which a job's launchers reply with the ID of the active run.
-
-
 def run_service(job: str) -> str:
-    """Return the NATS service name under which the `reknit run` processes of a job respond to pings."""
+    """Return the NATS service name under which a job's launchers respond to pings."""
     return f"run-{job}"
 
 
 async def responding_nodes(
-    bus: Bus, job: str, nodes: Sequence[str], *, within: float = _REPLY_TIMEOUT
+    bus: Bus, job: str, nodes: Sequence[str], *, timeout: float = _REPLY_TIMEOUT
 ) -> set[str]:
     """Return the subset of `nodes` on which `reknit run` responds to a ping in time."""
-    return await ping_all(bus, {node: (run_service(job), node) for node in nodes}, within)
+    return await ping_all(bus, {node: (run_service(job), node) for node in nodes}, timeout)
 
 
-async def ping_all(bus: Bus, requests: Mapping[str, tuple[str, str]], within: float) -> set[str]:
+async def ping_all(bus: Bus, requests: Mapping[str, tuple[str, str]], timeout: float) -> set[str]:
     """Ping several services concurrently, and return the keys of those that reply in time.
 
     Each value of `requests` is a pair of a service name and an endpoint name.
@@ -130,12 +132,12 @@ async def ping_all(bus: Bus, requests: Mapping[str, tuple[str, str]], within: fl
 
     async def replies_to(service: str, request_name: str) -> bool:
         try:
-            await bus.request(service, request_name, timeout=within)
+            await bus.request(service, request_name, timeout=timeout)
         except ControlPlaneUnreachable:
             return False
         return True
 
-    replies = await asyncio.gather(*(replies_to(*how) for how in requests.values()))
+    replies = await asyncio.gather(*(replies_to(*request) for request in requests.values()))
     return {name for name, replied in zip(requests, replies, strict=True) if replied}
 
 
@@ -148,104 +150,113 @@ async def open_job(settings: Settings) -> AsyncIterator[JobReader]:
     home = Home.at(settings.control.home)
     control = settings.control
     name = settings.job.job
-    directory = (
-        None if control.nats or _is_remote_job(home, name) else local_job_directory(home, name)
-    )
-    if directory is not None:
-        with broker_lookup.reading(home, directory) as (found, live):
-            endpoint = found.acting_as("", directory.name)
+    if not control.nats and not _is_remote_job(home, name):
+        directory = local_job_directory(home, name)
+        with broker_lookup.reading(home, directory) as (local_broker, live):
+            endpoint = local_broker.acting_as("", directory.name)
             async with _connected(endpoint) as bus:
                 yield JobReader(bus, directory.name, directory, live, endpoint)
         return
-    known = (
-        broker_lookup.given(control.nats, control.nats_replicas)
-        if control.nats
-        else home.up.endpoint()
-    )
-    if known is None:
-        raise unknown(name, [job.name for job in home.jobs()])
-    only = read_key(known.key).job if known.key else ALL_JOBS
+
+    broker: Endpoint | None
+    if control.nats:
+        broker = broker_lookup.given(control.nats, control.nats_replicas)
+    else:
+        broker = home.up.endpoint()
+    if broker is None:
+        raise _unknown_job_error(name, [job.name for job in home.jobs()])
+
+    permitted_job = read_key(broker.key).job if broker.key else ALL_JOBS
     # A connection with credentials is scoped to one job, so find the job first.
-    if known.key and not name:
-        async with _connected(known) as bus:
-            name = await _resolve_on_broker(bus, name, only)
-    known = known.acting_as("", name and valid_name(name, "job"))
-    async with _connected(known) as bus:
-        job = await _resolve_on_broker(bus, name, known.job)
-        yield JobReader(bus, job, home.job(job), True, known)
+    if broker.key and not name:
+        async with _connected(broker) as bus:
+            name = await _resolve_on_broker(bus, name, permitted_job)
+    if name:
+        name = valid_name(name, "job")
+
+    endpoint = broker.acting_as("", name)
+    async with _connected(endpoint) as bus:
+        job = await _resolve_on_broker(bus, name, endpoint.job)
+        yield JobReader(bus, job, home.job(job), live=True, endpoint=endpoint)
 
 
-def read_job(settings: Settings, what: Callable[[JobReader], Awaitable[T]]) -> T:
-    """Connect to the selected job, call the async function `what` with a `JobReader`, and return its result."""
+def read_job(settings: Settings, read: Callable[[JobReader], Awaitable[T]]) -> T:
+    """Connect to the selected job, and return the result of calling `read` with its reader."""
 
     async def connect_and_call() -> T:
         async with open_job(settings) as reader:
-            return await what(reader)
+            return await read(reader)
 
     return asyncio.run(connect_and_call())
 
 
 def needs_broker_lookup(settings: Settings) -> bool:
-    """Return True if the job and its checkpoint directory must be looked up on the broker instead of locally."""
+    """Return whether the job must be looked up on the broker instead of on this machine."""
+    home = Home.at(settings.control.home)
+    name = settings.job.job
     if not settings.control.nats:
-        return _is_remote_job(Home.at(settings.control.home), settings.job.job)
-    known = (
-        bool(settings.job.job)
-        and Home.at(settings.control.home).job(settings.job.job).path.is_dir()
-    )
-    return not known or settings.is_from_flag("nats")
+        return _is_remote_job(home, name)
+    is_local = bool(name) and home.job(name).path.is_dir()
+    return not is_local or settings.is_from_flag("nats")
 
 
 def local_job_directory(home: Home, name: str) -> JobDirectory:
     """Return the local directory of the named job, or of the most recent job if `name` is empty."""
-    known = home.jobs()
+    jobs = home.jobs()
     if name:
         directory = home.job(name)
         if not directory.path.is_dir():
-            error = unknown(name, [job.name for job in known])
+            error = _unknown_job_error(name, [job.name for job in jobs])
             if home.up.store.is_dir():
                 error.hint += (
                     "; jobs of other machines are visible only while `reknit up` is running"
                 )
             raise error
         return directory
-    if not known:
+
+    if not jobs:
         raise UsageError(
             "no jobs have been run on this machine", hint="start one with: reknit run script.py"
         )
-    output.note(f"job {known[0].name}")
-    return known[0]
+    output.note(f"job {jobs[0].name}")
+    return jobs[0]
 
 
 def _is_remote_job(home: Home, name: str) -> bool:
-    return home.up.controlled and (not home.job(name).path.is_dir() if name else not home.jobs())
+    """Return whether only the broker of `reknit up` can know the job."""
+    if not home.up.controlled:
+        return False
+    if name:
+        return not home.job(name).path.is_dir()
+    return not home.jobs()
 
 
-async def _resolve_on_broker(bus: Bus, name: str, among: str) -> str:
+async def _resolve_on_broker(bus: Bus, name: str, scope: str) -> str:
     """Return `name` after checking that the broker has a job of that name.
 
     An empty name selects the latest job.
     """
-    known: dict[str, None] = {}
-    for received in await bus.backlog(job=among, areas=["job"]):
+    jobs: dict[str, None] = {}  # An ordered set, with the most recently active job last.
+    for received in await bus.backlog(job=scope, areas=["job"]):
         if isinstance(received.event, JobSubmitted | JobFinished):
-            known.pop(received.job, None)
-            known[received.job] = None
+            jobs.pop(received.job, None)
+            jobs[received.job] = None
+
     if name:
-        if name not in known:
-            raise unknown(name, list(known))
+        if name not in jobs:
+            raise _unknown_job_error(name, list(jobs))
         return name
-    if not known:
+    if not jobs:
         raise UsageError(
             "no jobs have been submitted to this broker",
             hint="start one with: reknit run script.py",
         )
-    latest = list(known)[-1]
+    latest = list(jobs)[-1]
     output.note(f"job {latest}")
     return latest
 
 
-def unknown(name: str, known: Sequence[str]) -> UsageError:
+def _unknown_job_error(name: str, known: Sequence[str]) -> UsageError:
     """Build the error for an unknown job name, with a suggestion from `known`."""
     if not known:
         return UsageError(f"unknown job {name!r}", hint="no jobs have been run on this machine")
@@ -266,16 +277,19 @@ async def build_status(reader: JobReader) -> tuple[Status, Liveness]:
 
     Also return whether any of its nodes is running.
     """
-    found = Status(reader.job)
+    status = Status(reader.job)
     log: list[Received] = []
     is_abridged = await reader.bus.read(log.append, job=reader.job, abridged=True)
     for received in log:
-        found = apply_event(found, received.event, time.monotonic(), received.time, received.seq)
-    return await with_heartbeats(reader, dataclasses.replace(found, is_abridged=is_abridged))
+        status = apply_event(status, received.event, time.monotonic(), received.time, received.seq)
+    return await with_heartbeats(reader, dataclasses.replace(status, is_abridged=is_abridged))
 
 
 async def read_timeline(bus: Bus, job: str) -> tuple[Timeline, Status]:
-    """Build a job's timeline and status from all of its events, which takes minutes after a month in ring mode."""
+    """Build a job's timeline and status from all of its events.
+
+    This takes minutes after a month of training in ring mode.
+    """
     status = Status(job)
     timeline = Timeline()
 
@@ -288,30 +302,32 @@ async def read_timeline(bus: Bus, job: str) -> tuple[Timeline, Status]:
     return timeline, status
 
 
-async def with_heartbeats(reader: JobReader, found: Status) -> tuple[Status, Liveness]:
+async def with_heartbeats(reader: JobReader, status: Status) -> tuple[Status, Liveness]:
     """Add heartbeats to a status from the event log.
 
     Also return whether any of the job's nodes is running.
     """
-    if found.finished is not None:
-        return found, ABSENT
+    if status.finished is not None:
+        return status, ABSENT
     heartbeats = await reader.heartbeats(_HEARTBEAT_WINDOW)
     for heartbeat in heartbeats:
-        found = apply_heartbeat(found, heartbeat, time.monotonic())
+        status = apply_heartbeat(status, heartbeat, time.monotonic())
     # Reduction servers can outlive the job's nodes, so their heartbeats do not show that the job is
     # running.
-    live = any(not isinstance(heartbeat, ServerHeartbeat) for heartbeat in heartbeats)
-    live = live or bool(await reader.alive(list(found.nodes)))
-    return found, RUNNING if live else reader.liveness_without_heartbeats(found)
+    has_live_node = any(not isinstance(heartbeat, ServerHeartbeat) for heartbeat in heartbeats)
+    if has_live_node or await reader.alive(list(status.nodes)):
+        return status, RUNNING
+    return status, reader.liveness_without_heartbeats(status)
 
 
-def status_report(found: Status, liveness: Liveness) -> dict[str, Any]:
+def status_report(status: Status, liveness: Liveness) -> dict[str, Any]:
     """Return a job's status as JSON-compatible values.
 
     A run without live nodes is `interrupted` or `unknown`.
     """
-    summary = report(found, time.monotonic() if liveness.state == "running" else None)
-    if (replacement := displayed_state(found, liveness)) is not None:
+    now = time.monotonic() if liveness.state == "running" else None
+    summary = report(status, now)
+    if (replacement := displayed_state(status, liveness)) is not None:
         summary["state"], summary["reason"] = replacement
     return summary
 
@@ -345,24 +361,24 @@ async def open_active_job(
         ControlPlaneUnreachable: If `must_live` is set and it is unknown whether the job is running.
     """
     async with open_job(settings) as reader:
-        found, liveness = await build_status(reader)
-        if found.spec is None:
+        status, liveness = await build_status(reader)
+        if status.spec is None:
             raise UsageError(f"job {reader.job!r} was never submitted")
-        hint = None if advise is None else advise(found)
-        if found.finished is not None:
+
+        hint = None if advise is None else advise(status)
+        if status.finished is not None:
             raise UsageError(
-                f"job {reader.job!r} has already finished: {found.finished.outcome}",
+                f"job {reader.job!r} has already finished: {status.finished.outcome}",
                 hint=hint or f"run it again with `reknit run --job {reader.job} …`",
             )
         if must_live and liveness.state == "unknown":
             raise unknown_state_error(reader.job, liveness)
         if must_live and liveness.state == "absent":
-            raise UsageError(
-                f"job {reader.job!r} was interrupted and is not running",
-                hint=hint
-                or (
-                    f"repeat its `reknit run --job {reader.job} …` command to resume it, or run "
-                    f"`reknit stop --job {reader.job}`"
-                ),
+            resume_hint = (
+                f"repeat its `reknit run --job {reader.job} …` command to resume it, or run "
+                f"`reknit stop --job {reader.job}`"
             )
-        yield reader, found, liveness
+            raise UsageError(
+                f"job {reader.job!r} was interrupted and is not running", hint=hint or resume_hint
+            )
+        yield reader, status, liveness

@@ -17,13 +17,14 @@ WILDCARDS = frozenset({"0.0.0.0", "::"})  # noqa: S104 - these addresses are rec
 
 
 def route_to(url: str) -> str:
-    """Return this machine's address on the route to a broker, which other clients of that broker can reach.
+    """Return this machine's address on the route to a broker, which other nodes can reach.
 
     The hostname is unsuitable, because it often resolves to 127.0.1.1 or only on the host itself.
     If `url` lists several brokers, the first one with a non-loopback route is used.
     """
     routes = [_route_to(part.strip()) for part in url.split(",")]
-    return next((route for route in routes if not is_loopback(route)), routes[0])
+    external_routes = [route for route in routes if not is_loopback(route)]
+    return external_routes[0] if external_routes else routes[0]
 
 
 def _route_to(url: str) -> str:
@@ -31,11 +32,11 @@ def _route_to(url: str) -> str:
     host = parts.hostname or loopback()
     port = parts.port or 4222
     try:
-        found = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)
+        results = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)
     except OSError:
         return loopback()
     # This machine may have no route for some of the address families.
-    for family, _, _, _, address in found:
+    for family, _, _, _, address in results:
         with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
             probe.connect(address)  # Connecting a UDP socket sends no packet.
             return str(probe.getsockname()[0])
@@ -52,29 +53,27 @@ def is_local(host: str) -> bool:
     if host == socket.gethostname():
         return True
     try:
-        resolved = {
-            str(info[4][0]) for info in socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)
-        }
+        results = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)
     except OSError:
         return False
-    own = {address.address for addresses in psutil.net_if_addrs().values() for address in addresses}
-    return any(is_loopback(address) or address in own for address in resolved)
+
+    resolved = {str(address[0]) for _, _, _, _, address in results}
+    assigned = {entry.address for entries in psutil.net_if_addrs().values() for entry in entries}
+    return any(is_loopback(address) or address in assigned for address in resolved)
 
 
 def external_address() -> str:
-    """Return this machine's address on its default route, or else its first IPv4 address that is not a loopback."""
-    # Documentation addresses; nothing is sent.
+    """Return this machine's address on its default route, or else an external IPv4 address."""
+    # These addresses are reserved for documentation, and nothing is sent to them.
     default_route = route_to("nats://192.0.2.1,nats://[2001:db8::1]")
-    interfaces = [
-        a.address
-        for found in psutil.net_if_addrs().values()
-        for a in found
-        if a.family == socket.AF_INET
-    ]
-    return next(
-        (address for address in (default_route, *interfaces) if not is_loopback(address)),
-        loopback(),
-    )
+    if not is_loopback(default_route):
+        return default_route
+
+    for entries in psutil.net_if_addrs().values():
+        for entry in entries:
+            if entry.family == socket.AF_INET and not is_loopback(entry.address):
+                return entry.address
+    return loopback()
 
 
 def check_host(host: str) -> None:
@@ -92,5 +91,7 @@ def check_host(host: str) -> None:
 
 def node_name() -> str:
     """Derive a valid node name from the hostname."""
-    name = re.sub(r"[^A-Za-z0-9_-]+", "-", socket.gethostname().partition(".")[0]).strip("-_")
-    return name[: MAX_NODE - 4].rstrip("-_") or "node"
+    short_hostname, _, _ = socket.gethostname().partition(".")
+    name = re.sub(r"[^A-Za-z0-9_-]+", "-", short_hostname).strip("-_")
+    name = name[: MAX_NODE - 4].rstrip("-_")  # A suffix may be needed to make the name unique.
+    return name or "node"

@@ -26,8 +26,8 @@ from reknit._utils.state_files import LogFile
 from reknit.config.home import ProcessId
 from reknit.job.status.exit_status import signal_name
 
-_TAIL = 4096
-_CHUNK = 65536
+_TAIL_BYTES = 4096
+_READ_BYTES = 65536
 USER_SIGNALS = (signal.SIGUSR1, signal.SIGUSR2)
 
 
@@ -39,7 +39,7 @@ class Program:
     argv: tuple[str, ...]  # The command line. The first item is an absolute path.
     # Added to the inherited environment.
     env: Mapping[str, str] = dataclasses.field(default_factory=dict)
-    # File for stdout and stderr. With None, output goes to the `lines` callback.
+    # File for stdout and stderr. With None, output goes to the `on_output` callback.
     log: Path | None = None
     pass_fds: tuple[int, ...] = ()  # File descriptors that the program inherits.
     unset: tuple[str, ...] = ()  # Environment variables that the program does not inherit.
@@ -65,7 +65,7 @@ class Backoff:
     max_failures: int = 6
 
     def pause(self, failures: int) -> float | None:
-        """Return the restart delay in seconds after `failures` consecutive failures, or None to stop retrying."""
+        """Return the seconds to wait after consecutive failures, or None to stop restarting."""
         if failures >= self.max_failures:
             return None
         return min(self.maximum, self.initial * 2.0 ** (failures - 1))
@@ -82,16 +82,19 @@ class BrokerFailureCounter:
     maximum: int = 3  # Number of such exits after which the broker is considered permanently down.
     times: int = 0
 
-    def ended(self, code: int) -> bool:
+    def record_exit(self, code: int) -> bool:
         """Record a child process's exit code.
 
         Return True if it has repeatedly failed to reach the broker.
         """
-        self.times = self.times + 1 if code == ControlPlaneUnreachable.exit_code else 0
-        return self.gone
+        if code == ControlPlaneUnreachable.exit_code:
+            self.times += 1
+        else:
+            self.times = 0
+        return self.is_broker_down
 
     @property
-    def gone(self) -> bool:
+    def is_broker_down(self) -> bool:
         """Whether the broker is considered permanently down."""
         return self.times >= self.maximum
 
@@ -103,7 +106,7 @@ class Notice:
     name: str
     # `ended` is an expected exit. After `died`, the program restarts in `pause` seconds; after
     # `given up` it does not.
-    what: Literal["started", "ended", "died", "given up"]
+    kind: Literal["started", "ended", "died", "given up"]
     pid: int = 0
     code: int = 0  # The exit code, or the negated signal number.
     pause: float = 0.0
@@ -111,15 +114,15 @@ class Notice:
 
     def __str__(self) -> str:
         name = signal_name(self.code)
-        how = f"killed by signal {-self.code} ({name})" if name else f"exit code {self.code}"
-        if self.what == "started":
+        cause = f"killed by signal {-self.code} ({name})" if name else f"exit code {self.code}"
+        if self.kind == "started":
             return f"{self.name} started (pid {self.pid})"
-        if self.what == "died":
-            return f"{self.name} (pid {self.pid}) failed: {how}; restarting it"
-        if self.what == "given up":
+        if self.kind == "died":
+            return f"{self.name} (pid {self.pid}) failed: {cause}; restarting it"
+        if self.kind == "given up":
             detail = f": {self.tail}" if self.tail else ""
-            return f"{self.name} keeps failing and will not be restarted ({how}){detail}"
-        return f"{self.name} exited: {how}"
+            return f"{self.name} keeps failing and will not be restarted ({cause}){detail}"
+        return f"{self.name} exited: {cause}"
 
 
 ChangeCallback = Callable[[Notice], None]
@@ -131,7 +134,10 @@ newlines.
 
 
 def become_supervisor(on_signal: Callable[[int], None]) -> None:
-    """Prepare this process to supervise others: handle SIGINT and SIGTERM, ignore SIGHUP, and become a subreaper."""
+    """Prepare this process to supervise others.
+
+    It then handles SIGINT and SIGTERM, ignores SIGHUP, and adopts orphaned descendants.
+    """
     loop = asyncio.get_running_loop()
     for number in (signal.SIGINT, signal.SIGTERM):
         loop.add_signal_handler(number, on_signal, number)
@@ -145,41 +151,43 @@ class ProcessSupervisor:
     def __init__(
         self,
         on_change: ChangeCallback,
-        lines: OutputCallback | None = None,
+        on_output: OutputCallback | None = None,
         backoff: Backoff | None = None,
     ) -> None:
         self._stopping = False
         self._on_change = on_change
-        self._lines = lines
+        self._on_output = on_output
         self._backoff = backoff or Backoff()
         self._tasks: dict[str, asyncio.Task[int]] = {}
         self._processes: dict[str, asyncio.subprocess.Process] = {}
-        self._marks: dict[str, ProcessId] = {}
+        self._process_ids: dict[str, ProcessId] = {}
         self._tails: dict[str, bytes] = {}  # The latest output of each program that has a log file.
-        self._final: dict[str, ExitPredicate | None] = {}
+        self._exit_predicates: dict[str, ExitPredicate | None] = {}
 
     async def start(self, program: Program, final: ExitPredicate | None = None) -> None:
-        """Start a program as a supervised child process, and return once the process has been spawned.
+        """Start a program under supervision, and return once its process has been spawned.
 
         After each exit, `final` is called with the exit code. The program is restarted unless
         `final` returns True.
         """
         if self.stopping():
             return
-        self._final[program.name] = final
+        self._exit_predicates[program.name] = final
         process = await self._spawn(program)
         self._tasks[program.name] = asyncio.create_task(
             self._watch(program, process), name=f"supervise {program.name}"
         )
 
     def stopping(self) -> bool:
-        """Return whether the supervisor is shutting down, in which case it starts no more processes."""
+        """Return whether the supervisor is shutting down, and starts no more processes."""
         return self._stopping
 
     @property
-    def marks(self) -> tuple[ProcessId, ...]:
+    def process_ids(self) -> tuple[ProcessId, ...]:
         """The PID and start time of each running child process."""
-        return tuple(mark for name, mark in self._marks.items() if name in self._processes)
+        return tuple(
+            process_id for name, process_id in self._process_ids.items() if name in self._processes
+        )
 
     def pid(self, name: str) -> int | None:
         """Return a program's process ID, or None if it is not running."""
@@ -209,7 +217,7 @@ class ProcessSupervisor:
         return True
 
     async def stop(self, grace: float) -> None:
-        """Send SIGTERM to all child processes, and kill those that are still running after `grace` seconds."""
+        """Send SIGTERM to all child processes, and kill the survivors after `grace` seconds."""
         self._stopping = True
         for name, task in self._tasks.items():
             if not self.signal(name, signal.SIGTERM):
@@ -218,9 +226,10 @@ class ProcessSupervisor:
             self.signal(name, signal.SIGCONT)
         if not self._tasks:
             return
-        _, late = await asyncio.wait(self._tasks.values(), timeout=grace)
+
+        _, pending = await asyncio.wait(self._tasks.values(), timeout=grace)
         for name, task in self._tasks.items():
-            if task in late:
+            if task in pending:
                 self._kill_session(name)
         await asyncio.wait(self._tasks.values(), timeout=5.0)
 
@@ -245,6 +254,8 @@ class ProcessSupervisor:
 
     async def _spawn(self, program: Program) -> asyncio.subprocess.Process:
         inherited = {name: value for name, value in os.environ.items() if name not in program.unset}
+        stderr = asyncio.subprocess.PIPE if program.log is None else asyncio.subprocess.STDOUT
+
         # Schedulers send these signals to warn the ranks. They must not terminate a program that is
         # still starting.
         signal.pthread_sigmask(signal.SIG_BLOCK, USER_SIGNALS)
@@ -253,17 +264,16 @@ class ProcessSupervisor:
                 *with_parent_death_signal(program.argv),
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=asyncio.subprocess.PIPE,
-                stderr=asyncio.subprocess.PIPE
-                if program.log is None
-                else asyncio.subprocess.STDOUT,
+                stderr=stderr,
                 env={**inherited, **program.env},
                 start_new_session=True,
                 pass_fds=program.pass_fds,
             )
         finally:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, USER_SIGNALS)
+
         self._processes[program.name] = process
-        self._marks[program.name] = ProcessId.of(process.pid, program.name)
+        self._process_ids[program.name] = ProcessId.of(process.pid, program.name)
         self._on_change(Notice(program.name, "started", process.pid))
         return process
 
@@ -276,18 +286,19 @@ class ProcessSupervisor:
                 started = time.monotonic()
                 code = await self._wait_for_exit(program, process)
                 self._processes.pop(name, None)
-                final = self._final[name]
-                if self.stopping() or (final is not None and await final(code)):
+                if await self._is_final_exit(name, code):
                     self._on_change(Notice(name, "ended", process.pid, code))
                     return code
-                failures = (
-                    1 if time.monotonic() - started >= self._backoff.healthy else failures + 1
-                )
+
+                if time.monotonic() - started >= self._backoff.healthy:
+                    failures = 0
+                failures += 1
                 pause = self._backoff.pause(failures)
                 tail = _last_line(self._tails.pop(name, b""))
                 if pause is None:
                     self._on_change(Notice(name, "given up", process.pid, code, tail=tail))
                     return code
+
                 self._on_change(Notice(name, "died", process.pid, code, pause, tail))
                 await asyncio.sleep(pause)
                 if self.stopping():
@@ -296,42 +307,50 @@ class ProcessSupervisor:
         except asyncio.CancelledError:
             return code
 
+    async def _is_final_exit(self, name: str, code: int) -> bool:
+        if self.stopping():
+            return True
+        predicate = self._exit_predicates[name]
+        return predicate is not None and await predicate(code)
+
     async def _wait_for_exit(self, program: Program, process: asyncio.subprocess.Process) -> int:
         readers = [
-            asyncio.create_task(self._read(program, stream, error))
-            for stream, error in ((process.stdout, False), (process.stderr, True))
+            asyncio.create_task(self._read(program, stream, is_stderr))
+            for stream, is_stderr in ((process.stdout, False), (process.stderr, True))
             if stream is not None
         ]
         code = await process.wait()
         if readers:
             # Read the remaining output, with a timeout because a grandchild may hold the pipe open.
-            _, late = await asyncio.wait(readers, timeout=1.0)
-            for task in late:
+            _, pending = await asyncio.wait(readers, timeout=1.0)
+            for task in pending:
                 task.cancel()
         return code
 
-    async def _read(self, program: Program, stream: asyncio.StreamReader, error: bool) -> None:
+    async def _read(self, program: Program, stream: asyncio.StreamReader, is_stderr: bool) -> None:
         if program.log is None:
-            await self._read_lines(program.name, stream, error)
+            await self._read_lines(program.name, stream, is_stderr)
             return
         # If the program wrote to the file itself, it would depend on the state directory.
         with contextlib.closing(LogFile(program.log)) as log:
             log.write(b"")  # Hints name the file, so it exists even if the program prints nothing.
-            while data := await stream.read(_CHUNK):
+            while data := await stream.read(_READ_BYTES):
                 log.write(data)
-                self._tails[program.name] = (self._tails.get(program.name, b"") + data)[-_TAIL:]
+                self._tails[program.name] = (self._tails.get(program.name, b"") + data)[
+                    -_TAIL_BYTES:
+                ]
 
-    async def _read_lines(self, name: str, stream: asyncio.StreamReader, error: bool) -> None:
+    async def _read_lines(self, name: str, stream: asyncio.StreamReader, is_stderr: bool) -> None:
         rest = b""
-        while data := await stream.read(_CHUNK):
+        while data := await stream.read(_READ_BYTES):
             *complete, rest = (rest + data).split(b"\n")
-            if complete and self._lines:
-                self._lines(name, error, [line.decode(errors=BYTES) for line in complete])
-            if len(rest) > _CHUNK and self._lines:
-                self._lines(name, error, [rest.decode(errors=BYTES)])
+            if complete and self._on_output:
+                self._on_output(name, is_stderr, [line.decode(errors=BYTES) for line in complete])
+            if len(rest) > _READ_BYTES and self._on_output:
+                self._on_output(name, is_stderr, [rest.decode(errors=BYTES)])
                 rest = b""
-        if rest and self._lines:
-            self._lines(name, error, [rest.decode(errors=BYTES)])
+        if rest and self._on_output:
+            self._on_output(name, is_stderr, [rest.decode(errors=BYTES)])
 
 
 def _last_line(output: bytes) -> str:
@@ -339,19 +358,21 @@ def _last_line(output: bytes) -> str:
     return lines[-1].strip() if lines else ""
 
 
-def sweep(within: float = 3.0) -> list[int]:
+def sweep(timeout: float = 3.0) -> list[int]:
     """Kill and reap all descendants of this process.
 
     Returns:
-        The PIDs that are still alive after `within` seconds, because they are in uninterruptible
+        The PIDs that are still alive after `timeout` seconds, because they are in uninterruptible
         sleep.
     """
-    deadline = time.monotonic() + within
+    deadline = time.monotonic() + timeout
     while True:
-        left = [p for p in psutil.Process().children(recursive=True) if not _reap(p)]
-        if not left or time.monotonic() > deadline:
-            return [p.pid for p in left]
-        for process in left:
+        survivors = [
+            child for child in psutil.Process().children(recursive=True) if not _reap(child)
+        ]
+        if not survivors or time.monotonic() > deadline:
+            return [child.pid for child in survivors]
+        for process in survivors:
             with contextlib.suppress(psutil.Error):
                 process.kill()
         time.sleep(0.01)

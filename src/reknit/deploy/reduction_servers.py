@@ -1,4 +1,4 @@
-"""Builds the commands of the reduction servers that `reknit run` and `reknit service reduction` start."""
+"""Builds the commands that start reduction servers."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from .process_supervisor import Program
 def server_program(
     name: str,
     directory: JobDirectory,
-    here: NodeSettings,
+    node_settings: NodeSettings,
     *,
     endpoint: Endpoint,
     host: str,
     secret: str,
 ) -> Program:
-    """Return the command and environment of a reduction server for the job that `directory` belongs to.
+    """Return the command and environment of a reduction server for the job in `directory`.
 
     The server has the permissions of a node, because it sees the same data.
     """
@@ -36,8 +36,8 @@ def server_program(
         name=name,
         secret=secret,
         host=host,
-        grace=here.grace,
-        encrypt_links=here.encrypt_links,
+        grace=node_settings.grace,
+        encrypt_links=node_settings.encrypt_links,
     )
     env = {
         child_process_env.REDUCTION_SERVER: child_process_env.to_env(context),

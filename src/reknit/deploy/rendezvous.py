@@ -1,4 +1,6 @@
-"""Implements the rendezvous for torchrun's flags: one node starts the NATS broker, and the others wait for it.
+"""Implements the rendezvous for torchrun's flags.
+
+One node starts the NATS broker, and the other nodes wait for it.
 
 All nodes derive the broker's passwords from a shared secret. The broker's server name, which NATS
 sends to every client before authentication, contains the job's name and a hash of the ID that the
@@ -116,6 +118,7 @@ def locate(
                 "REKNIT_SECRET=<value>` on every node"
             ),
         )
+
     if rendezvous.host == "localhost":
         rendezvous = dataclasses.replace(rendezvous, host=loopback())
     may_host = is_local(rendezvous.host) if rendezvous.is_host is None else rendezvous.is_host
@@ -126,23 +129,24 @@ def locate(
         greeting = asyncio.run(_wait_for_broker(rendezvous, job_id))
         job = greeting.job
         resumes = greeting.resumes
+
     address = host or _own_address(rendezvous)
     # Launchers with different state directories or network namespaces can share a host name.
     tag = hashlib.sha256(os.fsencode(f"{address} {home.root}")).hexdigest()[:4]
     return RendezvousRole(
-        rendezvous,
-        job,
-        secret or _user_secret(),
-        may_host,
-        address,
-        f"{node_name()[:44]}-{tag}",
-        job_id,
-        resumes,
+        rendezvous=rendezvous,
+        job=job,
+        secret=secret or _user_secret(),
+        may_host=may_host,
+        address=address,
+        node=f"{node_name()[:44]}-{tag}",
+        job_id=job_id,
+        resumes=resumes,
     )
 
 
 def derive(secret: str, job: str, purpose: str) -> str:
-    """Derive a per-job secret for the given purpose from the nodes' shared secret, using HMAC-SHA256."""
+    """Derive a secret for one job and purpose from the nodes' shared secret."""
     return hmac.new(os.fsencode(secret), f"{job}/{purpose}".encode(), hashlib.sha256).hexdigest()
 
 
@@ -163,57 +167,62 @@ def derive_credentials(
 
 async def connect(meeting: RendezvousRole, plane: ControlPlane, source: str) -> Bus:
     """Start the broker if this node hosts the rendezvous, and connect to it."""
-    at = meeting.rendezvous
+    rendezvous = meeting.rendezvous
     credentials = derive_credentials(
         meeting.secret, meeting.job, meeting.job_id, resumes=meeting.resumes
     )
     endpoint = Endpoint(
-        url=f"nats://{at}",
+        url=f"nats://{rendezvous}",
         user=credentials.user,
         password=credentials.password,
         system_user=credentials.system_user,
         system_password=credentials.system_password,
     )
+
     # Like torchrun, listen on all interfaces: the host's own name may resolve to 127.0.1.1 on the
     # host itself.
     everywhere = "::" if ":" in meeting.address else "0.0.0.0"  # noqa: S104
-    interface = at.host if is_loopback(at.host) else everywhere
-    plane.configure(endpoint, interface, at.port, credentials)
+    interface = rendezvous.host if is_loopback(rendezvous.host) else everywhere
+    plane.configure(endpoint, interface, rendezvous.port, credentials)
     if meeting.may_host:
         await _start_broker(meeting, plane)
-    if not plane.ours and (greeting := await _read_greeting(at)) is not None:
+
+    greeting = None if plane.hosts_broker else await _read_greeting(rendezvous)
+    if greeting is not None:
         # This node has a store with the same password if it has lost the race for the port, or
         # hosted an earlier run. The server name keeps commands such as `reknit status` from reading
         # that store.
         endpoint = msgspec.structs.replace(endpoint, store=greeting.server_name)
-        plane.configure(endpoint, interface, at.port, credentials)
+        plane.configure(endpoint, interface, rendezvous.port, credentials)
+
     try:
-        return await Bus.connect(endpoint, source=source, timeout=at.timeout)
+        return await Bus.connect(endpoint, source=source, timeout=rendezvous.timeout)
     except Unauthorized:
         raise Unauthorized(
-            f"the broker at {at} rejected this node's secret",
+            f"the broker at {rendezvous} rejected this node's secret",
             hint="set REKNIT_SECRET (or --secret-file) to the same value on every node",
         ) from None
 
 
 async def _start_broker(meeting: RendezvousRole, plane: ControlPlane) -> None:
-    """Start the broker, or return once another launcher on this host has started it for the same job."""
-    at = meeting.rendezvous
+    """Start the job's broker, or wait until another launcher on this host has started it."""
+    rendezvous = meeting.rendezvous
     deadline = time.monotonic() + _LOCAL_TIMEOUT
     try:
-        while not plane.own("run"):
+        while not plane.try_start_broker("run"):
             if await _is_served(meeting):
                 return
             if time.monotonic() > deadline:
                 raise UsageError(
-                    f"job {meeting.job!r} is already running, but its broker is not at {at}",
+                    f"job {meeting.job!r} is already running, but its broker is not at "
+                    f"{rendezvous}",
                     hint="jobs that share a state directory need different values of --job",
                 )
             await asyncio.sleep(_RETRY_INTERVAL)
     except PortInUseError as error:
         if not await _is_served(meeting):
             raise UsageError(
-                f"failed to start the broker at {at}: {error}",
+                f"failed to start the broker at {rendezvous}: {error}",
                 hint="set --rdzv-endpoint or --master-port to a free port",
             ) from None
 
@@ -223,62 +232,69 @@ async def _is_served(meeting: RendezvousRole) -> bool:
     return greeting is not None and greeting.job == meeting.job
 
 
-async def _wait_for_broker(at: Rendezvous, job_id: str) -> _Greeting:
+async def _wait_for_broker(rendezvous: Rendezvous, job_id: str) -> _Greeting:
     """Wait for the broker of ``job_id``, or of any job if ``job_id`` is empty."""
-    deadline = time.monotonic() + at.timeout
+    deadline = time.monotonic() + rendezvous.timeout
     reported = None
-    while not (found := await _read_greeting(at)) or not found.matches(job_id):
-        state = f"it serves job {found.job!r}, not {job_id!r}" if found else "it is not running yet"
+    while True:
+        greeting = await _read_greeting(rendezvous)
+        if greeting is None:
+            state = "it is not running yet"
+        elif greeting.matches(job_id):
+            return greeting
+        else:
+            state = f"it serves job {greeting.job!r}, not {job_id!r}"
+
         if time.monotonic() > deadline:
             raise RendezvousTimeout(
-                f"timed out after {at.timeout:g} s waiting for the broker at {at}: {state}",
+                f"timed out after {rendezvous.timeout:g} s waiting for the broker at "
+                f"{rendezvous}: {state}",
                 hint=(
-                    f"run the same command on {at.host}. If that machine does not recognize the "
-                    "address as its own, add --rdzv-conf is_host=1 there"
+                    f"run the same command on {rendezvous.host}. If that machine does not "
+                    "recognize the address as its own, add --rdzv-conf is_host=1 there"
                 ),
             )
         if state != reported:
-            output.note(f"waiting for the broker at {at}: {state}")
+            output.note(f"waiting for the broker at {rendezvous}: {state}")
             reported = state
         await asyncio.sleep(_RETRY_INTERVAL)
-    return found
 
 
-async def _read_greeting(at: Rendezvous) -> _Greeting | None:
+async def _read_greeting(rendezvous: Rendezvous) -> _Greeting | None:
     """Return the greeting of the broker at an address, or None if there is none."""
     try:
         async with asyncio.timeout(_GREETING_TIMEOUT):
-            reader, writer = await asyncio.open_connection(at.host, at.port)
+            reader, writer = await asyncio.open_connection(rendezvous.host, rendezvous.port)
             try:
                 match = _SERVER_NAME.search(await reader.readline())
             finally:
                 writer.close()
     except (OSError, ValueError):
         return None
-    return (
-        _Greeting(match[1].decode(), match[2].decode(), match[3] == b"1", match[4].decode())
-        if match
-        else None
-    )
+    if match is None:
+        return None
+    server_name, id_hash, resumes, job = (group.decode() for group in match.groups())
+    return _Greeting(server_name, id_hash, resumes=resumes == "1", job=job)
 
 
-def _own_address(at: Rendezvous) -> str:
-    address = route_to(f"nats://{join(at.host, at.port)}")
-    if is_loopback(address) and not is_loopback(at.host):
+def _own_address(rendezvous: Rendezvous) -> str:
+    address = route_to(f"nats://{join(rendezvous.host, rendezvous.port)}")
+    if is_loopback(address) and not is_loopback(rendezvous.host):
         address = external_address()
         output.note(
-            f"{at.host} has no external address on this host; using {address} (override with "
-            "--local-addr)"
+            f"{rendezvous.host} has no external address on this host; using {address} (override "
+            "with --local-addr)"
         )
     return address
 
 
 def _user_secret() -> str:
-    """Return a secret that all launchers of this user on this host share, whatever their state directories are."""
+    """Return a secret that this user's launchers on this host share across state directories."""
     directory = Path(tempfile.gettempdir(), f"reknit-secret-{os.getuid()}")
     directory.mkdir(mode=0o700, exist_ok=True)
     status = directory.lstat()
-    if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.getuid() or status.st_mode & 0o077:
+    is_private = status.st_uid == os.getuid() and not status.st_mode & 0o077
+    if not stat.S_ISDIR(status.st_mode) or not is_private:
         raise UsageError(
             f"cannot store a secret in {directory}, because the directory is not private to this "
             "user",

@@ -1,4 +1,4 @@
-"""Starts, supervises and stops the broker and services of `reknit up`, which serve any number of jobs."""
+"""Starts, supervises and stops the control plane of `reknit up`, which serves many jobs."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class UpFile(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def read_up_file(directory: ControlDirectory) -> UpFile | None:
-    """Read the processes of `reknit up` from up.json, or return None if the file is missing or invalid."""
+    """Read up.json, or return None if the file is missing or invalid."""
     try:
         return from_json((directory.path / PID_FILE).read_bytes(), UpFile)
     except (OSError, ValueError):
@@ -55,54 +55,53 @@ def start(settings: Settings, *, foreground: bool) -> int:
     if Home(directory.home).secure.exists():
         os.umask(0o077)
     directory.make()
+
     if directory.controlled:
         endpoint = directory.endpoint()
-        output.note(
-            f"`reknit up` is already running: {endpoint.url if endpoint else directory.holder()}"
-        )
+        location = endpoint.url if endpoint else directory.holder()
+        output.note(f"`reknit up` is already running: {location}")
         return 0
     if warning := environment.configuration_warning(os.environ):
         output.note(warning)
     if foreground:
         return asyncio.run(_Supervisor(directory, settings.node.host, settings.control).run())
-    return _background(directory, settings.node.host, settings.control)
+    return _start_in_background(directory, settings.node.host, settings.control)
 
 
-def _background(directory: ControlDirectory, host: str, control_settings: ControlSettings) -> int:
+def _start_in_background(
+    directory: ControlDirectory, host: str, control_settings: ControlSettings
+) -> int:
     command = [sys.executable, "-P", "-m", "reknit.cli", "up", "--foreground"]
-    command += ["--host", host] if host else []
-    command += ["--port", str(control_settings.port)] if control_settings.port else []
+    if host:
+        command += ["--host", host]
+    if control_settings.port:
+        command += ["--port", str(control_settings.port)]
+
     directory.endpoint_file.unlink(missing_ok=True)
     log = directory.logs / "up.log"
-    with log.open("ab") as out:
-        start = out.tell()
+    with log.open("ab") as log_file:
+        log_offset = log_file.tell()
         process = subprocess.Popen(
             command,
             stdin=subprocess.DEVNULL,
-            stdout=out,
-            stderr=out,
+            stdout=log_file,
+            stderr=log_file,
             cwd=directory.path,
             start_new_session=True,
             env={**os.environ, "REKNIT_HOME": str(directory.path.parent)},
         )
+
     deadline = time.monotonic() + _STARTUP_TIMEOUT
     while time.monotonic() < deadline:
-        found = read_up_file(directory)
-        if found is not None and found.supervisor.pid == process.pid:
-            endpoint = directory.endpoint()
-            output.note(
-                f"started the broker at {endpoint.url if endpoint else '?'} and the services "
-                f"{', '.join(SERVICES)}"
-            )
-            dashboard, available = read_dashboard_message(directory, endpoint)
-            if dashboard:
-                (output.note if available else output.warn)(dashboard)
+        up_file = read_up_file(directory)
+        if up_file is not None and up_file.supervisor.pid == process.pid:
+            _announce_start(directory)
             return 0
         if process.poll() is not None:
-            log_text = log.read_bytes()[start:].decode(errors="replace").strip()
-            code = process.returncode
-            causes = {kind.exit_code: kind for kind in (UsageError, Unauthorized)}
-            raise causes.get(code, ControlPlaneUnreachable)(
+            log_text = log.read_bytes()[log_offset:].decode(errors="replace").strip()
+            error_types = {kind.exit_code: kind for kind in (UsageError, Unauthorized)}
+            error_type = error_types.get(process.returncode, ControlPlaneUnreachable)
+            raise error_type(
                 f"failed to start the control plane:\n{log_text[-2000:]}", hint=f"log: {log}"
             )
         time.sleep(0.05)
@@ -110,6 +109,20 @@ def _background(directory: ControlDirectory, host: str, control_settings: Contro
     raise ControlPlaneUnreachable(
         f"the control plane did not start within {_STARTUP_TIMEOUT:g} s", hint=f"log: {log}"
     )
+
+
+def _announce_start(directory: ControlDirectory) -> None:
+    endpoint = directory.endpoint()
+    url = endpoint.url if endpoint else "?"
+    output.note(f"started the broker at {url} and the services {', '.join(SERVICES)}")
+
+    dashboard = read_dashboard_message(directory, endpoint)
+    if dashboard is None:
+        return
+    if dashboard.is_available:
+        output.note(dashboard.text)
+    else:
+        output.warn(dashboard.text)
 
 
 class _Supervisor:
@@ -122,22 +135,17 @@ class _Supervisor:
         self._host = host
         self._port = control_settings.port
         self._supervisor = process_supervisor.ProcessSupervisor(self._on_process_change)
-        self._plane = ControlPlane(
-            directory,
-            directory,
-            self._supervisor,
-            lambda text, _warning: self._note(text),
-        )
+        self._plane = ControlPlane(directory, directory, self._supervisor, self._note)
         self._code = 0
         self._up = False
         self._stop = asyncio.Event()
 
     async def run(self) -> int:
-        """Start the broker and the services, supervise them until SIGINT or SIGTERM, and return the exit code."""
+        """Supervise the control plane until SIGINT or SIGTERM, and return the exit code."""
         process_supervisor.become_supervisor(self._on_signal)
         bus = None
         try:
-            if not self._plane.own("up", host=self._host, port=self._port):
+            if not self._plane.try_start_broker("up", host=self._host, port=self._port):
                 raise UsageError(
                     f"another process already runs the broker: {self._directory.holder()}"
                 )
@@ -149,6 +157,7 @@ class _Supervisor:
                     f"these services did not respond: {', '.join(missing)}",
                     hint=f"logs: {self._directory.logs}",
                 )
+
             self._up = True
             self._record_processes()
             watch = asyncio.create_task(self._plane.watch(bus, self._record_processes))
@@ -161,8 +170,7 @@ class _Supervisor:
             await self._supervisor.stop(5.0)
             self._plane.stop()
             state_files.writer.flush(state_files.FLUSH_TIMEOUT)
-            for name in (PID_FILE, self._directory.endpoint_file.name, DASHBOARD_PORT_FILE):
-                (self._directory.path / name).unlink(missing_ok=True)
+            _remove_runtime_files(self._directory)
             process_supervisor.sweep()
         return self._code
 
@@ -184,7 +192,7 @@ class _Supervisor:
         self._stop.set()
 
     def _on_process_change(self, notice: process_supervisor.Notice) -> None:
-        if notice.what != "started":
+        if notice.kind != "started":
             self._note(str(notice))
         elif self._up:
             self._record_processes()
@@ -192,7 +200,7 @@ class _Supervisor:
     def _record_processes(self) -> None:
         file = UpFile(
             supervisor=ProcessId.of(os.getpid(), "up"),
-            children=(*self._plane.marks, *self._supervisor.marks),
+            children=(*self._plane.process_ids, *self._supervisor.process_ids),
         )
         state_files.writer.submit(lambda: self._write_pid_file(file))
 
@@ -202,61 +210,65 @@ class _Supervisor:
         except UsageError as error:
             output.warn(str(error))
 
-    def _note(self, text: str) -> None:
-        """Print a message in the background, because stderr is usually a file in the state directory."""
+    def _note(self, text: str, *, warning: bool = False) -> None:
+        """Print a message in the background, because stderr is usually in the state directory."""
+        del warning  # A log file has no colors.
         state_files.writer.offer(lambda: output.note(text))
 
 
-def stop(home: Home, within: float, *, force: bool) -> int:
+def stop(home: Home, timeout: float, *, force: bool) -> int:
     """Stop the broker and services of `reknit up`, and return the exit code.
 
-    Processes that are still running after ``within`` seconds are killed.
+    Processes that are still running after ``timeout`` seconds are killed.
 
     Raises:
         UsageError: If jobs are running on the broker and ``force`` is not set.
     """
     directory = home.up
-    found = read_up_file(directory)
-    if found is None and not directory.controlled:
-        _clean(directory)
-        own = [job.name for job in home.jobs() if job.controlled]
-        more = (
-            f" (jobs with their own broker: {', '.join(own)}; stop them with `reknit stop --job "
-            "NAME`)"
-            if own
-            else ""
-        )
-        output.note(f"nothing to stop: `reknit up` is not running on this machine{more}")
+    up_file = read_up_file(directory)
+    if up_file is None and not directory.controlled:
+        _remove_runtime_files(directory)
+        message = "nothing to stop: `reknit up` is not running on this machine"
+        embedded = [job.name for job in home.jobs() if job.controlled]
+        if embedded:
+            message += (
+                f" (jobs with their own broker: {', '.join(embedded)}; stop them with "
+                "`reknit stop --job NAME`)"
+            )
+        output.note(message)
         return 0
-    using = _running_jobs(home) if directory.controlled else []
-    if using and not force:
+
+    jobs = _running_jobs(home) if directory.controlled else []
+    if jobs and not force:
         raise UsageError(
-            f"this broker is still used by {', '.join(using)}",
+            f"this broker is still used by {', '.join(jobs)}",
             hint=(
                 "stop each job with `reknit stop --job NAME`, or add --force to let the jobs "
                 "train without a broker"
             ),
         )
-    if using:
+    if jobs:
         output.warn(
-            f"this broker is still used by {', '.join(using)}: training continues, but the "
+            f"this broker is still used by {', '.join(jobs)}: training continues, but the "
             "membership cannot change until `reknit up` runs again"
         )
-    marks = [] if found is None else [found.supervisor, *found.children]
+
+    processes = [] if up_file is None else [up_file.supervisor, *up_file.children]
     holder = _holder(directory)
     if holder is not None:
-        marks.insert(0, holder)
-    left = _terminate(marks, within)
-    _clean(directory)
-    if left:
-        raise ReknitError(f"failed to stop {', '.join(f'{m.what} (pid {m.pid})' for m in left)}")
+        processes.insert(0, holder)
+    survivors = _terminate(processes, timeout)
+    _remove_runtime_files(directory)
+    if survivors:
+        names = ", ".join(f"{process.what} (pid {process.pid})" for process in survivors)
+        raise ReknitError(f"failed to stop {names}")
     output.note("stopped the broker and the services of `reknit up`")
     return 0
 
 
 def _running_jobs(home: Home) -> list[str]:
-    """Return the jobs that use the broker of `reknit up`, including those whose nodes all run on other machines."""
-    jobs = {job.name for job in home.jobs() if _uses(home, job.name)}
+    """Return the jobs that use the broker of `reknit up`, on this machine or on others."""
+    jobs = {job.name for job in home.jobs() if _uses_shared_broker(home, job.name)}
     if (endpoint := home.up.endpoint()) is not None:
         try:
             jobs |= asyncio.run(_jobs_with_heartbeats(endpoint))
@@ -283,51 +295,55 @@ async def _jobs_with_heartbeats(endpoint: Endpoint) -> set[str]:
     return jobs
 
 
-def _uses(home: Home, job: str) -> bool:
+def _uses_shared_broker(home: Home, job: str) -> bool:
     directory = home.job(job)
     return broker_lookup.store_directory(home, directory) == home.up and bool(directory.claimed())
 
 
 def _holder(directory: ControlDirectory) -> ProcessId | None:
-    """Identify the `reknit up` process from its lock file, which also works while the process is still starting."""
+    """Identify the `reknit up` process from its lock file, even while it is still starting."""
     if not directory.controlled:
         return None
-    what, _, pid = directory.holder().partition(" ")
-    return ProcessId.of(int(pid), what) if what == "up" and pid.isdigit() else None
+    command, _, pid = directory.holder().partition(" ")
+    if command != "up" or not pid.isdigit():
+        return None
+    return ProcessId.of(int(pid), command)
 
 
-def _terminate(marks: list[ProcessId], within: float) -> list[ProcessId]:
+def _terminate(processes: list[ProcessId], timeout: float) -> list[ProcessId]:
     """Stop the processes of `reknit up`, and return those that could not be killed.
 
-    The first process in `marks` is the supervisor, which receives SIGTERM. After `within` seconds,
-    all remaining processes receive SIGKILL.
+    The first process is the supervisor, which receives SIGTERM. After `timeout` seconds, all
+    remaining processes receive SIGKILL.
     """
-    for mark in marks[:1]:
-        _signal(mark, signal.SIGTERM)
-    _wait(marks, within)
-    for mark in marks:
-        _signal(mark, signal.SIGKILL)
-    return _wait(marks, 3.0)
+    if processes:
+        _signal(processes[0], signal.SIGTERM)
+    _wait(processes, timeout)
+    for process in processes:
+        _signal(process, signal.SIGKILL)
+    return _wait(processes, 3.0)
 
 
-def _signal(mark: ProcessId, number: int) -> None:
-    if not mark.alive:
+def _signal(process: ProcessId, number: int) -> None:
+    if not process.alive:
         return
     try:
-        os.kill(mark.pid, number)
+        os.kill(process.pid, number)
     except ProcessLookupError:
         pass
     except PermissionError as error:
-        raise ReknitError(f"{mark.what} (pid {mark.pid}) belongs to another user") from error
+        raise ReknitError(f"{process.what} (pid {process.pid}) belongs to another user") from error
 
 
-def _wait(marks: list[ProcessId], within: float) -> list[ProcessId]:
-    deadline = time.monotonic() + within
-    while (left := [mark for mark in marks if mark.alive]) and time.monotonic() < deadline:
+def _wait(processes: list[ProcessId], timeout: float) -> list[ProcessId]:
+    deadline = time.monotonic() + timeout
+    while True:
+        survivors = [process for process in processes if process.alive]
+        if not survivors or time.monotonic() >= deadline:
+            return survivors
         time.sleep(0.02)
-    return left
 
 
-def _clean(directory: ControlDirectory) -> None:
+def _remove_runtime_files(directory: ControlDirectory) -> None:
     for name in (PID_FILE, directory.endpoint_file.name, DASHBOARD_PORT_FILE):
         (directory.path / name).unlink(missing_ok=True)

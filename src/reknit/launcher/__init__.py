@@ -2,18 +2,17 @@
 
 `reknit.cli` parses the arguments and calls this package.
 
-`reknit run` starts at `launcher.run_node`, and uses these modules in order:
+`reknit run` starts at `run_command.run_node`, and uses these modules in order:
 
-1. `torchrun_flags`, `user_script`, `run_spec` and `preflight` turn the settings into a validated
-   run description.
-2. `rendezvous`, `broker_lookup`, `embedded_broker` and `control_plane` find or start the broker and
-   the services.
-3. `submission` starts a run or joins one.
-4. `process_supervisor` starts the agent and restarts processes that exit. `preemption` and
+1. `user_script`, `job_name`, `run_spec` and `preflight` turn the settings into a validated
+   description of the run.
+2. `launcher` connects to a control plane from `reknit.deploy`, and drives the remaining steps.
+3. `submission` starts a run or joins one. `starting_point` selects the checkpoint of a new run, and
+   `term_lease` keeps other runs of the job out of its checkpoint directory.
+4. While the agent runs, `observer` and `progress` display the run. `preemption` and
    `host_list_reporter` watch for preemption notices and changes of the host list.
-5. `observer` and `progress` display the run, and `outcome` summarizes it.
+5. `departure` and `outcome` determine how the run has ended, and `summary` formats the result.
 
-Other commands use `shared_control_plane` (`up` and `down`), `doctor` and `dashboard`.
-Commands that inspect or change a job reach it through `job_reader`.
-All terminal output goes through `output`. This package must not import torch.
+`doctor` and `dashboard` implement the commands of the same names, and `subscription` implements
+`reknit.subscribe`. This package must not import torch.
 """

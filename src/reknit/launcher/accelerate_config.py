@@ -1,4 +1,4 @@
-"""Implements `--accelerate-config`, which applies a configuration file of `accelerate launch` to this node."""
+"""Implements `--accelerate-config`, which applies a configuration file of `accelerate launch`."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _READER = "reknit.worker.integrations.accelerate_config"
 
 
 class AccelerateConfig(msgspec.Struct, frozen=True):
-    """The variables that `accelerate launch` would set, and the size of the job that it would start."""
+    """The environment variables and the job size that `accelerate launch` would use."""
 
     environment: dict[str, str]
     machines: int
@@ -28,13 +28,14 @@ class AccelerateConfig(msgspec.Struct, frozen=True):
 
 
 def apply(settings: Settings) -> Settings:
-    """Export the file's variables to all child processes, and return the settings with its number of processes.
+    """Export the file's variables, and return the settings with its number of processes.
 
     Without the option, only print a notice if `accelerate launch` would have used its default file.
     """
     choice = settings.node.accelerate_config
     if choice == "none" or settings.mode == "ring":
         return settings
+
     default = default_file(os.environ)
     if not choice:
         if importlib.util.find_spec("accelerate") is not None and os.access(default, os.R_OK):
@@ -44,6 +45,7 @@ def apply(settings: Settings) -> Settings:
                 "notice"
             )
         return settings
+
     path = default if choice == "default" else Path(choice).expanduser()
     config = _read(path)
     os.environ.update(config.environment)
@@ -57,12 +59,13 @@ def default_file(environment: Mapping[str, str]) -> Path:
     """
     cache = environment.get("XDG_CACHE_HOME", "~/.cache")
     home = environment.get("HF_HOME", f"{cache}/huggingface")
-    expanded = os.path.expanduser(home)  # noqa: PTH111 - pathlib raises an error if the user has no home directory.
+    # pathlib would raise an error if the user has no home directory.
+    expanded = os.path.expanduser(home)  # noqa: PTH111
     return Path(expanded, "accelerate", "default_config.yaml")
 
 
 def with_job_size(settings: Settings, config: AccelerateConfig, path: Path) -> Settings:
-    """Return the settings with the file's number of processes per node, unless the user has set that number.
+    """Return the settings with the file's processes per node, unless the user has set that number.
 
     Raises:
         UsageError: If the job could otherwise be smaller than the user expects.
@@ -90,14 +93,8 @@ def _read(path: Path) -> AccelerateConfig:
         )
     # The result has its own file, because libraries print to stdout when they are imported.
     with os.fdopen(memfd.create("accelerate-config"), "rb") as result:
-        command = [
-            sys.executable,
-            "-P",
-            "-m",
-            _READER,
-            str(path),
-            f"/proc/self/fd/{result.fileno()}",
-        ]
+        result_path = f"/proc/self/fd/{result.fileno()}"
+        command = [sys.executable, "-P", "-m", _READER, str(path), result_path]
         reader = subprocess.run(
             command, pass_fds=[result.fileno()], capture_output=True, errors="replace", check=False
         )

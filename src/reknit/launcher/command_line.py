@@ -16,15 +16,19 @@ select again.
 """
 
 
-def repeat_command(order: LaunchSpec, flags: Mapping[str, str]) -> str:
+def repeat_command(launch: LaunchSpec, flags: Mapping[str, str]) -> str:
     """Return a shell command that resumes this launcher's job with additional flags."""
-    script = (order.script, *order.spec.args)
-    return format_command(sys.argv[2 : -len(script)], {"--job": order.job, **flags}, script)
+    script = (launch.script, *launch.spec.args)
+    options = sys.argv[2 : -len(script)]  # The words between `reknit run` and the script.
+    return format_command(options, {"--job": launch.job, **flags}, script)
 
 
 def format_command(options: Sequence[str], flags: Mapping[str, str], script: Sequence[str]) -> str:
-    """Return a `reknit run` command with new `flags`, the `options` that still apply, and a script with arguments."""
-    words = ["reknit", "run", *(word for pair in flags.items() for word in pair)]
+    """Return a `reknit run` command with new `flags` and the `options` that still apply."""
+    words = ["reknit", "run"]
+    for flag, value in flags.items():
+        words += [flag, value]
+
     remaining = iter(options)
     for option in remaining:
         flag, separator, value = option.partition("=")

@@ -41,7 +41,7 @@ def open_dashboard(settings: Settings) -> int:
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, signal.default_int_handler)
     with tempfile.TemporaryDirectory(prefix="reknit-dashboard-") as directory:
-        process = asyncio.run(_find(settings, Path(directory)))
+        process = asyncio.run(_find_or_serve(settings, Path(directory)))
         if process is None:
             return 0
         output.note("serving the dashboard; press Ctrl-C to stop")
@@ -54,29 +54,29 @@ def open_dashboard(settings: Settings) -> int:
         return 1 if code else 0
 
 
-async def _find(settings: Settings, directory: Path) -> subprocess.Popen[bytes] | None:
+async def _find_or_serve(settings: Settings, directory: Path) -> subprocess.Popen[bytes] | None:
     """Print the dashboard's URL. Return the server process if one had to be started."""
     async with open_job(settings) as reader:
-        known = await _find_monitor(reader)
-        if known:
-            _print_url(*known, reader)
+        monitor = await _find_monitor(reader)
+        if monitor:
+            _print_url(*monitor, reader)
             return None
         process = _serve(reader, directory)
-        port = await _port(process, directory / "port")
+        port = await _wait_for_port(process, directory / "port")
         _print_url(f"http://{join(loopback(), port)}", directory / "token", reader)
         return process
 
 
 async def _find_monitor(reader: JobReader) -> tuple[str, Path] | None:
-    """Return the address and token file of a reachable monitor service that knows the job, or None."""
+    """Return the address and token file of a reachable monitor service that knows the job."""
     if not reader.live:
         return None
     try:
-        about = json.loads(await reader.bus.request("monitor", "ping", timeout=1.0))
-        address = str(about["http"])
-        token_file = Path(about["token_file"])
+        reply = json.loads(await reader.bus.request("monitor", "ping", timeout=1.0))
+        address = str(reply["http"])
+        token_file = Path(reply["token_file"])
         token = read_token(token_file)
-        if token is None or not _leads_to_monitor(address, about["hostname"]):
+        if token is None or not _leads_to_monitor(address, reply["hostname"]):
             return None
         await asyncio.to_thread(_probe, f"{address}/runs?{urlencode({'job': reader.job})}", token)
     except (ControlPlaneUnreachable, OSError, KeyError, ValueError):
@@ -116,8 +116,11 @@ def _serve(reader: JobReader, directory: Path) -> subprocess.Popen[bytes]:
         "reknit.services.monitor.dashboard.standalone",
         reader.job,
     ]
-    exited = [node for node, running in reader.directory.launchers().items() if not running]
-    command += ["--live"] if reader.live else exited
+    if reader.live:
+        command.append("--live")
+    else:
+        # The server cannot tell from the event log which of the local launchers have exited.
+        command += [node for node, running in reader.directory.launchers().items() if not running]
     return subprocess.Popen(
         with_parent_death_signal(command),
         env=os.environ | env,
@@ -126,7 +129,7 @@ def _serve(reader: JobReader, directory: Path) -> subprocess.Popen[bytes]:
     )
 
 
-async def _port(process: subprocess.Popen[bytes], file: Path) -> int:
+async def _wait_for_port(process: subprocess.Popen[bytes], file: Path) -> int:
     """Wait until the dashboard server has loaded the event log, and return its port."""
     started = time.monotonic()
     deadline = started + _STARTUP_TIMEOUT
@@ -153,8 +156,5 @@ def _print_url(address: str, token_file: Path, reader: JobReader) -> None:
         output.note(
             f"the token that controls the job is printed only on a terminal; it is in {token_file}"
         )
-    output.data(
-        with_token(
-            url, read_token(token_file), on_terminal=on_terminal, secured=bool(reader.endpoint.key)
-        )
-    )
+    token = read_token(token_file)
+    output.data(with_token(url, token, on_terminal=on_terminal, secured=bool(reader.endpoint.key)))

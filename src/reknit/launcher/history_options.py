@@ -1,4 +1,4 @@
-"""Turns `--rollback-to` and `--skip-steps` into a request, and adds the recorded history to a new run."""
+"""Applies `--rollback-to`, `--skip-steps` and the job's recorded history to a new run."""
 
 from __future__ import annotations
 
@@ -36,48 +36,60 @@ def create_request(
 def select_run(
     spec: JobSubmitted, job: str, last: RunRecord | None, saved: Collection[str]
 ) -> JobSubmitted:
-    """Select the run that `--rollback-to` refers to, given the previous run and the runs that have checkpoints.
+    """Select the run that `--rollback-to` refers to.
 
     A command that repeats the options of the unfinished previous run, as a requeue does, inherits
     that run's request.
+
+    Args:
+        spec: The `JobSubmitted` event of the new run.
+        job: The name of the job.
+        last: The job's previous run.
+        saved: The runs that have checkpoints.
     """
     request = spec.history_request
     if request is None:
         return spec
-    named_run = spec.resume_run
-    if (
-        last is not None
-        and not last.completed
-        and history.has_same_options(last.history_request, request)
-    ):
+
+    run = spec.resume_run
+    if last is not None and _repeats_request(last, request):
         spec = replace(spec, history_request=last.history_request)
-        named_run = ""  # The previous run has already continued it.
+        run = ""  # The previous run has already continued the named run.
     if request.rollback_to is None:
         return spec
-    if named_run and last is not None:
-        changes = _read_changes(spec, job, (last.first_run, *last.runs))
-        if history.without_repeated_rollback(request, changes) != request:
-            named_run = ""  # The named run lacks the progress since the rollback.
-    previous = "" if last is None else next((run for run in last.runs if run in saved), "")
-    return replace(spec, resume=True, resume_run=named_run or previous)
+
+    if last is not None:
+        if run:
+            changes = _read_changes(spec, job, (last.first_run, *last.runs))
+            if history.without_repeated_rollback(request, changes) != request:
+                run = ""  # The named run lacks the progress since the rollback.
+        if not run:
+            run = next((earlier for earlier in last.runs if earlier in saved), "")
+    return replace(spec, resume=True, resume_run=run)
+
+
+def _repeats_request(last: RunRecord, request: HistoryRequest) -> bool:
+    return not last.completed and history.has_same_options(last.history_request, request)
 
 
 def with_history(
     spec: JobSubmitted, job: str, listed: Sequence[Listed], notice: str
 ) -> tuple[JobSubmitted, str]:
-    """Add the recorded skips and the command's request to a new run, and update the notice about its starting point.
+    """Add the recorded skips and the command's request to a new run.
+
+    Returns:
+        The updated event, and the updated `notice` about the run's starting point.
 
     Raises:
         UsageError: If the ranks would have to refuse the request.
     """
     request = spec.history_request
     if not spec.resume or spec.mode == "ring":
-        return replace(spec, history=History(pending=() if request is None else (request,))), notice
+        return replace(spec, history=_pending_history(request)), notice
+
     changes = _read_changes(spec, job, (spec.first_run, spec.resume_run))
     remaining = None if request is None else history.without_repeated_rollback(request, changes)
-    known = history.with_records(
-        History(pending=() if remaining is None else (remaining,)), spec.run, changes
-    )
+    run_history = history.with_records(_pending_history(remaining), spec.run, changes)
     repetition = None
     if request is not None and remaining != request:
         repetition = (
@@ -85,7 +97,8 @@ def with_history(
             f"back again, pass --resume {spec.resume_run})"
         )
         notice += f"; {repetition}"
-    for request in known.pending:
+
+    for request in run_history.pending:
         usable = candidates(listed, after=spec.resume_run)
         if request.rollback_to is not None:
             target = rollback_target(usable, request.rollback_to)
@@ -93,16 +106,27 @@ def with_history(
                 f"rolling back run {spec.resume_run} to step {target.step}, checkpoint "
                 f"{target.checkpoint}"
             )
-        latest_step = next(
-            (item.manifest.step for item in usable if item.manifest and item.manifest.finite), 0
-        )
         try:
-            history.skipped_after(request, known.skipped_steps, latest_step)
+            history.skipped_after(request, run_history.skipped_steps, _latest_finite_step(usable))
         except UsageError as error:
             raise UsageError(str(error), hint=repetition or error.hint) from None
-    if known.skipped_steps:
-        notice += f"; recorded steps to skip: {known.skipped_steps}"
-    return replace(spec, history=known), notice
+
+    if run_history.skipped_steps:
+        notice += f"; recorded steps to skip: {run_history.skipped_steps}"
+    return replace(spec, history=run_history), notice
+
+
+def _pending_history(request: HistoryRequest | None) -> History:
+    if request is None:
+        return History()
+    return History(pending=(request,))
+
+
+def _latest_finite_step(checkpoints: Sequence[Listed]) -> int:
+    for checkpoint in checkpoints:
+        if checkpoint.manifest is not None and checkpoint.manifest.finite:
+            return checkpoint.manifest.step
+    return 0
 
 
 def _read_changes(

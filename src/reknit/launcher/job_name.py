@@ -45,19 +45,20 @@ def random_name(stem: str) -> str:
     return name_from(stem, suffix=secrets.token_hex(2))
 
 
-def rendezvous_name(rdzv_id: str, at: Rendezvous) -> str:
+def rendezvous_name(rdzv_id: str, rendezvous: Rendezvous) -> str:
     """Return the name of the job at a rendezvous endpoint.
 
     As in torchrun, an ID is unique only at its endpoint.
     """
     if not rdzv_id:
-        return name_from(node_name(), suffix=str(at.port))
-    host = node_name() if is_loopback(at.host) else at.host
-    return name_from(rdzv_id, suffix=hashlib.sha256(f"{host} {at.port}".encode()).hexdigest()[:6])
+        return name_from(node_name(), suffix=str(rendezvous.port))
+    host = node_name() if is_loopback(rendezvous.host) else rendezvous.host
+    digest = hashlib.sha256(f"{host} {rendezvous.port}".encode()).hexdigest()
+    return name_from(rdzv_id, suffix=digest[:6])
 
 
 class JobNamer:
-    """Names the job of one command, and leaves the records by which a repetition of the command finds that job.
+    """Names the job of a command, and leaves records by which a repeated command finds that job.
 
     Attributes:
         resumes: Whether the command resumes the unfinished run of its job.
@@ -89,22 +90,24 @@ class JobNamer:
 
         In a rendezvous, only the host calls this, and the other nodes use its name.
         """
-        name = self._settings.job.job or self._name_in_allocation() or self._default_name()
+        name = self._settings.job.job
+        if not name:
+            name = self._name_in_allocation() or self._default_name()
+
         if not self.resumes and self._settings.checkpoint.resume == "auto":
             # The notice must not keep a job from starting.
             with contextlib.suppress(ReknitError, OSError):
-                if notice := call_within(
-                    lambda: self._describe_unfinished_run(name), self._home.root
-                ):
+                notice = call_within(lambda: self._describe_unfinished_run(name), self._home.root)
+                if notice is not None:
                     output.note(notice)
         return name
 
-    def apply_to(self, order: LaunchSpec) -> LaunchSpec:
-        """Return the configuration of the command with the resume behavior that follows from the name."""
+    def apply_to(self, launch: LaunchSpec) -> LaunchSpec:
+        """Return the command's configuration with the resume behavior that its name implies."""
         # With Slurm's ID as its identity, a command would be skipped if an identical one has
         # completed.
-        identity = self._settings.job.run_id if self._has_claim else order.identity
-        return dataclasses.replace(order, named=self.resumes, identity=identity)
+        identity = self._settings.job.run_id if self._has_claim else launch.identity
+        return dataclasses.replace(launch, named=self.resumes, identity=identity)
 
     def record_start(self, directory: JobDirectory) -> None:
         """Mark the job as an unfinished job of this command."""
@@ -145,17 +148,18 @@ class JobNamer:
         return rdzv_id
 
     def _name_in_allocation(self) -> str | None:
-        """Return a name that the command receives again after a requeue, or None if Slurm does not determine it."""
-        allocation = find_allocation(
-            os.environ, at_terminal=sys.stdin is not None and sys.stdin.isatty()
-        )
+        """Return a name that the command receives again after a requeue, or None outside Slurm."""
+        at_terminal = sys.stdin is not None and sys.stdin.isatty()
+        allocation = find_allocation(os.environ, at_terminal=at_terminal)
         checkpointing = self._settings.checkpoint
         if allocation is None or checkpointing.resume not in ("auto", "never"):
             return None
+
         has_rendezvous = self._flags.rendezvous is not None
         if self._flags.job and self._settings.job.nnodes.most > 1 and not has_rendezvous:
             self.resumes = allocation.requeues > 0
             return self._flags.job  # The nodes find each other on their broker by this name.
+
         # The tasks of one `srun` are independent commands, unless they meet at a rendezvous.
         task = None if has_rendezvous else allocation.task
         salt = json.dumps([allocation.cluster, allocation.job_id, task]).encode()
@@ -172,6 +176,7 @@ class JobNamer:
                 "after a requeue"
             )
             return None
+
         self.resumes = claim.resumes
         self._has_claim = True
         suffix = digest if claim.job == 1 else f"{digest}-{claim.job}"
@@ -184,11 +189,12 @@ class JobNamer:
             for name, value, _, _ in settings.items()
             if settings.is_from_flag(name)
         }
+        endpoint = None if self._flags.rendezvous is None else str(self._flags.rendezvous)
         return Invocation(
             requeues=allocation.requeues,
             step=allocation.step,
             host=socket.gethostname(),
-            endpoint=None if self._flags.rendezvous is None else str(self._flags.rendezvous),
+            endpoint=endpoint,
             launcher=ProcessId.of(os.getpid()),
             variables=fingerprint({**os.environ, **flags}),
         )
@@ -201,31 +207,29 @@ class JobNamer:
         claims: list[Claim] = []
         while True:
             path = directory / f"{len(claims) + 1}.json"
-            with contextlib.suppress(FileNotFoundError):
-                claims.append(msgspec.json.decode(path.read_bytes(), type=Claim))
-                if claims[-1].invocation == invocation:
-                    self._stored_claim = path, claims[-1]
-                    warning = describe_uncertainty(claims[-1], claims[:-1])
-                    if warning is not None and self._settings.checkpoint.resume == "auto":
-                        output.warn(warning)
-                    return claims[-1]
-                continue
-            local = [
-                one.invocation.launcher for one in claims if one.invocation.host == invocation.host
-            ]
-            claim = choose_claim(
-                invocation, claims, [launcher for launcher in local if launcher.alive]
-            )
-            if claim in claims:
+            claim = _read_claim(path)
+            if claim is None:
+                claim = choose_claim(
+                    invocation, claims, _running_launchers(claims, invocation.host)
+                )
+                if claim in claims:
+                    return claim
+                # The next iteration reads the file, which shows whose write has succeeded.
+                _write_claim(path, claim, overwrite=False)
+            elif claim.invocation != invocation:
+                claims.append(claim)
+            else:
+                self._stored_claim = path, claim
+                warning = describe_uncertainty(claim, claims)
+                if warning is not None and self._settings.checkpoint.resume == "auto":
+                    output.warn(warning)
                 return claim
-            _write_claim(path, claim, overwrite=False)
 
     def _describe_unfinished_run(self, own_name: str) -> str | None:
-        """Return a notice about the latest other job of this command that has stopped and can be resumed."""
+        """Return a notice about the latest other job of this command that can be resumed."""
         markers = (self._home.root / "jobs").glob(f"*/{self._marker}")
-        for job in sorted(
-            (JobDirectory(marker.parent) for marker in markers), key=lambda job: -job.used
-        ):
+        jobs = [JobDirectory(marker.parent) for marker in markers]
+        for job in sorted(jobs, key=lambda job: job.used, reverse=True):
             if job.name == own_name or job.claimed():
                 continue
             for listed in list_checkpoints(job.checkpoint_dir(), job.name, timeout=0.0):
@@ -250,10 +254,22 @@ def _encode_command(settings: Settings, script: Script) -> bytes:
         settings.mode,
         settings.job.seed,
         settings.job.slots,
+        settings.checkpoint.init_from,
+        settings.checkpoint.checkpoint_dir,
     ]
-    return json.dumps(
-        [*command, settings.checkpoint.init_from, settings.checkpoint.checkpoint_dir]
-    ).encode()
+    return json.dumps(command).encode()
+
+
+def _running_launchers(claims: list[Claim], host: str) -> list[ProcessId]:
+    launchers = [claim.invocation.launcher for claim in claims if claim.invocation.host == host]
+    return [launcher for launcher in launchers if launcher.alive]
+
+
+def _read_claim(path: StoragePath) -> Claim | None:
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=Claim)
+    except FileNotFoundError:
+        return None
 
 
 def _write_claim(path: StoragePath, claim: Claim, *, overwrite: bool) -> None:

@@ -18,16 +18,14 @@ import contextlib
 import dataclasses
 import functools
 import os
-import shutil
 import signal
 import time
-import uuid
 from typing import Any
 
 import msgspec
 import psutil
 
-from reknit._utils import output, state_files
+from reknit._utils import state_files
 from reknit._utils.background_tasks import Tasks
 from reknit._utils.errors import (
     MISSING_NODES_EXIT_CODE,
@@ -39,13 +37,11 @@ from reknit._utils.errors import (
 )
 from reknit._utils.output import Color, Screen
 from reknit.bus.bus import Bus, Received
-from reknit.config import socket_directory, torchrun_flags
-from reknit.config.home import Home, JobDirectory, NodeRun, ProcessId
-from reknit.config.modes import restrict_to_mode
-from reknit.config.settings import Settings, usable_cores
+from reknit.config.home import JobDirectory, NodeRun, ProcessId
+from reknit.config.settings import usable_cores
 from reknit.deploy import process_supervisor, reduction_servers, rendezvous
 from reknit.deploy.control_plane import ControlPlane
-from reknit.deploy.job_reader import ACTIVE_RUN, responding_nodes, run_service
+from reknit.deploy.job_reader import ACTIVE_RUN, run_service
 from reknit.deploy.local_addresses import route_to
 from reknit.events import (
     AnyHeartbeat,
@@ -65,23 +61,11 @@ from reknit.job.run.storage_wait import STORAGE_TIMEOUT, StorageWait
 from reknit.job.run.terms import SUPERSEDED, LeaseState, registration
 from reknit.telemetry import environment
 
-from . import accelerate_config
 from .command_line import repeat_command
-from .host_list_reporter import HostReader
-from .job_name import JobNamer
-from .observer import Observer
-from .outcome import (
-    RunSummary,
-    final_summary,
-    goodput_line,
-    local_outcome,
-    loss_spike_advice,
-    next_steps,
-    nodes_that_may_continue,
-    numerical_fault_advice,
-    summarize_outcome,
-    verify_ledger,
-)
+from .departure import FINISH_EVENT_TIMEOUT, Departure, StopCauses
+from .host_list_reporter import HostListReporter
+from .observer import RunObserver
+from .outcome import verify_ledger
 from .preemption import PreemptionWatcher
 from .preflight import check_transport, oversubscription_warning
 from .run_spec import (
@@ -89,16 +73,20 @@ from .run_spec import (
     ControlPlaneLocation,
     LaunchSpec,
     agent_program,
-    build_launch_spec,
     count_node_workers,
-    key_for,
-    locate_control_plane,
     new_run_id,
-    take_secret,
 )
-from .submission import Entry, Submission
-from .term_lease import TermLease, broker_key, read_own_record
-from .user_script import find
+from .submission import JoinedRun, Submission
+from .summary import (
+    RunSummary,
+    final_summary,
+    goodput_line,
+    loss_spike_advice,
+    next_steps,
+    numerical_fault_advice,
+    summarize_outcome,
+)
+from .term_lease import RunView, TermLease, broker_key, read_own_record
 
 LAUNCHER = "launcher"
 _POLL_INTERVAL = 0.25  # Seconds between status checks.
@@ -107,125 +95,67 @@ _QUIET_POLL_INTERVAL = 2.0
 _STORAGE_CHECK_INTERVAL = 5.0
 # Seconds for which the status checks stay frequent, to show the dashboard's URL promptly.
 _STARTUP_SECONDS = 10.0
-_FINISH_EVENT_TIMEOUT = 5.0  # Seconds to wait for `job.finished` after the agent has exited.
-_LINGER = 10.0  # Seconds that the broker stays up after the job, for other nodes to exit.
-_MARGIN = 10.0  # Seconds that the agent may take to exit, beyond its grace period.
+_AGENT_EXIT_MARGIN = 10.0  # Seconds that the agent may take to exit, beyond its grace period.
+_SERVICE_GRACE = 5.0  # Seconds that the remaining processes may take to exit after the agent.
 _SUMMARY_AREAS = ("job", "node", "worker", "world", "checkpoint")
 """The event categories needed for the summary of a run. They exclude the per-step events."""
 
 
-def run_node(settings: Settings, script: str, args: tuple[str, ...]) -> int:
-    """Execute `reknit run`: validate the command, run this node's part of the job, and return the exit code."""
-    settings, warnings = restrict_to_mode(settings)
-    for warning in warnings:
-        output.warn(warning)
-    settings = accelerate_config.apply(settings)
-    flags = torchrun_flags.interpret(settings, unique_id=str(uuid.uuid4()))
-    for note in flags.notes:
-        output.note(note)
-    found = find(script, args, module=flags.module, no_python=flags.ranks.no_python)
-    socket_directory.check()
-    home = Home.at(settings.control.home)
-    secret = take_secret(settings)
-    launch = None
-    with contextlib.ExitStack() as stack:
-        namer = JobNamer(settings, flags, found, home, stack)
-        meeting = None
-        if flags.rendezvous is not None:
-            meeting = rendezvous.locate(
-                flags.rendezvous,
-                job_id=flags.job,
-                choose_name=lambda: (namer.choose(), namer.resumes),
-                secret=secret,
-                home=home,
-                host=settings.node.host,
-            )
-            namer.resumes |= meeting.resumes
-        directory = home.job(meeting.job if meeting else namer.choose())
-        unknown = not directory.path.exists() or directory == namer.created_directory
-        at = locate_control_plane(settings, home, directory, meeting)
-        key = key_for(home, at, directory.name)
-        if key is not None:
-            # Make checkpoints, cached data and logs private. Child processes inherit this.
-            os.umask(0o077)
-        directory.make()
-        screen = Screen()
-        try:
-            order = build_launch_spec(
-                settings, flags, found, directory, secret=secret, key=key, meeting=meeting
-            )
-            launch = Launch(namer.apply_to(order), directory, at, screen)
-            namer.record_start(directory)
-            code = asyncio.run(launch.run())
-            namer.record_exit(directory, code)
-            return code
-        finally:
-            screen.close()
-            # If no run started, `reknit status` must not find a job. Another node may share the
-            # directory, though.
-            if unknown and not (launch and launch.has_joined_run) and not directory.controlled:
-                shutil.rmtree(directory.path, ignore_errors=True)
-
-
-class Launch:
+class Launcher:
     """The lifecycle of one `reknit run` command."""
 
     def __init__(
         self,
-        order: LaunchSpec,
+        launch: LaunchSpec,
         directory: JobDirectory,
-        plane_at: ControlPlaneLocation,
+        location: ControlPlaneLocation,
         screen: Screen,
     ) -> None:
-        self._order = order
+        self._launch = launch
         self._directory = directory
-        self._at = plane_at
+        self._location = location
         self._screen = screen
-        self._node = order.node
-        self._spec = order.spec
+        self._node = launch.node
+        self._spec = launch.spec
         self._supervisor = process_supervisor.ProcessSupervisor(
             self._on_process_change, self._on_agent_output
         )
         self._plane = ControlPlane(
-            plane_at.directory,
+            location.directory,
             directory,
             self._supervisor,
             self._notify,
-            restart_mode_only=order.spec.mode != "ring",
+            restart_mode_only=launch.spec.mode != "ring",
         )
-        hosts = order.hosts
-        self._hosts = HostReader(hosts, notify=self._notify) if hosts is not None else None
+        self._host_reporter: HostListReporter | None = None
+        if launch.hosts is not None:
+            self._host_reporter = HostListReporter(launch.hosts, notify=self._notify)
         self._bus: Bus | None = None
-        self._observer = Observer(order.job, screen, self._plane, order.here.grace)
+        self._observer = RunObserver(launch.job, screen, self._plane, launch.node_settings.grace)
         self._submitted = False
         self._lease: TermLease | None = None
         # Set when the current event log has opened any run of the job.
         self._log_has_run = asyncio.Event()
-        self._notices = PreemptionWatcher(
-            order.here.preempt_file, order.here.preempt_url, self._notify
+        self._preemption = PreemptionWatcher(
+            launch.node_settings.preempt_file, launch.node_settings.preempt_url, self._notify
         )
-        self._notice = ""  # The preemption notice, if one was received.
-        self._notice_came_first = False  # Whether the notice arrived before any stop signal.
-        self._signals: list[int] = []
-        # Set by the first stop signal, preemption notice or fatal error.
-        self._stop_requested = asyncio.Event()
-        self._work: asyncio.Task[str] | None = None
+        self._stop = StopCauses()
+        self._main_task: asyncio.Task[str] | None = None
         self._background = Tasks()
         self._claims = contextlib.ExitStack()
-        self._fatal = ""
-        self._rejection_code = 0
-        """The agent's exit code if the job or the broker rejected it permanently; otherwise 0."""
+        # The agent's exit code if the job or the broker has rejected it permanently.
+        self._rejection_code: int | None = None
         self._agent_code = 0
         self._has_lost_broker = False  # Whether this node gave up waiting for the broker.
-        self._ended = ""
-        self._unreached = process_supervisor.BrokerFailureCounter()
+        self._ended = ""  # The outcome as `reknit status --all` shows it.
+        self._broker_failures = process_supervisor.BrokerFailureCounter()
         self._started = time.monotonic()
-        self._since = time.time()
+        self._started_unix_time = time.time()
 
     async def run(self) -> int:
-        """Submit or join the job, supervise this node's processes until they exit, and return the exit code."""
+        """Take part in the job until this node's processes exit, and return the exit code."""
         handled = {
-            *self._order.ranks.stop_signals,
+            *self._launch.ranks.stop_signals,
             *process_supervisor.USER_SIGNALS,
             signal.SIGHUP,
             signal.SIGQUIT,
@@ -236,132 +166,139 @@ class Launch:
         process_supervisor.become_supervisor(self._on_signal)
         for number in handled:
             asyncio.get_running_loop().add_signal_handler(number, self._on_signal, number)
-        self._work = asyncio.create_task(self._take_part())
+
+        self._main_task = asyncio.create_task(self._participate())
         try:
-            outcome = await self._work
+            outcome = await self._main_task
         except asyncio.CancelledError:
             outcome = "stopped"
         finally:
             await self._shut_down()
-        return self._code(outcome)
+        return self._exit_code(outcome)
 
     @property
     def has_joined_run(self) -> bool:
         """Whether this launcher has submitted or joined a run."""
         return self._submitted
 
-    async def _take_part(self) -> str:
-        self._notices.check()
-        if self._hosts is not None:
-            await self._hosts.check()
-        await check_transport(self._order.spec.transport, self._node)
-        bus = self._bus = await self._connect()
-        if self._at.endpoint is not None:
+    async def _participate(self) -> str:
+        self._preemption.check()
+        if self._host_reporter is not None:
+            await self._host_reporter.check()
+        await check_transport(self._launch.spec.transport, self._node)
+
+        bus = await self._connect()
+        self._bus = bus
+        if self._location.endpoint is not None:
             await self._plane.require_membership_service(bus, self._spec.join_timeout or None)
         # The other services would compete with its startup.
         await self._plane.serve(("membership",))
         self._background.start(self._plane.watch(bus, self._record_processes))
+
         while True:
             entry = await self._enter(bus)
-            if entry.late is not None:
-                await self._report_finished_run(bus, entry.late)
-                return entry.late.outcome
-            if await self._take_part_in(bus, entry):
+            if entry.finished is not None:
+                await self._report_finished_run(bus, entry.finished)
+                return entry.finished.outcome
+            if await self._join_run(bus, entry):
                 break
-            spec = msgspec.structs.replace(self._order.spec, run=new_run_id())
-            self._order = dataclasses.replace(self._order, spec=spec)
-        outcome, reason = await self._determine_outcome(bus)
-        assert self._lease is not None
-        if outcome == "completed":
-            await self._lease.record_completion()
-        await self._observer.find_unannounced_checkpoint()
-        interrupted = (
-            outcome == "failed" and bool(self._fatal) and self._observer.status.finished is None
-        )
-        self._ended = summarize_outcome(
-            self._observer.status, "stopped" if interrupted else outcome
-        )
-        await self._close(bus, outcome, reason)
-        return outcome
+            spec = msgspec.structs.replace(self._launch.spec, run=new_run_id())
+            self._launch = dataclasses.replace(self._launch, spec=spec)
+        return await self._conclude(bus)
 
     @property
     def _broker_key(self) -> str:
-        meeting = self._at.meeting
-        return broker_key(
-            self._plane.endpoint.url if meeting is None else f"nats://{meeting.rendezvous}"
-        )
+        meeting = self._location.meeting
+        if meeting is None:
+            return broker_key(self._plane.endpoint.url)
+        return broker_key(f"nats://{meeting.rendezvous}")
 
-    async def _enter(self, bus: Bus) -> Entry:
+    @property
+    def _is_leaving(self) -> bool:
+        return self._stop.requested.is_set() or self._observer.over.is_set()
+
+    def _is_connected_to_run(self, bus: Bus) -> bool:
+        """Return whether the bus is connected to the event log that has opened this node's run."""
+        return bus.connected and bus.event_log_id == self._observer.event_log
+
+    async def _enter(self, bus: Bus) -> JoinedRun:
         """Wait until the membership service has opened a run for this node."""
         submission = Submission(
             bus,
-            self._order,
+            self._launch,
             self._directory,
             self._claims,
             self._screen,
             broker=self._broker_key,
-            hosts_broker=self._plane.ours,
+            hosts_broker=self._plane.hosts_broker,
         )
         async with Tasks() as tasks:
             entering = tasks.start(submission.enter())
-            await asyncio.wait(
-                {entering, tasks.start(self._stop_requested.wait())}, return_when="FIRST_COMPLETED"
-            )
-            if self._fatal:
-                raise RunFailed(self._fatal)
-        entry: Entry = entering.result()  # After a stop signal, this raises `CancelledError`.
+            stopping = tasks.start(self._stop.requested.wait())
+            await asyncio.wait({entering, stopping}, return_when=asyncio.FIRST_COMPLETED)
+            if self._stop.fatal:
+                raise RunFailed(self._stop.fatal)
+        entry: JoinedRun = entering.result()  # After a stop signal, this raises `CancelledError`.
         self._spec = entry.spec
         self._node = entry.node
         self._observer.take_part_in(entry.spec, entry.node, entry.event_log)
         return entry
 
-    async def _take_part_in(self, bus: Bus, entry: Entry) -> bool:
+    async def _join_run(self, bus: Bus, entry: JoinedRun) -> bool:
         """Run this node's agent.
 
         Return False if the run never started, because another one had precedence.
         """
         # A joining node uses the run's transport.
-        if self._spec.transport != self._order.spec.transport:
+        if self._spec.transport != self._launch.spec.transport:
             await check_transport(self._spec.transport, self._node)
         is_first_run = not self._submitted
         self._submitted = True
         self._record_processes()
-        await bus.serve(run_service(self._order.job), self._node, self._reply_with_run)
-        await bus.serve(run_service(self._order.job), ACTIVE_RUN, self._reply_with_run)
-        lease = self._lease = TermLease(
-            self._order,
+        await bus.serve(run_service(self._launch.job), self._node, self._reply_with_run)
+        await bus.serve(run_service(self._launch.job), ACTIVE_RUN, self._reply_with_run)
+
+        lease = TermLease(
+            self._launch,
             self._node,
             self._broker_key,
-            observe=lambda: (self._observer.spec, self._observer.event_log, self._lease_state(bus)),
+            observe=lambda: RunView(
+                self._observer.spec, self._observer.event_log, self._lease_state(bus)
+            ),
             on_superseded=lambda: self._request_end(bus),
             notify=self._notify,
         )
+        self._lease = lease
         register = functools.partial(self._on_new_log, bus)
         bus.on_new_log.append(register)
         bus.on_disconnect.append(lease.renew_now)
         if bus.event_log_id != entry.event_log:
             register()
+
         # The launcher that runs the broker must know whether the workers of other nodes are still
         # leaving.
-        areas = None if self._plane.ours else subscriptions.for_launcher(self._spec.mode)
+        areas = None if self._plane.hosts_broker else subscriptions.for_launcher(self._spec.mode)
         subscription = await bus.follow(
-            self._on_event, job=self._order.job, areas=areas, abridged=True
+            self._on_event, job=self._launch.job, areas=areas, abridged=True
         )
         self._observer.is_abridged = subscription.is_abridged
         self._observer.live = True
+
         await lease.wait_for_claim()
         if is_first_run:
             await self._start_helpers(bus)
         has_lost_claim = lease.is_superseded
         if has_lost_claim:
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._observer.over.wait(), _FINISH_EVENT_TIMEOUT)
+                await asyncio.wait_for(self._observer.over.wait(), FINISH_EVENT_TIMEOUT)
         else:
             await self._run_agent(bus)
         bus.on_new_log.remove(register)
+
         finished = self._observer.status.finished
         is_withdrawn = finished is not None and finished.withdrawn
-        if self._stop_requested.is_set() or not (has_lost_claim or is_withdrawn):
+        was_displaced = has_lost_claim or is_withdrawn
+        if self._stop.requested.is_set() or not was_displaced:
             return True
         await subscription.stop()
         await lease.release()
@@ -369,18 +306,18 @@ class Launch:
 
     async def _start_helpers(self, bus: Bus) -> None:
         """Start the processes and tasks that accompany the agent."""
-        workers = count_node_workers(self._spec, self._order.spec.nproc_per_node)
-        if warning := oversubscription_warning(
-            workers, usable_cores(), psutil.virtual_memory().available
-        ):
-            self._notify(warning, True)
+        workers = count_node_workers(self._spec, self._launch.spec.nproc_per_node)
+        available_memory = psutil.virtual_memory().available
+        if warning := oversubscription_warning(workers, usable_cores(), available_memory):
+            self._notify(warning, warning=True)
         if warning := environment.configuration_warning(os.environ):
-            self._notify(warning, True)
+            self._notify(warning, warning=True)
+
         await self._observer.subscribe_heartbeats(bus)
         await self._plane.serve()
         await self._start_reduction_servers()
-        if self._hosts is not None:
-            self._background.start(self._hosts.run(bus, self._observer, self._address))
+        if self._host_reporter is not None:
+            self._background.start(self._host_reporter.run(bus, self._observer, self._address))
         self._background.start(self._handle_preemption())
         self._background.start(self._end_run_without_storage(bus))
 
@@ -390,11 +327,10 @@ class Launch:
         if isinstance(event, JobSubmitted):
             self._log_has_run.set()
         if isinstance(event, RunRefused) and event.run == self._spec.run:
-            self._fatal = event.reason
-            self._stop_requested.set()
-        if self._observer.live and isinstance(
-            event, JobSubmitted | JobFinished | JobStopRequested | CheckpointFailed
-        ):
+            self._stop.fail(event.reason)
+
+        lease_events = (JobSubmitted, JobFinished, JobStopRequested, CheckpointFailed)
+        if self._observer.live and isinstance(event, lease_events):
             self._renew_lease()
 
     def _renew_lease(self) -> None:
@@ -402,17 +338,11 @@ class Launch:
             self._lease.renew_now()
 
     def _lease_state(self, bus: Bus) -> LeaseState:
-        if (
-            self._stop_requested.is_set()
-            or self._observer.over.is_set()
-            or self._observer.status.stopping
-        ):
+        if self._is_leaving or self._observer.status.stopping:
             return "stopping"
-        return (
-            "running"
-            if bus.connected and bus.event_log_id == self._observer.event_log
-            else "disconnected"
-        )
+        if self._is_connected_to_run(bus):
+            return "running"
+        return "disconnected"
 
     def _on_new_log(self, bus: Bus) -> None:
         bus.discard_unsent()
@@ -425,132 +355,127 @@ class Launch:
         A node that is leaving gives way to a resubmission.
         """
         spec = memory.spec
-        decision = registration(await read_own_record(spec, self._order.job), spec)
+        decision = registration(await read_own_record(spec, self._launch.job), spec)
         if decision == "defer" and not self._log_has_run.is_set():
             self._notify(
-                f"waiting for a node with a more recent state of run {spec.run} to reconnect", False
+                f"waiting for a node with a more recent state of run {spec.run} to reconnect"
             )
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._log_has_run.wait(), spec.join_timeout or JOIN_TIMEOUT)
-        is_leaving = self._stop_requested.is_set() or self._observer.over.is_set()
+
         is_obsolete = bus.event_log_id != event_log or self._spec.run != spec.run
-        if is_leaving or is_obsolete:
+        if self._is_leaving or is_obsolete:
             return
         if decision != "completed":
-            bus.post(self._order.job, memory)
+            bus.post(self._launch.job, memory)
         elif self._observer.event_log != event_log:  # Otherwise, the new log reports the end.
-            self._fatal = (
+            self._stop.fail(
                 f"the other nodes completed run {spec.run} while this node was disconnected"
             )
-            self._stop_requested.set()
 
     def _request_end(self, bus: Bus) -> None:
-        """Request the end of a run whose term is over, from the event log that controlled it in that term."""
-        if (
-            bus.connected
-            and bus.event_log_id == self._observer.event_log
-            and not self._observer.over.is_set()
-        ):
+        """Request the end of a superseded run, from the event log that controlled its term."""
+        if self._is_connected_to_run(bus) and not self._observer.over.is_set():
             request = RunEndRequested(
                 run=self._spec.run, outcome="failed", reason=SUPERSEDED, superseded=True
             )
-            bus.post(self._order.job, request, id=f"superseded/{request.run}")
+            bus.post(self._launch.job, request, id=f"superseded/{request.run}")
 
     async def _connect(self) -> Bus:
         """Start or find the broker, and connect to it."""
-        meeting = self._at.meeting
+        meeting = self._location.meeting
         source = f"{LAUNCHER}/{self._node}"
         if meeting is not None:
             bus = await rendezvous.connect(meeting, self._plane, source)
         else:
-            if self._at.endpoint is not None:
-                self._plane.use(self._at.endpoint)
+            if self._location.endpoint is not None:
+                self._plane.use(self._location.endpoint)
             else:
-                await self._plane.start_or_join("run", host=self._at.host, port=self._at.port)
+                await self._plane.start_or_join(
+                    "run", host=self._location.host, port=self._location.port
+                )
             bus = await Bus.connect(
-                self._plane.endpoint.acting_as("", self._order.job), source=source, timeout=5.0
+                self._plane.endpoint.acting_as("", self._launch.job), source=source, timeout=5.0
             )
-        if not self._plane.ours:
+        if not self._plane.hosts_broker:
             self._directory.save_endpoint(self._plane.endpoint)
         return bus
 
     async def _start_reduction_servers(self) -> None:
-        for number in range(self._order.here.reduction_servers):
+        for number in range(self._launch.node_settings.reduction_servers):
             program = reduction_servers.server_program(
                 f"{self._node}-rs{number}",
                 self._directory,
-                self._order.here,
+                self._launch.node_settings,
                 endpoint=self._plane.endpoint,
                 host=self._address,
-                secret=self._order.secret,
+                secret=self._launch.secret,
             )
             await self._supervisor.start(program, reduction_servers.has_drained)
 
     async def _report_finished_run(self, bus: Bus, end: JobFinished) -> None:
         """Print the outcome of a run that finished before this node joined it."""
         await bus.read(
-            self._observer.on_event, job=self._order.job, areas=_SUMMARY_AREAS, abridged=True
+            self._observer.on_event, job=self._launch.job, areas=_SUMMARY_AREAS, abridged=True
         )
-        how = "completed" if end.outcome == "completed" else "finished"
-        message = (
-            f"run {end.run} of job {self._order.job} {how} before this node joined, so there is "
-            "nothing to do"
+        verb = "completed" if end.outcome == "completed" else "finished"
+        self._screen.note(
+            f"run {end.run} of job {self._launch.job} {verb} before this node joined, so "
+            "there is nothing to do; add --resume never to train again from step 0"
         )
-        self._screen.note(f"{message}; add --resume never to train again from step 0", "")
-        for text, color in final_summary(
-            RunSummary(end.outcome, end.reason, 0.0, self._observer.status, self._observer.failures)
-        ):
+        ending = RunSummary(
+            end.outcome, end.reason, 0.0, self._observer.status, self._observer.failures
+        )
+        for text, color in final_summary(ending):
             self._screen.note(text, color)
 
     async def _reply_with_run(self, _request: bytes) -> bytes:
-        abandons = bool(self._signals) and self._observer.status.mode != "ring"
-        return (
-            b""
-            if abandons or self._observer.status.finished is not None
-            else self._spec.run.encode()
-        )
+        is_abandoning = bool(self._stop.signals) and self._observer.status.mode != "ring"
+        if is_abandoning or self._observer.status.finished is not None:
+            return b""
+        return self._spec.run.encode()
 
     @property
     def _address(self) -> str:
         """The address at which other nodes can reach this node."""
-        if self._at.meeting is not None:
-            return self._at.meeting.address
-        return self._order.here.host or route_to(self._plane.endpoint.url)
-
-    # ------------------------------------------------------------------------------------------------------- agent
+        if self._location.meeting is not None:
+            return self._location.meeting.address
+        return self._launch.node_settings.host or route_to(self._plane.endpoint.url)
 
     async def _run_agent(self, bus: Bus) -> None:
-        """Start this node's agent, unless a stop was requested, and wait until it has exited for good."""
-        if self._signals:
+        """Start this node's agent, unless a stop was requested, and wait for its final exit."""
+        if self._stop.signals:
             return
         agent = agent_program(
-            self._order,
+            self._launch,
             self._spec,
             node=self._node,
             endpoint=self._plane.endpoint,
             host=self._address,
             directory=self._directory,
         )
-        await self._supervisor.start(agent, self._agent_is_done)
+        await self._supervisor.start(agent, self._is_final_agent_exit)
         self._record_processes()
-        await self._until_agent_ends(bus)
+        await self._supervise_agent(bus)
         if error := self._rejection():
             raise error  # The job belongs to other nodes, so do not publish its end.
 
-    async def _agent_is_done(self, code: int) -> bool:
-        """Return True if the agent's exit with `code` is final, or False if the agent should be restarted."""
-        if code == 0 or self._signals or self._fatal:
+    async def _is_final_agent_exit(self, code: int) -> bool:
+        """Return whether the agent's exit is final. Otherwise, the supervisor restarts it."""
+        if code == 0 or self._stop.signals or self._stop.fatal:
             return True
         if code in (UsageError.exit_code, Unauthorized.exit_code):
             self._rejection_code = code  # The node name is taken, or the credentials are wrong.
             return True
-        if not self._plane.ours and not self._observer.has_joined and self._unreached.ended(code):
+        is_joining_remote_job = not self._plane.hosts_broker and not self._observer.has_joined
+        if is_joining_remote_job and self._broker_failures.record_exit(code):
             return True
         # Only the agent knows whether a ring still trains without the broker.
         if code == MISSING_NODES_EXIT_CODE:
             if not self._observer.status.stopping:
                 self._give_up_on_broker(self._spec.join_timeout)
             return True
+
         deadline = time.monotonic() + 1.0
         while code > 0 and time.monotonic() < deadline:
             if self._observer.agent_left is not None or self._observer.status.finished is not None:
@@ -559,76 +484,88 @@ class Launch:
         return False
 
     def _rejection(self) -> ReknitError | None:
-        """Return the error that explains why this node could not join the job, or None if there was no such error."""
+        """Return the error that kept this node from joining the job, if any."""
         if self._rejection_code == Unauthorized.exit_code:
             return Unauthorized(
                 f"the broker {self._plane.endpoint.url} rejected the credentials of node "
                 f"{self._node!r}",
                 hint="check the user name and password, or the credentials file, passed to --nats",
             )
-        if self._rejection_code:
-            message = f"job {self._order.job!r} rejected the agent of node {self._node!r}"
+        if self._rejection_code is not None:
+            message = f"job {self._launch.job!r} rejected the agent of node {self._node!r}"
             return UsageError(message, hint="choose a different name for this node with --node")
-        if self._unreached.gone:
+        if self._broker_failures.is_broker_down:
             return ControlPlaneUnreachable(
                 f"the broker {self._plane.endpoint.url} became unreachable before this node "
-                f"joined job {self._order.job}",
+                f"joined job {self._launch.job}",
                 hint="the job has probably just finished; if not, run the command again",
             )
         return None
 
-    async def _until_agent_ends(self, bus: Bus) -> None:
-        end = asyncio.create_task(self._supervisor.wait(AGENT))
-        stopping = self._background.start(self._stop_requested.wait())
-        stop_requested_at = 0.0
+    async def _supervise_agent(self, bus: Bus) -> None:
+        agent_exit = asyncio.create_task(self._supervisor.wait(AGENT))
+        stopping = self._background.start(self._stop.requested.wait())
+        exit_timeout = 2 * self._launch.node_settings.grace + _AGENT_EXIT_MARGIN
+        kill_at: float | None = None
         connected_at = time.monotonic()
-        while not end.done():
-            is_starting = time.monotonic() - self._started < _STARTUP_SECONDS
-            if self._spec.mode == "ring" or is_starting or stopping.done() or not bus.connected:
-                # Wake up in phase with the heartbeats.
-                await asyncio.wait(
-                    {end}, timeout=_POLL_INTERVAL - time.monotonic() % _POLL_INTERVAL
-                )
-            else:
-                wakers: set[asyncio.Future[Any]] = {end, stopping}
-                await asyncio.wait(
-                    wakers, timeout=_QUIET_POLL_INTERVAL, return_when=asyncio.FIRST_COMPLETED
-                )
+        while not agent_exit.done():
+            await self._wait_for_next_check(bus, agent_exit, stopping)
             self._observer.show()
             await self._observer.subscribe_heartbeats(bus)
-            if self._signals and not stop_requested_at:
-                stop_requested_at = time.monotonic()
-                await self._leave(bus)
-            elif (
-                stop_requested_at
-                and time.monotonic() - stop_requested_at > 2 * self._order.here.grace + _MARGIN
-            ):
+
+            if kill_at is None:
+                if self._stop.signals:
+                    kill_at = time.monotonic() + exit_timeout
+                    await self._leave(bus)
+            elif time.monotonic() > kill_at:
                 self._notify(
-                    "the agent did not exit in time; killing all processes on this node", True
+                    "the agent did not exit in time; killing all processes on this node",
+                    warning=True,
                 )
                 self._supervisor.kill()
+
             if bus.connected:
                 connected_at = time.monotonic()
-            needs_embedded_broker = self._at.endpoint is None and self._spec.mode != "ring"
-            timeout = self._order.spec.join_timeout
-            is_superseded = self._lease is not None and self._lease.is_superseded
-            if (
-                needs_embedded_broker or is_superseded
-            ) and 0 < timeout < time.monotonic() - connected_at:
+            timeout = self._launch.spec.join_timeout
+            if self._needs_broker() and 0 < timeout < time.monotonic() - connected_at:
                 self._give_up_on_broker(timeout)
-            if self._fatal and not self._supervisor.stopping():
+
+            if self._stop.fatal and not self._supervisor.stopping():
                 self._supervisor.signal(AGENT, signal.SIGTERM)
-                stop_requested_at = stop_requested_at or time.monotonic()
+                if kill_at is None:
+                    kill_at = time.monotonic() + exit_timeout
+
+    async def _wait_for_next_check(
+        self, bus: Bus, agent_exit: asyncio.Future[Any], stopping: asyncio.Future[Any]
+    ) -> None:
+        has_started = time.monotonic() - self._started >= _STARTUP_SECONDS
+        is_steady = has_started and bus.connected and not stopping.done()
+        if is_steady and self._spec.mode != "ring":
+            await asyncio.wait(
+                {agent_exit, stopping},
+                timeout=_QUIET_POLL_INTERVAL,
+                return_when=asyncio.FIRST_COMPLETED,
+            )
+        else:
+            # Wake up in phase with the heartbeats.
+            timeout = _POLL_INTERVAL - time.monotonic() % _POLL_INTERVAL
+            await asyncio.wait({agent_exit}, timeout=timeout)
+
+    def _needs_broker(self) -> bool:
+        """Return whether this node must exit if the broker stays unreachable."""
+        if self._lease is not None and self._lease.is_superseded:
+            return True
+        is_embedded = self._location.endpoint is None
+        return is_embedded and self._spec.mode != "ring"
 
     def _give_up_on_broker(self, timeout: float) -> None:
-        address = (
-            self._plane.endpoint.url if self._at.meeting is None else self._at.meeting.rendezvous
-        )
-        self._fatal = f"the broker at {address} was unreachable for {timeout:g} s"
+        meeting = self._location.meeting
+        address = self._plane.endpoint.url if meeting is None else meeting.rendezvous
+        self._stop.fatal = f"the broker at {address} was unreachable for {timeout:g} s"
         self._has_lost_broker = True
 
     async def _end_run_without_storage(self, bus: Bus) -> None:
-        """Stop this node if its broker cannot store events for a long time, and the job cannot train without them."""
+        """Stop this node if training has stalled because its broker cannot store events."""
         wait = StorageWait(time.monotonic())
 
         def on_heartbeat(_job: str, heartbeat: AnyHeartbeat) -> None:
@@ -638,195 +575,100 @@ class Launch:
         while not wait.has_expired(time.monotonic()):
             async with contextlib.AsyncExitStack() as sampling:
                 if self._plane.storage_problem is not None and bus.connected:
-                    listener = await bus.subscribe_heartbeats(on_heartbeat, job=self._order.job)
+                    listener = await bus.subscribe_heartbeats(on_heartbeat, job=self._launch.job)
                     sampling.push_async_callback(listener.stop)
                 await asyncio.sleep(_STORAGE_CHECK_INTERVAL)
             if self._plane.storage_problem is None:
                 wait = StorageWait(time.monotonic())
-        self._fatal = (
+        self._stop.fail(
             f"{self._plane.storage_problem}, and the job has not trained for {STORAGE_TIMEOUT:g} s"
         )
-        self._stop_requested.set()
 
     async def _handle_preemption(self) -> None:
         """Wait for a preemption notice, and handle it like SIGTERM."""
-        notice = await self._notices.wait()
-        if not self._signals:
-            self._notice = notice
-            self._notice_came_first = True
-            self._signals.append(signal.SIGTERM)
-            self._stop_requested.set()
+        notice = await self._preemption.wait()
+        if not self._stop.signals:
+            self._stop.notice = notice
+            self._stop.is_preemption = True
+            self._stop.add_signal(signal.SIGTERM)
 
-    @property
-    def _stop_reason(self) -> str:
-        """The preemption notice or signal name that requested the stop; empty if there is none."""
-        return self._notice or (signal.Signals(self._signals[0]).name if self._signals else "")
+    def _departure(self, bus: Bus) -> Departure:
+        return Departure(
+            bus,
+            self._observer,
+            self._stop,
+            grace=self._launch.node_settings.grace,
+            hosts_broker=self._plane.hosts_broker,
+        )
 
     async def _leave(self, bus: Bus) -> None:
+        """Forward the first stop signal to the agent."""
         self._observer.is_leaving = True
         self._renew_lease()
         # An agent that is still starting has no ranks, and ignores some of the other signals.
-        self._supervisor.signal(
-            AGENT, self._signals[0] if self._observer.has_joined else signal.SIGTERM
-        )
-        self._notice = self._notice or await self._notices.poll()
-        if self._notice and self._observer.has_joined:  # Record the reason for the other nodes.
-            bus.post(self._order.job, DrainRequested(target=self._node, reason=self._notice))
-        others = sorted(await self._others(bus))
-        again = "" if self._notice_came_first else " again"
-        within = f"up to {self._order.here.grace:g} s; press Ctrl-C{again} to stop immediately"
-        if self._observer.status.mode != "ring":
-            rest = (
-                "; any nodes that remain restart their ranks when enough nodes are available"
-                if others
-                else ""
-            )
-            if others and self._plane.ours:
-                rest += " and the broker, which runs on this node, is reachable"
-            limit = (
-                f"they have {self._order.here.grace:g} s to save and exit; pressing Ctrl-C now "
-                "kills them"
-            )
-            self._notify(
-                f"{self._stop_reason}: stopping the ranks on this node ({limit}){rest}", False
-            )
-        elif len(others) >= self._spec.min_nodes:
-            if self._plane.ours:
-                self._notify(
-                    "this node runs the broker, so no other node can join until it is started "
-                    "again",
-                    True,
-                )
-            self._notify(
-                f"{self._stop_reason}: draining this node; training continues on "
-                f"{', '.join(others)} ({within})",
-                False,
-            )
-        else:
-            rest = (
-                f"; training pauses on {', '.join(others)} until more nodes join" if others else ""
-            )
-            self._notify(
-                f"{self._stop_reason}: saving a checkpoint and stopping{rest} ({within})", False
-            )
+        number = self._stop.signals[0] if self._observer.has_joined else signal.SIGTERM
+        self._supervisor.signal(AGENT, number)
 
-    async def _others(self, bus: Bus) -> set[str]:
-        # Only `worker.started` shows that a lost node has returned.
-        sees_returns = self._plane.ours or self._spec.mode == "ring"
-        known = (node for node in self._observer.status.nodes.values() if node.node != self._node)
-        nodes = [node.node for node in known if node.up or (node.lost and not sees_returns)]
-        return await responding_nodes(bus, self._order.job, nodes) if nodes else set()
+        if self._stop.notice is None:
+            self._stop.notice = await self._preemption.poll()
+        if self._stop.notice and self._observer.has_joined:
+            # Record the reason for the other nodes.
+            bus.post(self._launch.job, DrainRequested(target=self._node, reason=self._stop.notice))
+        await self._departure(bus).announce(self._notify)
 
-    # --------------------------------------------------------------------------------------------------------- end
-
-    async def _determine_outcome(self, bus: Bus) -> tuple[str, str]:
-        """Return the run's outcome and the reason for it."""
-        code = await self._supervisor.wait(AGENT) if self._supervisor.was_started(AGENT) else 0
-        others = await self._others(bus)
-        if self._supervisor.was_started(AGENT) and not self._fatal:
-            timeout = 0.3 if self._signals else 1.0 if others else _FINISH_EVENT_TIMEOUT
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._observer.over.wait(), timeout)
-        finished = self._observer.status.finished
+    async def _conclude(self, bus: Bus) -> str:
+        """Determine, record and print this node's outcome, and return it."""
+        departure = self._departure(bus)
+        has_run_agent = self._supervisor.was_started(AGENT)
+        code = await self._supervisor.wait(AGENT) if has_run_agent else 0
+        outcome, reason = await departure.determine_outcome(code, has_run_agent=has_run_agent)
         self._agent_code = code
-        if finished is not None:
-            if code == 1:
-                await self._wait_for_agent_left()
-            return finished.outcome, finished.reason
-        if code == MISSING_NODES_EXIT_CODE:  # The other nodes give up too, but may still be saving.
-            return "failed", self._fatal or self._observer.status.stopping
-        if others and self._fatal:
-            return "failed", f"{self._fatal}; the job may continue on {', '.join(sorted(others))}"
-        if others and code == 0 and await self._are_all_stopping(bus, others):
-            return (
-                "stopped",
-                self._stop_reason or self._observer.status.stopping or "all nodes have left",
-            )
-        if others:
-            return (
-                "drained" if code == 0 else "failed"
-            ), f"the job continues on {', '.join(sorted(others))}"
-        return self._outcome_of_last_node(code)
 
-    def _outcome_of_last_node(self, code: int) -> tuple[str, str]:
-        """Derive the outcome from this node's view of the run."""
-        end = local_outcome(
-            self._observer.status,
-            self._observer.failures,
-            node=self._node,
-            code=code,
-            stop_reason=self._stop_reason,
-            fatal=self._fatal,
-            agent_left=self._observer.agent_left,
-        )
-        if unresponsive := nodes_that_may_continue(self._observer.status, end, self._node):
-            reason = (
-                f"{end.reason}; the job may continue on {', '.join(unresponsive)}, which did not "
-                "respond"
-            )
-            return ("failed" if end.outcome == "failed" else "drained"), reason
-        return end.outcome, end.reason
+        assert self._lease is not None
+        if outcome == "completed":
+            await self._lease.record_completion()
+        await self._observer.find_unannounced_checkpoint()
+        status = self._observer.status
+        if outcome == "failed" and self._stop.fatal and status.finished is None:
+            self._ended = summarize_outcome(status, "stopped")  # The run is only interrupted.
+        else:
+            self._ended = summarize_outcome(status, outcome)
 
-    async def _are_all_stopping(self, bus: Bus, nodes: set[str]) -> bool:
-        """Return whether the given nodes, which have just responded, are leaving the job too."""
-        if self._observer.status.stopping:
-            return True
-        if self._observer.status.mode == "ring":
-            return bool(self._signals) and self._observer.all_leaving(nodes)
+        if self._plane.hosts_broker:
+            await departure.wait_for_peers(outcome)
+        await self._print_summary(bus, outcome, reason)
+        return outcome
 
-        async def stays(node: str) -> bool:
-            # The node has exited in the meantime.
-            with contextlib.suppress(ControlPlaneUnreachable):
-                return bool(await bus.request(run_service(self._order.job), node, timeout=1.0))
-            return False
-
-        return bool(self._signals) and not any(await asyncio.gather(*map(stays, nodes)))
-
-    async def _wait_for_agent_left(self) -> None:
-        """Wait for the agent's final event, which follows all failure reports of its workers."""
-        deadline = time.monotonic() + _FINISH_EVENT_TIMEOUT
-        while self._observer.agent_left is None and time.monotonic() < deadline:  # noqa: ASYNC110 - set by a bus callback
-            await asyncio.sleep(0.02)
-
-    async def _close(self, bus: Bus, outcome: str, reason: str) -> None:
-        if self._plane.ours:
-            await self._wait_for_other_nodes(bus, outcome)
-        readable = outcome != "drained" and bus.connected
-        proof = await verify_ledger(bus, self._order.job, self._notify) if readable else None
+    async def _print_summary(self, bus: Bus, outcome: str, reason: str) -> None:
+        proof = None
+        if outcome != "drained" and bus.connected:
+            proof = await verify_ledger(bus, self._launch.job, self._notify)
         await bus.flush(2.0)
         self._screen.status("")
-        seen = self._observer
-        seconds = time.monotonic() - self._started
-        ending = RunSummary(
-            outcome,
-            reason,
-            seconds,
-            seen.status,
-            seen.failures,
-            proof,
-            self._agent_code,
-            self._fatal,
-        )
-        summary = [*final_summary(ending), *next_steps(seen.status, outcome)]
-        summary += loss_spike_advice(seen.status, lambda flags: repeat_command(self._order, flags))
-        summary += numerical_fault_advice(
-            seen.status, lambda flags: repeat_command(self._order, flags)
-        )
-        goodput = goodput_line(await seen.complete_timeline(bus), seen.status)
-        # People and schedulers look for the cause of a failure at the end of the output.
-        for text, color in [*goodput, *summary] if outcome == "failed" else [*summary, *goodput]:
-            self._screen.note(text, color)
 
-    async def _wait_for_other_nodes(self, bus: Bus, outcome: str) -> None:
-        """Keep the local broker running while other nodes are still exiting."""
-        may_be_saving = outcome in {"drained", "stopped"}
-        deadline = time.monotonic() + (
-            max(self._order.here.grace, _LINGER) if may_be_saving else _LINGER
+        status = self._observer.status
+        ending = RunSummary(
+            outcome=outcome,
+            reason=reason,
+            seconds=time.monotonic() - self._started,
+            status=status,
+            failures=self._observer.failures,
+            proof=proof,
+            code=self._agent_code,
+            fatal=self._stop.fatal,
         )
-        while time.monotonic() < deadline and (others := await self._others(bus)):
-            if outcome == "drained" and not self._observer.all_leaving(others):
-                return  # The other nodes wait for a replacement of this node.
-            await asyncio.sleep(_POLL_INTERVAL)
+        command = functools.partial(repeat_command, self._launch)
+        summary = final_summary(ending)
+        summary += next_steps(status, outcome)
+        summary += loss_spike_advice(status, command)
+        summary += numerical_fault_advice(status, command)
+
+        timeline = await self._observer.complete_timeline(bus)
+        goodput = goodput_line(timeline, self._observer.status)
+        # People and schedulers look for the cause of a failure at the end of the output.
+        lines = goodput + summary if outcome == "failed" else summary + goodput
+        for text, color in lines:
+            self._screen.note(text, color)
 
     async def _shut_down(self) -> None:
         await self._background.stop()
@@ -834,69 +676,70 @@ class Launch:
         if bus is not None:
             with contextlib.suppress(ReknitError):
                 await bus.close()
-        await self._supervisor.stop(0.0 if len(self._signals) > 1 else 5.0)
+        grace = 0.0 if self._stop.is_forced else _SERVICE_GRACE
+        await self._supervisor.stop(grace)
         if self._lease is not None:
             await self._lease.release()
         self._plane.stop()
+
         state_files.writer.submit(self._claims.close)
         if self._submitted:
             state_files.writer.submit(lambda: self._write_run_file(None, ended=self._ended))
         state_files.writer.flush(state_files.FLUSH_TIMEOUT)
         for pid in process_supervisor.sweep():
-            self._notify(f"failed to kill process {pid}: it is blocked in the kernel", True)
+            self._notify(f"failed to kill process {pid}: it is blocked in the kernel", warning=True)
 
-    def _code(self, outcome: str) -> int:
+    def _exit_code(self, outcome: str) -> int:
         finished = self._observer.status.finished
         left = self._observer.agent_left
+        lacked_nodes = finished is not None and finished.missing_nodes
+        is_agent_done = left is not None and left.done
         end = NodeEnd(
             outcome,
             agent_code=self._agent_code,
-            stop_signal=self._signals[0] if self._signals else None,
-            has_timed_out=self._has_lost_broker
-            or (finished is not None and finished.missing_nodes),
-            is_dismissed=self._observer.was_removed or (left is not None and left.done),
+            stop_signal=self._stop.first_signal,
+            has_timed_out=self._has_lost_broker or lacked_nodes,
+            is_dismissed=self._observer.was_removed or is_agent_done,
         )
         return exit_code(end)
-
-    # ---------------------------------------------------------------------------------------------------- callbacks
 
     def _on_signal(self, number: int) -> None:
         if number == signal.SIGHUP and self._spec.mode == "ring":
             return
-        if number not in self._order.ranks.stop_signals:
+        if number not in self._launch.ranks.stop_signals:
             if self._observer.has_joined:
                 self._supervisor.signal(AGENT, number)
             return
-        if self._signals and number not in (signal.SIGINT, signal.SIGTERM):
+        if self._stop.signals and number not in (signal.SIGINT, signal.SIGTERM):
             # A closing terminal, for example, sends SIGHUP twice. That must not shorten the grace
             # period.
             return
-        if self._notice_came_first and number == signal.SIGTERM:
+        if self._stop.is_preemption and number == signal.SIGTERM:
             # The preemption notice announced this SIGTERM, so it must not shorten the grace period.
             return
-        self._signals.append(number)
-        self._stop_requested.set()
-        if len(self._signals) > 1:
-            self._notify("killing all processes on this node", True)
+
+        self._stop.add_signal(number)
+        if self._stop.is_forced:
+            self._notify("killing all processes on this node", warning=True)
             self._supervisor.kill()
-        if not self._submitted or len(self._signals) > 1:
-            assert self._work is not None
-            self._work.cancel()
+        if not self._submitted or self._stop.is_forced:
+            assert self._main_task is not None
+            self._main_task.cancel()
 
     def _on_process_change(self, notice: process_supervisor.Notice) -> None:
-        if notice.what in {"died", "given up"}:
-            self._notify(str(notice), True)
-        if notice.what == "given up" and notice.name in {AGENT, "membership"}:
-            self._fatal = str(notice)
-            self._stop_requested.set()
-        if notice.what == "started" and self._observer.live:
+        if notice.kind in {"died", "given up"}:
+            self._notify(str(notice), warning=True)
+        if notice.kind == "given up" and notice.name in {AGENT, "membership"}:
+            self._stop.fail(str(notice))
+        if notice.kind == "started" and self._observer.live:
             self._record_processes()
 
-    def _on_agent_output(self, _name: str, error: bool, output_lines: list[str]) -> None:
-        for text in output_lines:
-            (self._screen.err if error else self._screen.out)(text)
+    def _on_agent_output(self, _name: str, is_stderr: bool, lines: list[str]) -> None:
+        write = self._screen.err if is_stderr else self._screen.out
+        for line in lines:
+            write(line)
 
-    def _notify(self, text: str, warning: bool) -> None:
+    def _notify(self, text: str, *, warning: bool = False) -> None:
         color: Color = "yellow" if warning else ""
         self._screen.note(text, color)
 
@@ -904,14 +747,14 @@ class Launch:
         """Record this node's processes in the job's run.json."""
         if not self._submitted:
             return
-        marks = (*self._plane.marks, *self._supervisor.marks)
+        marks = (*self._plane.process_ids, *self._supervisor.process_ids)
         run = NodeRun(
             node=self._node,
             run=self._spec.run,
             launcher=ProcessId.of(os.getpid(), LAUNCHER),
             children=marks,
-            script=self._order.spec.script,
-            since=self._since,
+            script=self._launch.spec.script,
+            since=self._started_unix_time,
         )
         state_files.writer.submit(lambda: self._write_run_file(run, self._spec.checkpoint_dir))
 
@@ -926,5 +769,5 @@ class Launch:
             self._directory.note(run, self._node, checkpoint_dir, ended=ended)
         except (UsageError, OSError) as error:
             self._notify(
-                f"{error}; `reknit status` may show outdated processes for this node", True
+                f"{error}; `reknit status` may show outdated processes for this node", warning=True
             )

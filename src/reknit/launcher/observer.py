@@ -7,7 +7,7 @@ import dataclasses
 import time
 
 from reknit._utils.errors import ReknitError
-from reknit._utils.output import Screen
+from reknit._utils.output import Color, Screen
 from reknit.bus.bus import Bus, Received
 from reknit.bus.connection import Listener
 from reknit.checkpoint.deadline import in_thread, list_within
@@ -62,8 +62,8 @@ _TIMELINE_TIMEOUT = 3.0  # Seconds for which the summary of a run waits for the 
 _SMALL_JOB = 64  # In jobs with up to this many workers, each launcher subscribes to all heartbeats.
 
 
-class Observer:
-    """Maintains a job's status from events and heartbeats, and decides what `reknit run` displays."""
+class RunObserver:
+    """Maintains a job's status from events and heartbeats, and displays it for `reknit run`."""
 
     def __init__(self, job: str, screen: Screen, plane: ControlPlane, grace: float) -> None:
         self.status = Status(job)
@@ -83,6 +83,7 @@ class Observer:
         # The incarnation of the latest event log that has opened this node's run.
         self.event_log = ""
         self.node = ""
+
         self._has_next_run = False
         self._screen = screen
         self._plane = plane
@@ -90,8 +91,8 @@ class Observer:
         # Whether the latest checkpoint took longer than the grace period.
         self._exceeds_grace = False
         self._heartbeats_of: set[str] = set()
-        self._moved = False  # Whether a step was committed after this launcher started.
-        self._dashboard = ""
+        self._has_seen_step = False  # Whether a step was committed after this launcher started.
+        self._dashboard: str | None = None
         self._next_dashboard_check = 0.0
         self._mode_shown = False
         self._has_started = False  # Whether this launcher has seen the workers start.
@@ -99,9 +100,9 @@ class Observer:
         self._logged_progress: tuple[object, ...] = ()
         self._logged_throughput = False
         self._next_sample_at = time.monotonic() + _RESTART_MODE_LOG_INTERVAL
-        self._sampled_line = ""
+        self._sampled_line: str | None = None
         self._sampling: Listener | None = None
-        self._awaited = WaitingNotices()
+        self._waiting_notices = WaitingNotices()
 
     @property
     def spec(self) -> JobSubmitted:
@@ -109,7 +110,7 @@ class Observer:
         return self.memory.spec
 
     def take_part_in(self, spec: JobSubmitted, node: str, event_log: str) -> None:
-        """Set the run that this node belongs to, and prepare to read the event log from its start."""
+        """Set this node's run, and prepare to read the event log from its start."""
         self.memory = RunRemembered(spec=spec)
         self.node = node
         self.agent_left = None
@@ -117,9 +118,9 @@ class Observer:
         self.live = False
         self.over.clear()
         self._has_next_run = False
-        self._begin_log(event_log)
+        self._reset_for_log(event_log)
 
-    def _begin_log(self, event_log: str) -> None:
+    def _reset_for_log(self, event_log: str) -> None:
         self.event_log = event_log
         self.is_abridged = False
         self.status = Status(self.status.job)
@@ -127,7 +128,7 @@ class Observer:
         self.timeline = Timeline()
 
     def on_event(self, received: Received) -> None:
-        """Update the job's status with an event, and print a message if the event is relevant to the user."""
+        """Apply an event to the job's status, and print it if it is relevant to the user."""
         event = received.event
         opens_own_run = isinstance(event, JobSubmitted) and event.run == self.spec.run
         if self.over.is_set() and isinstance(event, JobSubmitted):
@@ -137,10 +138,11 @@ class Observer:
         if received.event_log != self.event_log:
             if not opens_own_run:
                 return
-            self._begin_log(received.event_log)
+            self._reset_for_log(received.event_log)
             self._screen.note(
                 f"the broker has a new event log; run {self.spec.run} continues without its history"
             )
+
         before = self.status
         self.status = apply_event(self.status, event, time.monotonic(), received.time, received.seq)
         self.failures.observe(event)
@@ -155,32 +157,31 @@ class Observer:
             self._on_live_event(event, before)
 
     def _on_live_event(self, event: Event, before: Status) -> None:
-        if isinstance(event, CheckpointCommitted):
-            self._on_committed(event)
-        if isinstance(event, DrainRequested):
-            self._on_drain(event)
+        match event:
+            case CheckpointCommitted():
+                self._on_committed(event)
+            case DrainRequested():
+                self._on_drain(event)
+            case StepsCommitted():
+                self._has_seen_step = True
+            case AgentJoined(node=self.node):
+                self.has_joined = True
+            case AgentLeft(node=self.node) if not event.arrival:  # The agent itself published it.
+                self.agent_left = event
+
         self._show_mode()
-        self._moved = self._moved or isinstance(event, StepsCommitted)
-        if isinstance(event, AgentJoined) and event.node == self.node:
-            self.has_joined = True
-        # The agent published it.
-        if isinstance(event, AgentLeft) and event.node == self.node and not event.arrival:
-            self.agent_left = event
-        if (
-            isinstance(event, CheckpointFailed)
-            and self.status.saving.failures == before.saving.failures
-        ):
-            return  # Another writer already reported this failure, or it is not a real failure.
-        if self._is_routine(event, before) or (
-            isinstance(event, ReductionSelected) and event.run != self.spec.run
-        ):
-            return
-        awaiting = event.awaiting if isinstance(event, WorldChanged) else ""
-        awaited = self._awaited.should_print(awaiting, time.monotonic())
-        if isinstance(event, WorkerLeasing) and (
-            message := describe_resumed(before.leases, self.status.leases)
-        ):
-            self._screen.note(message, "yellow")
+        if not self._is_routine(event, before):
+            self._print_event(event, before)
+
+    def _print_event(self, event: Event, before: Status) -> None:
+        awaited = False
+        if isinstance(event, WorldChanged):
+            awaited = self._waiting_notices.should_print(event.awaiting, time.monotonic())
+        elif isinstance(event, WorkerLeasing):
+            message = describe_resumed(before.leases, self.status.leases)
+            if message:
+                self._screen.note(message, "yellow")
+
         line = line_of(event, slots=self.status.slots, awaited=awaited, committed=before.committed)
         if line is not None:
             self._screen.note(*line)
@@ -193,26 +194,31 @@ class Observer:
 
     def _on_drain(self, event: DrainRequested) -> None:
         # A worker's ID consists of its node's name and a number.
-        is_own_worker = (
-            event.target not in self.status.nodes and event.target.rpartition("-")[0] == self.node
-        )
+        node_of_worker, _, _ = event.target.rpartition("-")
+        is_own_worker = event.target not in self.status.nodes and node_of_worker == self.node
         if event.target == self.node or is_own_worker:
             self.was_removed = not (event.alert or event.replace)
 
     def _is_routine(self, event: Event, before: Status) -> bool:
-        """Return whether an event occurs in every healthy run or stop, and therefore does not need to be printed."""
-        if isinstance(event, CheckpointCommitted):
-            return not before.saving.failures
-        if isinstance(event, WorldChanged) and event.generation < self.spec.generation_base:
+        """Return whether an event is expected or redundant, and need not be printed."""
+        match event:
+            case CheckpointCommitted():
+                return not before.saving.failures
+            case CheckpointFailed():
+                # Another writer may have reported this failure, or it may not be a real failure.
+                return self.status.saving.failures == before.saving.failures
+            case ReductionSelected():
+                return event.run != self.spec.run
+            case WorldChanged():
+                return self._is_routine_membership_change(event)
+        return False
+
+    def _is_routine_membership_change(self, event: WorldChanged) -> bool:
+        if event.generation < self.spec.generation_base:
             return True
-        if (
-            isinstance(event, WorldChanged)
-            and event.mode == "restart"
-            and event.awaiting
-            and self.is_leaving
-        ):
+        if event.mode == "restart" and event.awaiting and self.is_leaving:
             return True
-        if not isinstance(event, WorldChanged) or self._has_started:
+        if self._has_started:
             return False
         self._has_started = event.status == "running"
         return self.spec.max_nodes == 1 and not event.removed and not event.restarts
@@ -230,9 +236,13 @@ class Observer:
         if self.spec.mode != "ring":
             await self._subscribe_while_line_is_due(bus)
             return
-        small = self.spec.max_nodes * self.spec.nproc_per_node <= _SMALL_JOB
-        own = {worker.worker for worker in self.status.workers.values() if worker.node == self.node}
-        for member in ({"*"} if small else own) - self._heartbeats_of:
+
+        if self.spec.max_nodes * self.spec.nproc_per_node <= _SMALL_JOB:
+            members = {"*"}
+        else:
+            workers = self.status.workers.values()
+            members = {worker.worker for worker in workers if worker.node == self.node}
+        for member in members - self._heartbeats_of:
             self._heartbeats_of.add(member)
             await bus.subscribe_heartbeats(self._on_heartbeat, job=self.status.job, member=member)
 
@@ -240,7 +250,7 @@ class Observer:
         self.status = apply_heartbeat(self.status, heartbeat, time.monotonic())
 
     async def _subscribe_while_line_is_due(self, bus: Bus) -> None:
-        """Receive this node's heartbeats only until the next progress line is printed, which saves wakeups."""
+        """Receive this node's heartbeats only while a progress line is due, to save wakeups."""
         is_due = time.monotonic() >= self._next_sample_at
         if is_due and self._sampling is None and bus.connected:
             self._sampling = await bus.subscribe_heartbeats(
@@ -251,8 +261,9 @@ class Observer:
             self._sampling = None
 
     def _log_sample(self, _job: str, heartbeat: AnyHeartbeat) -> None:
-        """Print a progress line in restart mode, unless this node runs no ranks or nothing has changed."""
-        if (now := time.monotonic()) < self._next_sample_at:
+        """Print a progress line in restart mode if this node's ranks have made progress."""
+        now = time.monotonic()
+        if now < self._next_sample_at:
             return
         self._next_sample_at = now + _RESTART_MODE_LOG_INTERVAL
         if not isinstance(heartbeat, NodeHeartbeat) or heartbeat.progress is None:
@@ -273,7 +284,7 @@ class Observer:
             self._screen.status("")
             return
         screen = self._screen
-        started = self._moved or is_in_progress(self.status)
+        started = self._has_seen_step or is_in_progress(self.status)
         if screen.live:
             screen.status(
                 progress_bar(self.status, screen.width, started=started, unicode=screen.unicode)
@@ -283,14 +294,19 @@ class Observer:
             self._log_progress(started=started)
 
     def _show_dashboard(self) -> None:
-        """Print the dashboard's address when it is known, and again if a restart of the monitor has changed it."""
-        if (now := time.monotonic()) < self._next_dashboard_check:
+        """Print the dashboard's address, and again if a restart of the monitor has changed it."""
+        now = time.monotonic()
+        if now < self._next_dashboard_check:
             return
-        dashboard, available = self._plane.dashboard_message()
-        if dashboard and dashboard != self._dashboard:
-            self._dashboard = dashboard
-            self._screen.note(dashboard, "" if available else "yellow")
-        self._next_dashboard_check = now + (_DASHBOARD_CHECK_INTERVAL if dashboard else 0.0)
+        message = self._plane.dashboard_message()
+        if message is None:
+            return
+
+        self._next_dashboard_check = now + _DASHBOARD_CHECK_INTERVAL
+        if message.text != self._dashboard:
+            self._dashboard = message.text
+            color: Color = "" if message.is_available else "yellow"
+            self._screen.note(message.text, color)
 
     def _log_progress(self, *, started: bool) -> None:
         """Print a progress line as soon as training has started, and then at intervals."""
@@ -298,20 +314,22 @@ class Observer:
         just_started = not self._logged_throughput and has_throughput(self.status)
         if now < self._next_line_at and not just_started:
             return
+
         awaiting = missing(self.status)
         progress = progress_key(self.status, started=started)
-        if (
-            self._awaited.should_print(awaiting, now)
-            if awaiting
-            else progress != self._logged_progress
-        ):
+        if awaiting:
+            should_print = self._waiting_notices.should_print(awaiting, now)
+        else:
+            should_print = progress != self._logged_progress
+        if should_print:
             self._logged_progress = progress
             self._next_line_at = now + _LOG_INTERVAL
-            self._logged_throughput = self._logged_throughput or just_started
+            if just_started:
+                self._logged_throughput = True
             self._screen.note(live_line(self.status, started=started))
 
     async def find_unannounced_checkpoint(self) -> None:
-        """Update the job's status with a checkpoint that was saved while the broker was down, if it is the latest.
+        """Update the job's status if its latest checkpoint was saved while the broker was down.
 
         Such checkpoints may be missing from the event log, so the checkpoint directory is listed.
         In restart mode, the same applies to the checkpoint from which the run has resumed.
@@ -328,11 +346,14 @@ class Observer:
                 "yellow",
             )
             return
+
         usable = candidates(
             listed, run=spec.run, resume=spec.resume and not is_ring, after=spec.resume_run
         )
-        if not usable or (latest := usable[0].manifest) is None:
+        latest = usable[0].manifest if usable else None
+        if latest is None:
             return
+
         saving = self.status.saving
         if latest.run != spec.run:
             self.status = dataclasses.replace(
@@ -346,10 +367,10 @@ class Observer:
             self.status = dataclasses.replace(self.status, saving=saving, committed=committed)
 
     async def complete_timeline(self, bus: Bus) -> Timeline | None:
-        """Return the timeline, or None if reading the omitted events would delay this node or load the network."""
+        """Return the timeline, or None if reading the omitted events would be too expensive."""
         if not self.is_abridged:
             return self.timeline
-        if not self._plane.ours and self.spec.max_nodes > 1:
+        if not self._plane.hosts_broker and self.spec.max_nodes > 1:
             return None
         try:
             timeline, status = await asyncio.wait_for(
@@ -360,8 +381,8 @@ class Observer:
         return timeline if status.run == self.status.run else None
 
     def all_leaving(self, nodes: set[str]) -> bool:
-        """Return whether the given nodes have workers, and all of those workers are leaving or have left the job."""
+        """Return whether the given nodes have workers, all of which are leaving or have left."""
         workers = [worker for worker in self.status.workers.values() if worker.node in nodes]
-        return bool(workers) and all(
-            worker.state in ("leaving", "finished", *GONE) for worker in workers
-        )
+        if not workers:
+            return False
+        return all(worker.state in ("leaving", "finished", *GONE) for worker in workers)

@@ -1,4 +1,4 @@
-"""Converts operating system errors, such as a full disk or a resource limit, into errors with a hint."""
+"""Adds hints to operating system errors, such as a full disk or a resource limit."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ _HINTS = {
 
 
 def explain_os_error(error: OSError | RuntimeError) -> UsageError | None:
-    """Return a `UsageError` with a hint if `error` is a resource limit or permission problem, or else None."""
+    """Return an error with a hint for a resource limit or a permission problem, or else None."""
     if isinstance(error, RuntimeError):
         if "start new thread" not in str(error):
             return None
         error = OSError(errno.EAGAIN, "cannot start a new thread")
-    hint = _HINTS.get(error.errno or 0)
-    if hint is None:
+    if error.errno not in _HINTS:
         return None
-    about = f"{error.filename}: " if error.filename else ""
-    return UsageError(f"operating system error: {about}{error.strerror}", hint=hint)
+
+    path = f"{error.filename}: " if error.filename else ""
+    return UsageError(f"operating system error: {path}{error.strerror}", hint=_HINTS[error.errno])

@@ -12,7 +12,7 @@ import asyncio
 import json
 import os
 import urllib.request
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
 from http.client import HTTPException
@@ -23,6 +23,7 @@ from urllib.parse import urljoin
 
 from reknit._utils.background_writer import BackgroundWriter
 from reknit._utils.errors import MALFORMED, UsageError
+from reknit.deploy.notify import Notify
 
 POLL_INTERVAL = 2.0
 """Seconds between polls. Google Cloud gives only 30 seconds of notice."""
@@ -48,6 +49,12 @@ _AZURE_ACTIONS = {
 
 Freeze is omitted, because it only pauses the machine for seconds.
 """
+_AWS_ACTIONS = {"stop": "will stop this instance", "hibernate": "will hibernate this instance"}
+_GOOGLE_NOTICES = {
+    "TRUE": "Google Cloud will preempt this instance",
+    "TERMINATE_ON_HOST_MAINTENANCE": "Google Cloud will stop this instance for maintenance",
+}
+_MAX_NOTICE_LENGTH = 200
 _NO_NOTICE = {"", "0", "false", "none", "null"}
 
 
@@ -61,23 +68,17 @@ class PreemptionWatcher:
             again.
     """
 
-    def __init__(self, file: str, url: str, notify: Callable[[str, bool], None]) -> None:
-        if url not in CLOUDS and not url.startswith(("http://", "https://")) and url:
-            clouds = ", ".join(CLOUDS)
-            raise UsageError(
-                f"invalid --preempt-url {url}",
-                hint=f"use an http:// or https:// URL, or one of {clouds}",
-            )
+    def __init__(self, file: str, url: str, notify: Notify) -> None:
+        self._urls = _urls_to_poll(url)
         self._file = Path(file).expanduser().absolute() if file else None
-        self._urls = CLOUDS.get(url, (url,) if url else ())
         self._notify = notify
         self._unreachable: set[str] = set()
-        self._machine = ""
+        self._machine: str | None = None  # Azure's name for this machine.
         self._reader = BackgroundWriter("preemption-file")
-        self._reading: asyncio.Future[str] | None = None
+        self._reading: asyncio.Future[str | None] | None = None
 
     def check(self) -> None:
-        """Raise `UsageError` if the preemption file already exists, because no run should start on such a machine."""
+        """Raise `UsageError` if the preemption file exists before the run has started."""
         if self._file is not None and self._file.exists():
             raise UsageError(
                 f"the preemption file {self._file} already exists",
@@ -89,86 +90,103 @@ class PreemptionWatcher:
 
         Waits forever if no file or URL is configured.
         """
-        while not (reason := await self.poll()):  # noqa: ASYNC110 - the sources can only be polled
+        while True:
+            if reason := await self.poll():
+                return reason
             await asyncio.sleep(POLL_INTERVAL)
-        return reason
 
-    async def poll(self) -> str:
-        """Check once for a preemption notice, and return its text, or an empty string if there is none."""
-        if self._file is not None and (reason := await self._poll_file(self._file)):
-            return reason
+    async def poll(self) -> str | None:
+        """Check once for a preemption notice, and return its text if there is one."""
+        if self._file is not None:
+            reason = await self._poll_file(self._file)
+            if reason:
+                return reason
         for url in self._urls:
             if reason := await asyncio.to_thread(self._poll_url, url):
                 return reason
-        return ""
+        return None
 
-    async def _poll_file(self, file: Path) -> str:
+    async def _poll_file(self, file: Path) -> str | None:
         """Check the preemption file.
 
         If its file system is slow, a later call returns the result.
         """
-        reading = self._reading or asyncio.wrap_future(self._reader.call(lambda: _notice_in(file)))
-        self._reading = reading
+        if self._reading is None:
+            self._reading = asyncio.wrap_future(self._reader.call(lambda: _notice_in(file)))
+        reading = self._reading
         await asyncio.wait({reading}, timeout=POLL_INTERVAL)
         if not reading.done():
-            return ""
+            return None
         self._reading = None
         return reading.result()
 
-    def _poll_url(self, url: str) -> str:
+    def _poll_url(self, url: str) -> str | None:
         try:
             if is_azure(url) and not self._machine:
-                self._machine = _get(urljoin(url, _AZURE_NAME))
-            reason = (
-                notice(url, response, self._machine) if (response := _get(url, _token(url))) else ""
-            )
+                self._machine = _request(urljoin(url, _AZURE_NAME))
+            response = _request(url, _token_header(url))
+            reason = notice(url, response, self._machine) if response else None
         except (OSError, HTTPException, *MALFORMED) as error:
             if url not in self._unreachable:
                 self._notify(
-                    f"failed to poll {url}, so preemption notices may be missed: {error}", True
+                    f"failed to poll {url}, so preemption notices may be missed: {error}",
+                    warning=True,
                 )
             self._unreachable.add(url)
-            return ""
+            return None
+
         if url in self._unreachable:
             self._unreachable.discard(url)
-            self._notify(
-                f"{url} is responding again, so preemption notices will be received", False
-            )
+            self._notify(f"{url} is responding again, so preemption notices will be received")
         return reason
 
 
-def _notice_in(file: Path) -> str:
+def _urls_to_poll(url: str) -> tuple[str, ...]:
+    if not url:
+        return ()
+    if url in CLOUDS:
+        return CLOUDS[url]
+    if url.startswith(("http://", "https://")):
+        return (url,)
+    raise UsageError(
+        f"invalid --preempt-url {url}",
+        hint=f"use an http:// or https:// URL, or one of {', '.join(CLOUDS)}",
+    )
+
+
+def _notice_in(file: Path) -> str | None:
     if not os.path.exists(file):  # noqa: PTH110 - Path.exists raises on mount errors
-        return ""
+        return None
     return _first_line(file) or f"the preemption file {file} exists"
 
 
 def _first_line(file: Path) -> str:
     try:
-        return file.read_text(errors="replace").strip().partition("\n")[0][:200]
+        return file.read_text(errors="replace").strip().partition("\n")[0][:_MAX_NOTICE_LENGTH]
     except OSError:
         return ""
 
 
-def _token(url: str) -> Mapping[str, str]:
+def _token_header(url: str) -> Mapping[str, str]:
     """Return the IMDSv2 token header for an AWS URL.
 
     Tokens expire, so a new one is requested each time.
     """
     if not is_aws(url):
         return {}
-    token = _get(
+    token = _request(
         urljoin(url, "/latest/api/token"), {"X-aws-ec2-metadata-token-ttl-seconds": "60"}, "PUT"
     )
     return {"X-aws-ec2-metadata-token": token}
 
 
-def _get(url: str, headers: Mapping[str, str] = {}, method: str = "GET") -> str:
-    """Send a request to a cloud metadata service, and return the response body, or an empty string for a 404.
+def _request(url: str, headers: Mapping[str, str] = {}, method: str = "GET") -> str:
+    """Return the response body of a cloud metadata service, which is empty for HTTP 404.
 
     HTTP proxies are bypassed, because a proxy would return the metadata of its own machine.
     """
-    request = urllib.request.Request(url, headers={**_HEADERS, **headers}, method=method)  # noqa: S310
+    all_headers = {**_HEADERS, **headers}
+    request = urllib.request.Request(url, headers=all_headers, method=method)  # noqa: S310
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     try:
         with opener.open(request, timeout=_REQUEST_TIMEOUT) as response:
@@ -186,17 +204,17 @@ def is_aws(url: str) -> bool:
 
 
 def is_azure(url: str) -> bool:
-    """Return True for Azure's scheduled events URL, which also lists the events of other machines."""
+    """Return True for Azure's scheduled events URL, which also covers other machines."""
     return "/metadata/scheduledevents" in url
 
 
-def notice(url: str, response: str, machine: str = "") -> str:
-    """Return the preemption notice in a metadata service's response, or an empty string if there is none.
+def notice(url: str, response: str, machine: str | None = None) -> str | None:
+    """Return the preemption notice in a metadata service's response, if there is one.
 
     Args:
         url: The URL that was polled.
         response: The response body.
-        machine: Azure's name for this machine. If empty, the events of all machines count.
+        machine: Azure's name for this machine. Without it, the events of all machines count.
 
     Raises:
         ValueError: If the response does not have the format of the cloud provider.
@@ -204,40 +222,38 @@ def notice(url: str, response: str, machine: str = "") -> str:
     response = response.strip()
     if is_aws(url):
         fields = _parse_object(response)
-        aws_actions = {
-            "stop": "will stop this instance",
-            "hibernate": "will hibernate this instance",
-        }
-        aws_action = aws_actions.get(fields["action"], "will reclaim this instance")
-        return f"AWS {aws_action}{_at(datetime.fromisoformat(fields['time']))}"
+        action = _AWS_ACTIONS.get(fields["action"], "will reclaim this instance")
+        deadline = datetime.fromisoformat(fields["time"])
+        return f"AWS {action}{_format_deadline(deadline)}"
     if is_azure(url):
-        for event in _parse_object(response).get("Events", []):
-            action = _AZURE_ACTIONS.get(event["EventType"])
-            if action and (not machine or machine in event.get("Resources", [machine])):
-                not_before = event.get("NotBefore")
-                return (
-                    f"Azure {action}{_at(parsedate_to_datetime(not_before)) if not_before else ''}"
-                )
-        return ""
+        return _azure_notice(response, machine)
     if "/computeMetadata/" in url:
-        actions = {
-            "TRUE": "will preempt this instance",
-            "TERMINATE_ON_HOST_MAINTENANCE": "will stop this instance for maintenance",
-        }
-        return f"Google Cloud {actions[response]}" if response in actions else ""
-    return (
-        ""
-        if response.lower() in _NO_NOTICE
-        else f"preemption notice from {url}: {response.splitlines()[0][:200]}"
-    )
+        return _GOOGLE_NOTICES.get(response)
+    if response.lower() in _NO_NOTICE:
+        return None
+    first_line = response.splitlines()[0]
+    return f"preemption notice from {url}: {first_line[:_MAX_NOTICE_LENGTH]}"
+
+
+def _azure_notice(response: str, machine: str | None) -> str | None:
+    for event in _parse_object(response).get("Events", []):
+        action = _AZURE_ACTIONS.get(event["EventType"])
+        if action is None:
+            continue
+        if machine and machine not in event.get("Resources", [machine]):
+            continue
+        if not_before := event.get("NotBefore"):
+            action += _format_deadline(parsedate_to_datetime(not_before))
+        return f"Azure {action}"
+    return None
 
 
 def _parse_object(response: str) -> dict[str, Any]:
     fields = json.loads(response)
-    if not isinstance(fields, dict):
-        raise ValueError(f"expected a JSON object, got {response[:100]!r}")  # noqa: TRY004 - malformed input
-    return fields
+    if isinstance(fields, dict):
+        return fields
+    raise ValueError(f"expected a JSON object, got {response[:100]!r}")
 
 
-def _at(when: datetime) -> str:
+def _format_deadline(when: datetime) -> str:
     return f" at {when.astimezone(UTC):%H:%M} UTC"

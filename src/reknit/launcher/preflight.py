@@ -1,4 +1,4 @@
-"""Checks that run before any process is started: the checkpoint directory, the transport and the number of workers."""
+"""Checks the storage, the transport and the number of workers before any process is started."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ import subprocess
 import sys
 import tempfile
 from pathlib import Path
+from typing import NamedTuple
 
 from reknit._utils.atomic_file import make_directory
 from reknit._utils.errors import CheckpointError, StoreUnreachable, UsageError
@@ -22,26 +23,43 @@ from reknit.checkpoint.local_cache import PRIVATE, local_directory
 from reknit.checkpoint.object_store import ObjectPath
 from reknit.checkpoint.storage import is_address, is_outage
 
-_PROBE = 4096  # Bytes written to check for free space.
+_PROBE_BYTES = 4096  # Bytes written to check for free space.
 _STORE_TIMEOUT = 5.0  # Seconds to wait for an object store.
+# Seconds for the transport check. After a timeout, the workers report any problem.
+_TRANSPORT_CHECK_TIMEOUT = 60.0
+# More workers per core cause a warning. Tests often oversubscribe a little.
+_MAX_WORKERS_PER_CORE = 4
+# The approximate memory of a worker without a model, and without torch's shared pages.
+_WORKER_BYTES = 40 * 2**20
+_COUNT_DEVICES = (
+    "import sys; from torch.distributed.run import determine_local_world_size as size; "
+    "print(size(sys.argv[1]))"
+)
+
+
+class StorageFault(NamedTuple):
+    """Why checkpoints cannot be written to a location, and how to fix that."""
+
+    problem: str
+    hint: str
 
 
 class _TemporaryFault(CheckpointError):
     """A directory is full, or its file system has an outage."""
 
 
-def check_checkpoint_dir(where: Path | str, job: str) -> None:
-    """Raise `UsageError` if this node cannot write the job's checkpoints to `where`.
+def check_checkpoint_dir(location: Path | str, job: str) -> None:
+    """Raise `UsageError` if this node cannot write the job's checkpoints to `location`.
 
     A missing directory is created, but a missing object store bucket is not. A directory that is
     full or unavailable passes, because this node may be needed by a run that is training or can
     resume from memory.
     """
     with contextlib.suppress(StoreUnreachable):
-        _raise_fault(where, *lasting_fault(where, job))
+        _raise_fault(location, lasting_fault(location, job))
 
 
-def wait_for_checkpoint_dir(where: str, job: str) -> None:
+def wait_for_checkpoint_dir(location: str, job: str) -> None:
     """Wait for a directory that is unavailable.
 
     A new run needs it to find its checkpoints and to record its start.
@@ -50,42 +68,44 @@ def wait_for_checkpoint_dir(where: str, job: str) -> None:
         UsageError: If the directory is full or not writable.
         StoreUnreachable: If the outage does not end in time.
     """
-    if where and not is_address(where):
-        try:
-            _raise_fault(where, *call_with_retries(lambda: _fault(where, job), where))
-        except _TemporaryFault as error:
-            _raise_fault(
-                where, str(error), "free some space, or set --checkpoint-dir to another directory"
-            )
+    if not location or is_address(location):
+        return
+    try:
+        fault = call_with_retries(lambda: _find_fault(location, job), location)
+    except _TemporaryFault as error:
+        hint = "free some space, or set --checkpoint-dir to another directory"
+        fault = StorageFault(str(error), hint)
+    _raise_fault(location, fault)
 
 
-def lasting_fault(where: Path | str, job: str) -> tuple[str, str]:
-    """Return what is wrong with the setting of the checkpoint location (empty if nothing is), and a hint.
+def lasting_fault(location: Path | str, job: str) -> StorageFault | None:
+    """Return what is wrong with the setting of the checkpoint location, if anything is.
 
     Raises:
         StoreUnreachable: If a directory is full, returns I/O errors or does not respond.
     """
-    if is_address(str(where)):
-        return _fault(where, job)
+    if is_address(str(location)):
+        return _find_fault(location, job)
     try:
-        return call_within(lambda: _fault(where, job), where)
+        return call_within(lambda: _find_fault(location, job), location)
     except _TemporaryFault as error:
         raise StoreUnreachable(str(error)) from error
 
 
-def _raise_fault(where: Path | str, fault: str, hint: str) -> None:
-    if fault:
-        raise UsageError(f"cannot write checkpoints to {where}: {fault}", hint=hint)
+def _raise_fault(location: Path | str, fault: StorageFault | None) -> None:
+    if fault is not None:
+        raise UsageError(
+            f"cannot write checkpoints to {location}: {fault.problem}", hint=fault.hint
+        )
 
 
 def check_data_dir(directory: str) -> None:
     """Raise `UsageError` unless the data cache can use this local directory."""
-    path = Path(directory).expanduser().absolute()
-    fault = (
-        "it is a URL, not a local path"
-        if is_address(directory)
-        else checkpoint_dir_fault(path, "data")
-    )
+    fault: str | None
+    if is_address(directory):
+        fault = "it is a URL, not a local path"
+    else:
+        fault = checkpoint_dir_fault(Path(directory).expanduser().absolute(), "data")
     if fault:
         raise UsageError(
             f"cannot cache data in {directory}: {fault}",
@@ -95,18 +115,17 @@ def check_data_dir(directory: str) -> None:
         )
 
 
-def checkpoint_dir_fault(where: Path, job: str, mode: int = 0o777) -> str:
-    """Return why a job's files cannot be written to the directory `where` now, or an empty string if they can."""
+def checkpoint_dir_fault(location: Path, job: str, mode: int = 0o777) -> str | None:
+    """Return why a job's files cannot be written to a directory now, or None if they can."""
     try:
-        return _directory_fault(where, job, mode)
+        return _directory_fault(location, job, mode)
     except _TemporaryFault as error:
         return str(error)
 
 
-def _fault(where: Path | str, job: str) -> tuple[str, str]:
-    """Return the problem with a checkpoint location (empty if there is none), and a hint for fixing it."""
-    if is_address(str(where)):
-        probe = ObjectPath.at(str(where), _STORE_TIMEOUT) / job / f"probe-{secrets.token_hex(4)}"
+def _find_fault(location: Path | str, job: str) -> StorageFault | None:
+    if is_address(str(location)):
+        probe = ObjectPath.at(str(location), _STORE_TIMEOUT) / job / f"probe-{secrets.token_hex(4)}"
         try:  # Try each operation that checkpoints need.
             probe.write_bytes(b"")
             probe.read_bytes()
@@ -114,56 +133,56 @@ def _fault(where: Path | str, job: str) -> tuple[str, str]:
             with contextlib.suppress(FileNotFoundError):  # The prefix is still empty.
                 list(probe.parent.iterdir())
         except StoreUnreachable as error:
-            return str(error), error.hint
-        return checkpoint_dir_fault(
-            local_directory(where), job, PRIVATE
-        ), "set REKNIT_HOME to a writable directory"
-    hint = "set --checkpoint-dir to a directory that is writable or can be created"
-    return _directory_fault(Path(where), job), hint
+            return StorageFault(str(error), error.hint)
+        problem = checkpoint_dir_fault(local_directory(location), job, PRIVATE)
+        hint = "set REKNIT_HOME to a writable directory"
+    else:
+        problem = _directory_fault(Path(location), job)
+        hint = "set --checkpoint-dir to a directory that is writable or can be created"
+    return None if problem is None else StorageFault(problem, hint)
 
 
-def _directory_fault(root: Path, job: str, mode: int = 0o777) -> str:
-    own = root / job
-    obstacle = next(
-        (fault for path in (*reversed(own.parents), own) if (fault := _directory_problem(path))), ""
-    )
-    if obstacle:
-        return obstacle
+def _directory_fault(root: Path, job: str, mode: int = 0o777) -> str | None:
+    job_directory = root / job
+    for path in (*reversed(job_directory.parents), job_directory):
+        if problem := _directory_problem(path):
+            return problem
+
     try:
         make_directory(root, mode)
     except OSError as error:
         return _describe("the directory cannot be created", error)
-    directory = own if os.path.isdir(own) else root  # noqa: PTH112 - `Path.is_dir` may raise during an outage.
+
+    # `Path.is_dir` may raise an error during an outage.
+    directory = job_directory if os.path.isdir(job_directory) else root  # noqa: PTH112
     try:
         os.scandir(directory).close()
     except OSError as error:
         return _describe(f"{directory} cannot be listed", error)
+
     try:
         with tempfile.TemporaryFile(dir=directory, buffering=0) as probe:
-            if probe.write(bytes(_PROBE)) != _PROBE:
+            if probe.write(bytes(_PROBE_BYTES)) != _PROBE_BYTES:
                 raise _TemporaryFault(f"no space is left in {directory}")
             os.fsync(probe.fileno())
     except OSError as error:
         return _describe(f"{directory} is not writable", error)
-    return ""
+    return None
 
 
-def _directory_problem(path: Path) -> str:
-    """Return why `path` cannot be used as a directory.
-
-    Empty if it is a directory or does not exist.
-    """
+def _directory_problem(path: Path) -> str | None:
+    """Return why `path` cannot be a directory, or None if it is one or does not exist."""
     try:
         kind = path.stat().st_mode
     except FileNotFoundError:
-        return (
-            f"{path} is a symbolic link to {path.readlink()}, which does not exist"
-            if path.is_symlink()
-            else ""
-        )
+        if path.is_symlink():
+            return f"{path} is a symbolic link to {path.readlink()}, which does not exist"
+        return None
     except OSError as error:
         return _describe(f"{path} is not accessible", error)
-    return "" if stat.S_ISDIR(kind) else f"{path} is not a directory"
+    if not stat.S_ISDIR(kind):
+        return f"{path} is not a directory"
+    return None
 
 
 def _describe(problem: str, error: OSError) -> str:
@@ -174,12 +193,8 @@ def _describe(problem: str, error: OSError) -> str:
     return description
 
 
-# Seconds for the transport check. After a timeout, the workers report any problem.
-_TRANSPORT_CHECK_TIMEOUT = 60.0
-
-
 async def check_transport(name: str, node: str) -> None:
-    """Raise `UsageError` if the all-reduce transport `name`, such as `nccl`, cannot be used on this node."""
+    """Raise `UsageError` if this node cannot use an all-reduce transport, such as `nccl`."""
     if name == "tcp":
         return
     process = await asyncio.create_subprocess_exec(
@@ -209,12 +224,6 @@ async def check_transport(name: str, node: str) -> None:
             )
 
 
-_COUNT_DEVICES = (
-    "import sys; from torch.distributed.run import determine_local_world_size as size; "
-    "print(size(sys.argv[1]))"
-)
-
-
 def count_workers(nproc: int | str) -> int:
     """Return the number of workers for a value of ``--nproc-per-node``, such as 4 or ``gpu``.
 
@@ -235,33 +244,29 @@ def count_workers(nproc: int | str) -> int:
     return int(result.stdout.split()[-1])
 
 
-# Workers per core above which a warning is printed. Tests often oversubscribe a little.
-PER_CORE = 4
-OWN_MEMORY = 40 * 2**20
-"""An estimate of the bytes that a worker uses without a model.
+def oversubscription_warning(workers: int, cores: int, available: int) -> str | None:
+    """Return a warning if the node has too few CPU cores or too little memory for its workers.
 
-It excludes torch's own pages, which are shared.
-"""
-
-
-def oversubscription_warning(workers: int, cores: int, available: int) -> str:
-    """Return a warning if the node has too few CPU cores or too little memory for its workers, or else "".
-
-    `available` is the available memory in bytes.
+    `available` is the available memory in bytes, or 0 if the system does not report it.
     """
-    need = workers * OWN_MEMORY
-    many = workers > PER_CORE * cores
-    big = 0 < available < need
-    if not (many or big):
-        return ""
-    free = f", and {_size(available)} is available" if available else ""
-    return (
-        f"{workers} workers on {format_count(cores, 'core')} need about {_size(need)} of memory "
-        f"without a model{free}"
-        + ("; workers that share cores do not train faster" if many else "")
-        + " (--nproc-per-node auto starts one per core)"
+    needed = workers * _WORKER_BYTES
+    lacks_cores = workers > _MAX_WORKERS_PER_CORE * cores
+    lacks_memory = 0 < available < needed
+    if not (lacks_cores or lacks_memory):
+        return None
+
+    warning = (
+        f"{workers} workers on {format_count(cores, 'core')} need about {_format_memory(needed)} "
+        "of memory without a model"
     )
+    if available:
+        warning += f", and {_format_memory(available)} is available"
+    if lacks_cores:
+        warning += "; workers that share cores do not train faster"
+    return f"{warning} (--nproc-per-node auto starts one per core)"
 
 
-def _size(count: int) -> str:
-    return f"{count / 2**30:.1f} GiB" if count >= 2**30 else f"{count / 2**20:.0f} MiB"
+def _format_memory(count: int) -> str:
+    if count >= 2**30:
+        return f"{count / 2**30:.1f} GiB"
+    return f"{count / 2**20:.0f} MiB"

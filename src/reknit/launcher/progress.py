@@ -66,98 +66,104 @@ def is_in_progress(status: Status) -> bool:
     A restarted worker does not count until it has rejoined. Neither does a worker that has not
     restored its state yet, because it may find no checkpoint and start at step 0.
     """
-    incarnations = (
-        {(m.worker, m.incarnation) for m in status.world.members} if status.world else set()
-    )
-    heartbeats = [
-        w.heartbeat
-        for w in status.members
-        if w.heartbeat is not None and (w.worker, w.incarnation) in incarnations
-    ]
-    return any(heartbeat.committed > 0 or not status.committed for heartbeat in heartbeats)
+    if status.world is None:
+        return False
+
+    incarnations = {(member.worker, member.incarnation) for member in status.world.members}
+    for worker in status.members:
+        if worker.heartbeat is None or (worker.worker, worker.incarnation) not in incarnations:
+            continue
+        if worker.heartbeat.committed > 0 or not status.committed:
+            return True
+    return False
 
 
 def live_line(status: Status, *, started: bool = True, compact: bool = False) -> str:
-    """Describe the progress of a run in one line, including the step, loss, throughput and number of workers.
+    """Describe a run's step, loss, throughput and number of workers in one line.
 
     Pass `started=False` until training is known to be in progress, because `status` may still list
     the workers of an earlier launch. `compact` omits the epoch, for narrow terminals.
     """
     world = status.world
+    states = [worker.state for worker in status.workers.values()]
+    present = sum(state not in GONE for state in states)
     if status.ringless:
-        present = sum(w.state not in GONE for w in status.workers.values())
-        return "  ".join(
-            [*short_summaries(progress_of(status.leases)), format_worker_counts(present)]
-        )
+        leases = short_summaries(progress_of(status.leases))
+        return "  ".join([*leases, format_worker_counts(present)])
     if world is None:
-        ready = sum(w.state in {"ready", "active"} for w in status.workers.values())
-        present = sum(w.state not in GONE for w in status.workers.values())
-        return (
-            f"{status.state}: {format_worker_counts(present)}, {ready} ready"
-            if present
-            else status.state
-        )
-    starting = world.status == "running" or any(
-        w.state == "starting" for w in status.workers.values()
-    )
-    if starting and not started and status.finished is None:
-        return _starting(status)
+        if not present:
+            return status.state
+        ready = states.count("ready") + states.count("active")
+        return f"{status.state}: {format_worker_counts(present)}, {ready} ready"
+
+    is_starting = world.status == "running" or "starting" in states
+    if is_starting and not started and status.finished is None:
+        return _starting_line(status)
     if not world.members and not status.committed:
-        return f"waiting for {world.awaiting or 'workers'}{_advice(status)}"
-    ahead = _leading_heartbeat(status)
-    committed = _committed(status)
-    parts = [f"step {committed}/{status.steps}" if status.steps else f"step {committed}"]
-    if (
-        not compact
-        and ahead
-        and status.terms is not None
-        and status.terms.epochs > 1
-        and status.steps_per_epoch
-    ):
-        # The epoch of the last completed step.
-        epoch = max(committed - 1, 0) // status.steps_per_epoch + 1
-        parts.append(
-            f"epoch {min(epoch, status.terms.epochs)}"
-            + (f"/{status.terms.epochs}" if status.steps else "")
-        )
-    loss = ahead.loss if ahead is not None and ahead.loss is not None else status.loss
+        return f"waiting for {world.awaiting or 'workers'}{_add_workers_hint(status)}"
+    return _training_line(status, world, compact=compact)
+
+
+def _training_line(status: Status, world: WorldChanged, *, compact: bool) -> str:
+    leader = _leading_heartbeat(status)
+    committed = _committed_steps(status)
+    step = f"step {committed}"
+    if status.steps:
+        step += f"/{status.steps}"
+    parts: list[str | None] = [step]
+    if leader is not None and not compact:
+        parts.append(_describe_epoch(status, committed))
+
+    loss = status.loss
+    if leader is not None and leader.loss is not None:
+        loss = leader.loss
     if loss is not None:
         parts.append(f"loss {loss:.4g}")
-    if ahead is not None and ahead.rate > 0:
-        parts.append(f"{ahead.rate:,.0f} samples/s")
-    syncing = sum(w.state == "syncing" for w in status.workers.values())
-    parts.append(
-        describe_group_size(world.members, status.slots)
-        + (f", {syncing} syncing" if syncing else "")
-    )
-    if (
-        ahead is not None
-        and ahead.step_seconds > 0
-        and status.steps
-        and status.state in {"running", "degraded"}
-    ):
-        parts.append(f"{_duration(max(status.steps - committed, 0) * ahead.step_seconds)} left")
-    if status.state not in {"running", "starting"}:
-        why = (
-            f"waiting for {world.awaiting}{_advice(status)}"
-            if status.state == "paused"
-            else status.degraded_reason
-        )
-        parts.append(
-            f"{status.state}: {why}"
-            if why and status.state in {"paused", "degraded"}
-            else status.state
-        )
-    return "  ".join(parts)
+    if leader is not None and leader.rate > 0:
+        parts.append(f"{leader.rate:,.0f} samples/s")
+
+    workers = describe_group_size(world.members, status.slots)
+    if syncing := sum(worker.state == "syncing" for worker in status.workers.values()):
+        workers += f", {syncing} syncing"
+    parts.append(workers)
+
+    can_estimate = bool(status.steps) and status.state in {"running", "degraded"}
+    if can_estimate and leader is not None and leader.step_seconds > 0:
+        remaining_steps = max(status.steps - committed, 0)
+        parts.append(f"{_format_time_left(remaining_steps * leader.step_seconds)} left")
+    parts.append(_describe_unusual_state(status, world))
+    return "  ".join(part for part in parts if part is not None)
+
+
+def _describe_epoch(status: Status, committed: int) -> str | None:
+    """Describe the epoch of the last completed step, if the run has several epochs."""
+    if status.terms is None or status.terms.epochs <= 1 or not status.steps_per_epoch:
+        return None
+    epoch = max(committed - 1, 0) // status.steps_per_epoch + 1
+    text = f"epoch {min(epoch, status.terms.epochs)}"
+    if status.steps:
+        text += f"/{status.terms.epochs}"
+    return text
+
+
+def _describe_unusual_state(status: Status, world: WorldChanged) -> str | None:
+    if status.state in {"running", "starting"}:
+        return None
+    if status.state == "paused":
+        return f"paused: waiting for {world.awaiting}{_add_workers_hint(status)}"
+    if status.state == "degraded" and status.degraded_reason:
+        return f"degraded: {status.degraded_reason}"
+    return status.state
 
 
 def restart_mode_line(status: Status) -> str:
-    """Describe what is known about the progress of a run in restart mode, or return an empty string if nothing is."""
+    """Describe the progress of a run in restart mode. The line is empty if nothing is known."""
     reported = status.reported
-    metrics = sorted(metrics_of(status).items(), key=lambda metric: metric[0] != "loss")[
-        :_MAX_METRICS_IN_LINE
-    ]
-    parts = [] if reported.step is None else [f"step {reported.step}"]
+    parts = []
+    if reported.step is not None:
+        parts.append(f"step {reported.step}")
+    loss_first = sorted(metrics_of(status).items(), key=lambda metric: metric[0] != "loss")
+    metrics = loss_first[:_MAX_METRICS_IN_LINE]
     parts += [format_metric(name, value) for name, value in metrics]
     if reported.step_seconds is not None:
         parts.append(format_step_time(reported.step_seconds))
@@ -169,7 +175,7 @@ def restart_mode_line(status: Status) -> str:
 
 
 def progress_bar(status: Status, width: int, *, started: bool = True, unicode: bool = True) -> str:
-    """Format the progress line of a run, with a bar in front if the total is known and the bar fits in `width`."""
+    """Format a run's progress line, with a bar if the total is known and the bar fits."""
     text = live_line(status, started=started)
     if width - len(text) - 1 < _MIN_BAR_WIDTH:
         text = live_line(status, started=started, compact=True)
@@ -178,8 +184,9 @@ def progress_bar(status: Status, width: int, *, started: bool = True, unicode: b
         done = sum(lease["done"] for lease in leases)
         total = sum(lease["shards"] for lease in leases)
     else:
-        done = _committed(status)
+        done = _committed_steps(status)
         total = status.steps if started else 0
+
     # The length changes only in large increments, so that the bar stays still when the numbers
     # change in width.
     length = min(_MAX_BAR_WIDTH, (width - len(text) - 1) // _MIN_BAR_WIDTH * _MIN_BAR_WIDTH)
@@ -192,67 +199,71 @@ def progress_bar(status: Status, width: int, *, started: bool = True, unicode: b
 
 def has_throughput(status: Status) -> bool:
     """Return whether any worker has completed a training step and reported its throughput."""
-    ahead = _leading_heartbeat(status)
-    return ahead is not None and ahead.rate > 0
+    leader = _leading_heartbeat(status)
+    return leader is not None and leader.rate > 0
 
 
 def _leading_heartbeat(status: Status) -> WorkerHeartbeat | None:
     """Return the latest heartbeat of the worker that has completed the most training steps."""
-    return max(
-        (w.heartbeat for w in status.members if w.heartbeat),
-        key=lambda p: p.committed,
-        default=None,
-    )
+    heartbeats = [worker.heartbeat for worker in status.members if worker.heartbeat]
+    return max(heartbeats, key=lambda heartbeat: heartbeat.committed, default=None)
 
 
-def _committed(status: Status) -> int:
+def _committed_steps(status: Status) -> int:
     """Return the number of committed steps.
 
     Heartbeats report them earlier than the event log does.
     """
-    ahead = _leading_heartbeat(status)
-    return max(status.committed, ahead.committed if ahead else 0)
+    leader = _leading_heartbeat(status)
+    if leader is None:
+        return status.committed
+    return max(status.committed, leader.committed)
 
 
-def _duration(seconds: float) -> str:
+def _format_time_left(seconds: float) -> str:
     """Format a duration as M:SS, or as H:MM:SS from one hour."""
     minutes, rest = divmod(round(seconds), 60)
-    return (
-        f"{minutes // 60}:{minutes % 60:02}:{rest:02}" if minutes >= 60 else f"{minutes}:{rest:02}"
-    )
+    hours, minutes = divmod(minutes, 60)
+    if hours:
+        return f"{hours}:{minutes:02}:{rest:02}"
+    return f"{minutes}:{rest:02}"
 
 
-def _joining(status: Status) -> list[Worker]:
+def _joining_workers(status: Status) -> list[Worker]:
     """Return the workers that have started but have not joined the ring yet."""
-    return [w for w in status.workers.values() if w.state in {"starting", "ready", "syncing"}]
+    return [
+        worker
+        for worker in status.workers.values()
+        if worker.state in {"starting", "ready", "syncing"}
+    ]
 
 
-def _advice(status: Status) -> str:
-    """Return a hint on how to add a worker to a paused job, or an empty string if one is already joining."""
-    return "" if _joining(status) or not status.workers else f" ({ADD_WORKERS_HINT})"
+def _add_workers_hint(status: Status) -> str:
+    """Return a suffix that explains how to add a worker, unless one is already joining."""
+    if _joining_workers(status) or not status.workers:
+        return ""
+    return f" ({ADD_WORKERS_HINT})"
 
 
-def _starting(status: Status) -> str:
-    """Format the progress line for a run that is starting, with the number of ready workers and completed steps."""
-    new = _joining(status)
-    ready = sum(w.state != "starting" for w in new)
-    joining = f": {format_worker_counts(len(new))}, {ready} ready" if new else ""
-    # Scripts in restart mode do not report a total.
-    of = f" of {status.steps}" if status.steps else ""
-    before = f"; {status.committed}{of} steps already committed" if status.committed else ""
-    return f"starting{joining}{before}"
+def _starting_line(status: Status) -> str:
+    line = "starting"
+    if joining := _joining_workers(status):
+        ready = sum(worker.state != "starting" for worker in joining)
+        line += f": {format_worker_counts(len(joining))}, {ready} ready"
+    if status.committed:
+        # Scripts in restart mode do not report a total.
+        total = f" of {status.steps}" if status.steps else ""
+        line += f"; {status.committed}{total} steps already committed"
+    return line
 
 
-def missing(status: Status) -> str:
-    """Return a description of what a paused run is waiting for, or an empty string if it is not paused."""
-    world = status.world
-    paused = (
-        status.finished is None
-        and not status.ringless
-        and world is not None
-        and world.status == "paused"
-    )
-    return world.awaiting if paused and world is not None else ""
+def missing(status: Status) -> str | None:
+    """Return what a paused run is waiting for, or None if the run is not paused."""
+    if status.finished is not None or status.ringless:
+        return None
+    if status.world is None or status.world.status != "paused":
+        return None
+    return status.world.awaiting
 
 
 def progress_key(status: Status, *, started: bool = True) -> tuple[object, ...]:
@@ -260,18 +271,19 @@ def progress_key(status: Status, *, started: bool = True) -> tuple[object, ...]:
 
     A new progress line is logged only when the tuple changes.
     """
-    steps = max((w.heartbeat.committed for w in status.members if w.heartbeat), default=0)
-    known = sum(w.state != "starting" for w in status.workers.values())
-    startup = (len(status.workers), known) if not status.members or not started else ()
+    startup = None
+    if not status.members or not started:
+        registered = sum(worker.state != "starting" for worker in status.workers.values())
+        startup = (len(status.workers), registered)
     generation = status.world.generation if status.world else 0
-    tenths = tuple(10 * one["done"] // one["shards"] for one in progress_of(status.leases))
-    return status.state, generation, max(steps, status.committed), startup, started, tenths
+    tenths = tuple(10 * lease["done"] // lease["shards"] for lease in progress_of(status.leases))
+    return status.state, generation, _committed_steps(status), startup, started, tenths
 
 
 def line_of(  # noqa: PLR0911 - one return per event type
     event: Event, *, slots: int = 0, awaited: bool = True, committed: int = 0
 ) -> tuple[str, Color] | None:
-    """Return the console message for an event and its color, or None if the event is not shown to the user.
+    """Return the console message for an event and its color, or None if it is not shown.
 
     Args:
         event: The event to describe.
@@ -280,10 +292,12 @@ def line_of(  # noqa: PLR0911 - one return per event type
         committed: Number of steps that were committed before the event.
     """
     match event:
-        case WorldChanged(mode="restart") | WorkerFailed():
-            return _restart_mode(event)
+        case WorkerFailed() if event.rank >= 0:
+            return f"root cause: {event.error}{_indented(event.traceback)}", "red"
+        case WorldChanged(mode="restart"):
+            return _restart_membership_line(event)
         case WorldChanged():
-            return _world(event, slots, awaited=awaited)
+            return _ring_membership_line(event, slots, awaited=awaited)
         case RingRepaired(without=dead):
             return f"recovered at step {event.step} without {', '.join(dead)}", "yellow"
         case CheckpointCommitted():
@@ -291,17 +305,15 @@ def line_of(  # noqa: PLR0911 - one return per event type
         case CheckpointFailed():
             return f"checkpoint failed: {event.reason}", "yellow"
         case CheckpointRestored():
-            return _restored(event, committed)
+            return _restored_line(event, committed)
         case ReductionSelected():
             return describe_reduction(len(event.shares), event.reason), ""
         case SizeLimited(reason=str(reason)):
             return reason, "yellow"
         case JobScaled():
             return f"received a request to scale to {format_worker_counts(event.workers)}", ""
-        case Alert() if event.alert in _ADVICE or (
-            event.severity != "info" and event.alert not in _REDUNDANT_ALERTS
-        ):
-            return _alert(event)
+        case Alert() if _is_printed(event):
+            return _alert_line(event)
     return None
 
 
@@ -316,101 +328,103 @@ def grace_warning(checkpoint: CheckpointCommitted, grace: float) -> str | None:
     )
 
 
-def _restart_mode(event: WorldChanged | WorkerFailed) -> tuple[str, Color] | None:
-    if isinstance(event, WorkerFailed):
-        return (
-            (f"root cause: {event.error}{_indented(event.traceback)}", "red")
-            if event.rank >= 0
-            else None
-        )
-    if event.status == "running" and (fault := event.numerical_checks.replay) is not None:
-        return (
-            (
-                f"{event.reason}; rolling back to step {fault.good_step} and checking each repeated "
-                "step"
-            ),
-            "yellow",
-        )
-    if event.status == "running":
-        return event.reason, "yellow" if event.removed else ""
-    if event.retry_at is not None:
-        return event.reason, "yellow"
-    return (f"waiting for {event.awaiting}", "yellow") if event.awaiting else None
+def _restart_membership_line(world: WorldChanged) -> tuple[str, Color] | None:
+    if world.status == "running":
+        fault = world.numerical_checks.replay
+        if fault is not None:
+            action = f"rolling back to step {fault.good_step} and checking each repeated step"
+            return f"{world.reason}; {action}", "yellow"
+        color: Color = "yellow" if world.removed else ""
+        return world.reason, color
+    if world.retry_at is not None:
+        return world.reason, "yellow"
+    if world.awaiting:
+        return f"waiting for {world.awaiting}", "yellow"
+    return None
+
+
+def _is_printed(alert: Alert) -> bool:
+    if alert.alert in _ADVICE:
+        return True
+    return alert.severity != "info" and alert.alert not in _REDUNDANT_ALERTS
 
 
 def _indented(text: str) -> str:
     return "".join(f"\n  {line}" for line in text.splitlines())
 
 
-def _alert(alert: Alert) -> tuple[str, Color]:
+def _alert_line(alert: Alert) -> tuple[str, Color]:
     if alert.state == "cleared":
         return f"resolved: {alert.alert} ({alert.subject})", ""
     hint = f" ({alert.suggestion})" if alert.suggestion else ""
     text = f"{alert.severity}: {alert.alert}: {alert.reason}{hint}{_indented(alert.details)}"
-    return text, "red" if alert.severity == "critical" else "yellow"
+    color: Color = "red" if alert.severity == "critical" else "yellow"
+    return text, color
 
 
-def _world(world: WorldChanged, slots: int, *, awaited: bool) -> tuple[str, Color] | None:
+def _ring_membership_line(
+    world: WorldChanged, slots: int, *, awaited: bool
+) -> tuple[str, Color] | None:
     if world.status == "finished":
         return None  # The final summary reports this.
-    workers = describe_group_size(world.members, slots)
     if world.status == "running":  # The reason already ends with the number of workers.
-        return world.reason, "yellow" if world.removed else "cyan"
+        color: Color = "yellow" if world.removed else "cyan"
+        return world.reason, color
     if not world.members and not world.removed:
-        return (f"waiting for {world.awaiting or 'workers'}", "") if awaited else None
-    state = f"paused with {workers}" if world.members else "paused"
-    waiting = f", waiting for {world.awaiting}" if awaited and world.awaiting else ""
-    return f"{world.reason}; {state}{waiting}", "yellow"
+        if not awaited:
+            return None
+        return f"waiting for {world.awaiting or 'workers'}", ""
+
+    text = f"{world.reason}; paused"
+    if world.members:
+        text += f" with {describe_group_size(world.members, slots)}"
+    if awaited and world.awaiting:
+        text += f", waiting for {world.awaiting}"
+    return text, "yellow"
 
 
-def _restored(event: CheckpointRestored, committed: int) -> tuple[str, Color] | None:
+def _restored_line(event: CheckpointRestored, committed: int) -> tuple[str, Color] | None:
     skipped = "".join(f"; skipped {reason}" for reason in event.skipped)
     if event.checkpoint:
-        of = (
-            ""
-            if (run := manifest.run_of(event.checkpoint)) in ("", event.run)
-            else f", from run {run}"
-        )
-        of += (
-            f", saved as step {event.counted} with a different batch size"
-            if event.counted >= 0
-            else ""
-        )
-        return (
-            f"restored from checkpoint {event.checkpoint} (step {event.step}{of}){skipped}",
-            "yellow" if skipped else "cyan",
-        )
+        details = f"step {event.step}"
+        run = manifest.run_of(event.checkpoint)
+        if run and run != event.run:
+            details += f", from run {run}"
+        if event.counted >= 0:
+            details += f", saved as step {event.counted} with a different batch size"
+        color: Color = "yellow" if skipped else "cyan"
+        return f"restored from checkpoint {event.checkpoint} ({details}){skipped}", color
+
     if event.memory:
-        return (
-            (
-                f"resumed at step {event.step} from an in-memory snapshot that {event.worker} "
-                f"loaded{skipped}"
-            ),
-            "cyan",
-        )
+        source = f"an in-memory snapshot that {event.worker} loaded"
+        return f"resumed at step {event.step} from {source}{skipped}", "cyan"
     if event.step:
         return f"resumed at step {event.step} from a state that the script loaded", "cyan"
     if not skipped and not committed:
         return None
-    what = "is usable" if skipped else "was written"
-    lost = f" and discarding {committed} earlier steps" if committed else ""
-    return f"no checkpoint {what}; starting at step 0{lost}{skipped}", "yellow"
+
+    cause = "no checkpoint is usable" if skipped else "no checkpoint was written"
+    text = f"{cause}; starting at step 0"
+    if committed:
+        text += f" and discarding {committed} earlier steps"
+    return text + skipped, "yellow"
 
 
 REPEAT_INTERVAL = 60.0  # Seconds after which an unchanged "waiting for" notice is repeated.
 
 
 class WaitingNotices:
-    """Rate-limits the "waiting for ..." messages of a paused run, so that the same text is printed once per minute."""
+    """Rate-limits the "waiting for ..." messages of a paused run."""
 
     def __init__(self) -> None:
-        self._text = ""
-        self._at = 0.0
+        self._text: str | None = None
+        self._printed_at = 0.0
 
     def should_print(self, text: str, now: float) -> bool:
-        """Return True if the message `text` is new or was last printed over a minute ago, and record it if so."""
-        if not text or (text == self._text and now - self._at < REPEAT_INTERVAL):
+        """Return whether a message is new or due to be repeated, and record it if so."""
+        is_recent = text == self._text and now - self._printed_at < REPEAT_INTERVAL
+        if not text or is_recent:
             return False
         self._text = text
-        self._at = now
+        self._printed_at = now
         return True

@@ -68,6 +68,11 @@ class Invocation(msgspec.Struct, frozen=True, kw_only=True):
     launcher: ProcessId
     variables: dict[str, str]  # The result of `fingerprint`.
 
+    @property
+    def location(self) -> str:
+        """The rendezvous endpoint, or the host of a command without one."""
+        return self.endpoint or self.host
+
 
 class Claim(msgspec.Struct, frozen=True, kw_only=True):
     """Assigns an invocation to one of the jobs of its command."""
@@ -84,13 +89,12 @@ def fingerprint(variables: Mapping[str, str]) -> dict[str, str]:
     The hash has no salt, because each new salt would reveal further bits of a secret that many jobs
     share.
     """
-    return {
-        quote(os.fsencode(name)): hashlib.shake_128(os.fsencode(value)).hexdigest(
-            _FINGERPRINT_BYTES
-        )
-        for name, value in variables.items()
-        if not name.startswith(_SLURM_PREFIXES)
-    }
+    hashes = {}
+    for name, value in variables.items():
+        if not name.startswith(_SLURM_PREFIXES):
+            digest = hashlib.shake_128(os.fsencode(value)).hexdigest(_FINGERPRINT_BYTES)
+            hashes[quote(os.fsencode(name))] = digest
+    return hashes
 
 
 def choose_claim(new: Invocation, claims: Sequence[Claim], running: Collection[ProcessId]) -> Claim:
@@ -111,7 +115,10 @@ def choose_claim(new: Invocation, claims: Sequence[Claim], running: Collection[P
                 return claim
         elif not claim.has_ended and _is_repetition(new, claim.invocation):
             interrupted.add(claim.job)
-    candidates = interrupted or _jobs_before_requeue(new, claims) - current.keys()
+
+    candidates = interrupted
+    if not candidates:
+        candidates = _jobs_before_requeue(new, claims) - current.keys()
     if len(candidates) == 1:
         return Claim(invocation=new, job=candidates.pop(), resumes=True)
     last_job = max((claim.job for claim in claims), default=0)
@@ -119,7 +126,7 @@ def choose_claim(new: Invocation, claims: Sequence[Claim], running: Collection[P
 
 
 def describe_uncertainty(claim: Claim, earlier: Sequence[Claim]) -> str | None:
-    """Return a warning if a claim may resume another experiment, or may have missed the job of its own."""
+    """Return a warning if a claim may resume another experiment, or may have missed its job."""
     new = claim.invocation
     if not claim.resumes:
         if new.requeues == 0:
@@ -129,7 +136,8 @@ def describe_uncertainty(claim: Claim, earlier: Sequence[Claim]) -> str | None:
             "reknit restores none of its own checkpoints; if the command ran before the requeue, "
             "name it with --job"
         )
-    old = next(one.invocation for one in reversed(earlier) if one.job == claim.job)
+
+    old = next(previous.invocation for previous in reversed(earlier) if previous.job == claim.job)
     hint = "if they are different experiments, give each its own --job"
     if old.requeues == new.requeues:
         return (
@@ -144,8 +152,8 @@ def describe_uncertainty(claim: Claim, earlier: Sequence[Claim]) -> str | None:
     return None
 
 
-def _differences(one: Invocation, other: Invocation) -> set[str]:
-    return {name for name, _ in one.variables.items() ^ other.variables.items()}
+def _differences(first: Invocation, second: Invocation) -> set[str]:
+    return {name for name, _ in first.variables.items() ^ second.variables.items()}
 
 
 def _without_placement(names: set[str]) -> set[str]:
@@ -153,27 +161,24 @@ def _without_placement(names: set[str]) -> set[str]:
 
 
 def _is_repetition(new: Invocation, old: Invocation) -> bool:
-    is_same_place = (new.endpoint or new.host) == (old.endpoint or old.host)
-    return is_same_place and new.step == old.step and new.variables == old.variables
+    return new.location == old.location and new.step == old.step and new.variables == old.variables
 
 
 def _jobs_before_requeue(new: Invocation, claims: Sequence[Claim]) -> set[int]:
-    """Return the jobs that match an invocation in every variable by which identical commands have differed.
+    """Return the jobs that match `new` in every variable in which identical commands differed.
 
     The order of the commands proves nothing, because they may start concurrently, or the batch
     script may skip some.
     """
     earlier = [claim for claim in claims if claim.invocation.requeues < new.requeues]
     distinguishing: set[str] = set()
-    for one, other in itertools.pairwise(claim.invocation for claim in earlier):
-        if one.requeues == other.requeues:
-            differences = _differences(one, other)
+    for first, second in itertools.pairwise(claim.invocation for claim in earlier):
+        if first.requeues == second.requeues:
+            differences = _differences(first, second)
             distinguishing |= _without_placement(differences) or differences
+
     return {
         claim.job
         for claim in earlier
-        if all(
-            claim.invocation.variables.get(name) == new.variables.get(name)
-            for name in distinguishing
-        )
+        if distinguishing.isdisjoint(_differences(claim.invocation, new))
     }

@@ -1,4 +1,4 @@
-"""Turns the settings of `reknit run` into a description of the run, and validates it before any process starts.
+"""Turns the settings of `reknit run` into a validated description of the run.
 
 Settings are copied by name. `build_launch_spec` copies the job-wide settings into the
 `JobSubmitted` event, and `agent_program` copies that event and this node's settings into the
@@ -26,7 +26,7 @@ from reknit.checkpoint.storage import is_address
 from reknit.config import child_process_env, labels, scaling_goal
 from reknit.config.child_process_env import AgentContext, Endpoint, RankOptions
 from reknit.config.home import Home, JobDirectory, read_secret, secret_check, write_private
-from reknit.config.host_discovery import Source, source_of
+from reknit.config.host_discovery import HostSource, source_of
 from reknit.config.resolve import MEMORY_LIMIT, SECRET_ENV
 from reknit.config.settings import NodeSettings, Settings
 from reknit.config.torchrun_flags import TorchrunConfig
@@ -63,15 +63,15 @@ event.
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class LaunchSpec:
-    """The validated configuration of one `reknit run` command, including the script and the node's settings."""
+    """The validated configuration of one `reknit run` command."""
 
     job: str
     spec: JobSubmitted  # The event to publish if this command starts a new run.
-    here: NodeSettings  # This node's settings.
+    node_settings: NodeSettings
     node: str
     identity: str  # The scheduler's ID of the run; empty if there is none.
     labels: dict[str, str]  # This node's labels.
-    hosts: Source | None  # The source of the host list from `--discover`, if any.
+    hosts: HostSource | None  # The source of the host list from `--discover`, if any.
     secret: str
     module: bool  # Whether `script` is a module name.
     script: str  # The script as the user typed it.
@@ -101,10 +101,12 @@ def new_run_id() -> str:
 
 
 def take_secret(settings: Settings) -> str:
-    """Return the user's shared secret, if any, and unset `REKNIT_SECRET` so that child processes do not inherit it."""
+    """Return the user's shared secret, if any, and hide `REKNIT_SECRET` from child processes."""
     os.environ.pop("REKNIT_SECRET", None)
     control = settings.control
-    return read_secret(Path(control.secret_file)) if control.secret_file else control.secret.strip()
+    if control.secret_file:
+        return read_secret(Path(control.secret_file))
+    return control.secret.strip()
 
 
 def build_launch_spec(
@@ -122,40 +124,81 @@ def build_launch_spec(
     The job's directory must exist. If ``secret`` is empty, a default secret is used.
     """
     job = directory.name
-    job_settings = settings.job
     node = settings.node
     checkpointing = settings.checkpoint
-    if settings.node.host:
-        check_node_address(settings.node.host)
-    resumes = checkpointing.resume not in ("auto", "never")
-    if resumes and not (flags.job or meeting):
-        raise UsageError(
-            "--resume needs a job name, because each unnamed run is a new job",
-            hint="add --job NAME (`reknit status --all` lists the jobs on this machine)",
-        )
-    if checkpointing.init_from and resumes:
-        raise UsageError(
-            f"--init-from cannot be combined with --resume {checkpointing.resume}, which also "
-            "loads weights",
-            hint="remove one of the two flags",
-        )
-    weights = checkpointing.init_from
-    if weights and not is_address(weights):
-        weights = os.path.abspath(Path(weights).expanduser())  # noqa: PTH100 - unlike Path.absolute, this removes `..`
-    if weights and not directory.run_file.exists():  # A job that resumes no longer needs the file.
-        weight_files(weights)
+    has_name = bool(flags.job or meeting)
+    if node.host:
+        check_node_address(node.host)
+    _check_resume(settings, has_name=has_name)
+    weights = _locate_weights(checkpointing.init_from, directory)
     _check_node_counts(settings)
     _check_reduction(settings)
-    _check_rollback(settings, has_name=bool(flags.job or meeting))
-    secret = (
-        derive(meeting.secret, job, "job")
-        if meeting
-        else job_secret(settings, secret, directory, key)
-    )
-    where = str(storage_path(checkpointing.checkpoint_dir or str(directory.checkpoints)))
-    check_checkpoint_dir(where, job)
+    _check_rollback(settings, has_name=has_name)
+
+    if meeting is None:
+        secret = job_secret(settings, secret, directory, key)
+        default_node = node_name()
+        at_terminal = sys.stdin is not None and sys.stdin.isatty()
+        identity = scheduler_run_id(settings.job.run_id, os.environ, at_terminal=at_terminal)
+    else:
+        secret = derive(meeting.secret, job, "job")
+        default_node = meeting.node
+        # As with torchrun, a rendezvous command starts a new run even if it is repeated within one
+        # Slurm step.
+        identity = settings.job.run_id
+
+    checkpoint_dir = str(storage_path(checkpointing.checkpoint_dir or str(directory.checkpoints)))
+    check_checkpoint_dir(checkpoint_dir, job)
     if node.data_dir:
         check_data_dir(node.data_dir)
+    spec = _build_submission(
+        settings,
+        flags,
+        script,
+        secret_hash=secret_check(secret, job),
+        checkpoint_dir=checkpoint_dir,
+        weights=weights,
+    )
+    if key is not None:
+        check_torch_connections(node, spec)
+
+    hosts = source_of(node.discover) if node.discover else None
+    allow_remote_ranks = key is None or node.trust_network
+    return LaunchSpec(
+        job=job,
+        spec=spec,
+        node_settings=node,
+        node=node.node or default_node,
+        identity=identity,
+        labels={labels.HOSTNAME: socket.gethostname(), **labels.parse(node.labels)},
+        hosts=hosts,
+        secret=secret,
+        secured=key is not None,
+        module=bool(script.module),
+        script=script.typed,
+        ranks=msgspec.structs.replace(flags.ranks, allow_remote_ranks=allow_remote_ranks),
+        rendezvous=meeting is not None,
+        named=bool(settings.job.job),
+    )
+
+
+def _build_submission(
+    settings: Settings,
+    flags: TorchrunConfig,
+    script: Script,
+    *,
+    secret_hash: str,
+    checkpoint_dir: str,
+    weights: str,
+) -> JobSubmitted:
+    """Return the event that describes the run if this command starts a new one."""
+    job_settings = settings.job
+    checkpointing = settings.checkpoint
+    resumes = _requests_resume(settings)
+    names_run = resumes and checkpointing.resume != "latest"
+    resume_run = checkpointing.resume if names_run else ""
+    gossip = job_settings.gossip if job_settings.nnodes.most > 1 else "off"
+
     spec = JobSubmitted(
         **child_process_env.matching_fields(
             JobSubmitted, job_settings, checkpointing, without=_CONVERTED_SETTINGS
@@ -167,8 +210,8 @@ def build_launch_spec(
         max_nodes=job_settings.nnodes.most,
         node_counts=job_settings.nnodes.counts,
         nproc_per_node=count_workers(job_settings.nproc_per_node),
-        secret_check=secret_check(secret, job),
-        checkpoint_dir=where,
+        secret_check=secret_hash,
+        checkpoint_dir=checkpoint_dir,
         checkpoint_keep=checkpointing.keep,
         mode=settings.mode,
         stop_on_repeat=not settings.given("max_restarts"),
@@ -178,47 +221,55 @@ def build_launch_spec(
         fresh=checkpointing.resume == "never",
         init_from=weights,
         resume=resumes,
-        resume_run=checkpointing.resume if resumes and checkpointing.resume != "latest" else "",
+        resume_run=resume_run,
         history_request=create_request(
             checkpointing.rollback_to, checkpointing.skip_steps, resume=checkpointing.resume
         ),
         chaos=job_settings.allow_chaos,
         autoscale=_autoscale(job_settings.autoscale),
-        gossip=job_settings.gossip if job_settings.nnodes.most > 1 else "off",
+        gossip=gossip,
     )
-    if node.reduction_servers and not job_settings.ring:
+    if settings.node.reduction_servers and not job_settings.ring:
         # `State` uses servers only on request. The request is part of the run, so that the ranks of
         # all nodes agree.
         spec = msgspec.structs.replace(spec, reduction="servers")
-    if key is not None:
-        check_torch_connections(node, spec)
-    at_terminal = sys.stdin is not None and sys.stdin.isatty()
-    return LaunchSpec(
-        job=job,
-        spec=spec,
-        here=node,
-        node=node.node or (meeting.node if meeting else node_name()),
-        # As with torchrun, a rendezvous command starts a new run even if it is repeated within one
-        # Slurm step.
-        identity=job_settings.run_id
-        if meeting
-        else scheduler_run_id(job_settings.run_id, os.environ, at_terminal=at_terminal),
-        labels={labels.HOSTNAME: socket.gethostname(), **labels.parse(node.labels)},
-        hosts=source_of(node.discover) if node.discover else None,
-        secret=secret,
-        secured=key is not None,
-        module=bool(script.module),
-        script=script.typed,
-        ranks=msgspec.structs.replace(
-            flags.ranks, allow_remote_ranks=key is None or node.trust_network
-        ),
-        rendezvous=meeting is not None,
-        named=bool(job_settings.job),
-    )
+    return spec
+
+
+def _requests_resume(settings: Settings) -> bool:
+    return settings.checkpoint.resume not in ("auto", "never")
+
+
+def _check_resume(settings: Settings, *, has_name: bool) -> None:
+    if not _requests_resume(settings):
+        return
+    if not has_name:
+        raise UsageError(
+            "--resume needs a job name, because each unnamed run is a new job",
+            hint="add --job NAME (`reknit status --all` lists the jobs on this machine)",
+        )
+    if settings.checkpoint.init_from:
+        raise UsageError(
+            f"--init-from cannot be combined with --resume {settings.checkpoint.resume}, which "
+            "also loads weights",
+            hint="remove one of the two flags",
+        )
+
+
+def _locate_weights(weights: str, directory: JobDirectory) -> str:
+    """Validate the value of `--init-from`, and make a local path absolute."""
+    if not weights:
+        return weights
+    if not is_address(weights):
+        # Unlike `Path.absolute`, this removes `..`.
+        weights = os.path.abspath(Path(weights).expanduser())  # noqa: PTH100
+    if not directory.run_file.exists():  # A job that resumes no longer needs the file.
+        weight_files(weights)
+    return weights
 
 
 def check_node_address(host: str) -> None:
-    """Raise `UsageError` unless this machine can listen on `host`, and other machines can use it as an address."""
+    """Raise `UsageError` unless other machines can use `host` as this machine's address."""
     check_host(host)
     if host in WILDCARDS:
         raise UsageError(
@@ -227,14 +278,15 @@ def check_node_address(host: str) -> None:
         )
 
 
-def key_for(home: Home, at: ControlPlaneLocation, job: str) -> Key | None:
-    """Load and validate the credentials for running `job` in a secured cluster, or return None if it is unsecured."""
-    own = str(key_path(home.secure)) if home.secure.exists() else ""
-    path = own if at.endpoint is None else at.endpoint.key
+def key_for(home: Home, location: ControlPlaneLocation, job: str) -> Key | None:
+    """Return the validated credentials for running `job`, or None in an unsecured cluster."""
+    local_key = str(key_path(home.secure)) if home.secure.exists() else None
+    path = local_key if location.endpoint is None else location.endpoint.key
     if not path:
-        if own:
+        if local_key:
             output.warn("this run is not secured, because --nats is not a credentials file")
         return None
+
     key = read_key(path)
     if key.role == "reader":
         hint = "create credentials that can train with `reknit secure node NAME`"
@@ -245,7 +297,7 @@ def key_for(home: Home, at: ControlPlaneLocation, job: str) -> Key | None:
 
 
 def check_torch_connections(node: NodeSettings, spec: JobSubmitted) -> None:
-    """Raise `UsageError` if a run in a secured cluster would use PyTorch's unauthenticated connections.
+    """Raise `UsageError` if a secured run would use PyTorch's unauthenticated connections.
 
     `--trust-network` disables this check.
     """
@@ -298,7 +350,8 @@ def _check_rollback(settings: Settings, *, has_name: bool) -> None:
 def _check_reduction(settings: Settings) -> None:
     job = settings.job
     local_servers = settings.node.reduction_servers
-    if job.transport != "tcp" and (job.reduction == "servers" or local_servers):
+    uses_servers = job.reduction == "servers" or local_servers > 0
+    if uses_servers and job.transport != "tcp":
         raise UsageError(
             f"reduction servers cannot be combined with --transport {job.transport}",
             hint="use --transport tcp",
@@ -315,9 +368,11 @@ def job_secret(settings: Settings, secret: str, directory: JobDirectory, key: Ke
     `secret` is the result of `take_secret`, which is empty if the user gave none.
     """
     if secret:
+        if settings.control.secret_file:
+            return secret
         # Workers receive the job's secret, so it must differ from REKNIT_SECRET, which other jobs
         # may use.
-        return secret if settings.control.secret_file else derive(secret, directory.name, "job")
+        return derive(secret, directory.name, "job")
     # A job created before `secure init` keeps its secret.
     if key is None or (directory.path / "secret").exists():
         return directory.secret()
@@ -325,9 +380,11 @@ def job_secret(settings: Settings, secret: str, directory: JobDirectory, key: Ke
 
 
 def _autoscale(text: str) -> str:
-    """Normalize an autoscaling goal, converting a relative deadline such as 6h into an absolute time."""
+    """Normalize an autoscaling goal, and make a relative deadline such as 6h absolute."""
     goal = scaling_goal.parse(text)
-    return scaling_goal.text_of(goal.by(time.time()) if goal else None)
+    if goal:
+        goal = goal.by(time.time())
+    return scaling_goal.text_of(goal)
 
 
 def locate_control_plane(
@@ -340,9 +397,9 @@ def locate_control_plane(
     """
     standalone = settings.torchrun.standalone
     if meeting is not None:
-        return ControlPlaneLocation(
-            directory=directory if meeting.may_host else None, meeting=meeting
-        )
+        store = directory if meeting.may_host else None
+        return ControlPlaneLocation(directory=store, meeting=meeting)
+
     if settings.control.nats:
         if standalone:
             raise UsageError(
@@ -350,20 +407,22 @@ def locate_control_plane(
             )
         given = broker_lookup.given(settings.control.nats, settings.control.nats_replicas)
         return ControlPlaneLocation(given)
-    own = ControlPlaneLocation(
+
+    embedded = ControlPlaneLocation(
         directory=directory, host=settings.node.host, port=settings.control.port
     )
     if directory.controlled and not directory.holder().startswith(broker_lookup.READ):
-        return own  # Another launcher on this machine already runs the job's broker.
-    up = home.up.endpoint() if home.up.controlled else None
-    if standalone or up is None or broker_lookup.store_directory(home, directory) == directory:
+        return embedded  # Another launcher on this machine already runs the job's broker.
+    shared = home.up.endpoint() if home.up.controlled else None
+    if standalone or shared is None or broker_lookup.store_directory(home, directory) == directory:
         _warn_of_loopback(settings)
-        return own
-    return ControlPlaneLocation(up)
+        return embedded
+    return ControlPlaneLocation(shared)
 
 
 def _warn_of_loopback(settings: Settings) -> None:
-    if settings.job.nnodes.most > 1 and is_loopback(settings.node.host or "127.0.0.1"):
+    host = settings.node.host or "127.0.0.1"
+    if settings.job.nnodes.most > 1 and is_loopback(host):
         output.note(
             "the broker listens only on 127.0.0.1; to let other machines join, add --host with "
             "this machine's address"
@@ -375,11 +434,13 @@ def count_node_workers(spec: JobSubmitted, nproc: int) -> int:
 
     In a single-node ring job, this includes the spares.
     """
-    return nproc + (spec.spares if spec.max_nodes == 1 else 0)
+    if spec.max_nodes == 1:
+        return nproc + spec.spares
+    return nproc
 
 
 def agent_program(
-    order: LaunchSpec,
+    launch: LaunchSpec,
     spec: JobSubmitted,
     *,
     node: str,
@@ -387,33 +448,35 @@ def agent_program(
     host: str,
     directory: JobDirectory,
 ) -> process_supervisor.Program:
-    """Return the command and environment for starting this node's agent, which supervises the workers."""
-    here = order.here
-    console = _console()
+    """Return the command and environment of this node's agent, which supervises the workers."""
+    node_settings = launch.node_settings
+    console = _duplicate_console()
+    data_dir = Path(node_settings.data_dir or directory.home / "data")
     # Only the services use the broker's system account, and the script can read whatever the agent
     # receives.
     endpoint = msgspec.structs.replace(endpoint, system_user="", system_password="")
     converted = ("node", "host", "data_dir", "mode", "script", "args", "labels")
     context = AgentContext(
-        **child_process_env.matching_fields(AgentContext, spec, here, without=converted),
-        endpoint=endpoint.acting_as("agent", order.job, node),
-        job=order.job,
+        **child_process_env.matching_fields(AgentContext, spec, node_settings, without=converted),
+        endpoint=endpoint.acting_as("agent", launch.job, node),
+        job=launch.job,
         mode=spec.mode,
         node=node,
-        secret=order.secret,
+        secret=launch.secret,
         host=host,
-        data_dir=str(Path(here.data_dir or directory.home / "data").expanduser().absolute()),
-        nproc=count_node_workers(spec, order.spec.nproc_per_node),
-        script=order.script,
-        args=order.spec.args,
-        module=order.module,
-        identity=order.identity,
-        labels=order.labels,
+        data_dir=str(data_dir.expanduser().absolute()),
+        nproc=count_node_workers(spec, launch.spec.nproc_per_node),
+        script=launch.script,
+        args=launch.spec.args,
+        module=launch.module,
+        identity=launch.identity,
+        labels=launch.labels,
         log_dir=str(directory.logs),
-        log_bytes=here.log_size << 20,
+        log_bytes=node_settings.log_size << 20,
         memory_bytes=int(os.environ.get(MEMORY_LIMIT, "0")) << 20,
-        ranks=msgspec.structs.replace(order.ranks, console=console),
+        ranks=msgspec.structs.replace(launch.ranks, console=console),
     )
+
     text = child_process_env.to_env(context)
     if len(text) > _MAX_ENV_BYTES:
         file = directory.path / f"agent-{node}.json"
@@ -424,6 +487,6 @@ def agent_program(
     return dataclasses.replace(program, pass_fds=console, unset=SECRET_ENV)
 
 
-def _console() -> tuple[int, ...]:
-    """Duplicate this process's stdin, stdout and stderr, which `reknit.cli.main` guarantees to be open."""
+def _duplicate_console() -> tuple[int, ...]:
+    """Duplicate stdin, stdout and stderr, which `reknit.cli.main` guarantees to be open."""
     return tuple(os.dup(fd) for fd in range(3))

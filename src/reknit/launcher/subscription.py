@@ -60,12 +60,12 @@ async def subscribe(
                 f"cannot subscribe to {kind!r}",
                 hint=did_you_mean(kind, _STABLE_KINDS, "stable events"),
             )
+
     kinds = kinds or _STABLE_KINDS
     # The job's own events are always needed, because they mark the start and the end of a run.
     areas = sorted({"job", *(kind.partition(".")[0] for kind in kinds)})
-    settings = resolve(
-        {"job": job, "nats": None if nats is None else os.fspath(nats)}, os.environ, Path.cwd()
-    )
+    broker = None if nats is None else os.fspath(nats)
+    settings = resolve({"job": job, "nats": broker}, os.environ, Path.cwd())
 
     pending: deque[Event] = deque()
     changed = asyncio.Event()

@@ -15,14 +15,15 @@ import socket
 import time
 from collections.abc import Callable
 from pathlib import Path
+from typing import NamedTuple
 from urllib.parse import urlsplit
 
 from reknit._utils.errors import ReknitError, UsageError
 from reknit.checkpoint.deadline import LISTING_TIMEOUT, RETRY_PAUSE, call_with_retries, in_thread
 from reknit.checkpoint.run_record import RunRecords
 from reknit.config.home import ProcessId
-from reknit.deploy.control_plane import Notify
 from reknit.deploy.local_addresses import is_loopback
+from reknit.deploy.notify import Notify
 from reknit.events import JobSubmitted
 from reknit.events.job import JOIN_TIMEOUT
 from reknit.job.run.resume import RunRecord
@@ -38,16 +39,23 @@ _RECORD_TIMEOUT = 15.0
 _RECOVERY_READ_TIMEOUT = 2.0
 
 
+class RunView(NamedTuple):
+    """What a launcher currently knows about its run."""
+
+    spec: JobSubmitted
+    event_log: str  # The incarnation of the event log that has stored `spec`.
+    state: LeaseState  # The state of this node.
+
+
 def broker_key(url: str) -> str:
     """Return a value that is equal for all launchers that expect their broker at the same place."""
     is_local = is_loopback(urlsplit(url).hostname or "")
-    return hashlib.sha256(f"{socket.gethostname() if is_local else ''}/{url}".encode()).hexdigest()[
-        :16
-    ]
+    host = socket.gethostname() if is_local else ""
+    return hashlib.sha256(f"{host}/{url}".encode()).hexdigest()[:16]
 
 
 async def next_term(
-    order: LaunchSpec, broker: str, notify: Callable[[str], None], *, is_independent: bool
+    launch: LaunchSpec, broker: str, notify: Callable[[str], None], *, is_independent: bool
 ) -> int | None:
     """Wait until the job's latest term is no longer alive, and return the number of the next one.
 
@@ -57,18 +65,18 @@ async def next_term(
         UsageError: If the latest term is alive.
         StoreUnreachable: If the checkpoint directory cannot be read for a long time.
     """
-    spec = order.spec
+    spec = launch.spec
+    join_timeout = spec.join_timeout or JOIN_TIMEOUT
     watch = LeaseWatch()
     started = time.monotonic()
     has_notified = False
     while True:
-        read = functools.partial(_read_leases, spec, order.job)
+        read = functools.partial(_read_leases, spec, launch.job)
         latest, leases = await in_thread(call_with_retries, read, spec.checkpoint_dir)
         waited = time.monotonic() - started
         watch = watch.after(leases, waited)
-        verdict = watch.verdict(
-            broker, awaits_survivors=waited < (spec.join_timeout or JOIN_TIMEOUT)
-        )
+
+        verdict = watch.verdict(broker, awaits_survivors=waited < join_timeout)
         if verdict == "free":
             return int(latest) + 1
         if verdict == "refuse":
@@ -76,21 +84,22 @@ async def next_term(
             if is_independent:
                 return None
             raise UsageError(
-                f"job {order.job!r} is already running on {watch.alive.node}, with checkpoints in "
+                f"job {launch.job!r} is already running on {watch.alive.node}, with checkpoints in "
                 f"{spec.checkpoint_dir}",
                 hint="choose another name with --job, or stop that run first",
             )
+
         if waited >= _NOTICE_DELAY and not has_notified:
             has_notified = True
             notify(
-                f"waiting for the previous run of job {order.job} to reconnect or exit; if it has "
+                f"waiting for the previous run of job {launch.job} to reconnect or exit; if it has "
                 f"crashed, this takes {EXPIRY_SECONDS:g} s"
             )
         await asyncio.sleep(_POLL_INTERVAL)
 
 
 async def read_own_record(spec: JobSubmitted, job: str) -> RunRecord | None:
-    """Return a run's latest record, or None if it has none or the storage does not respond promptly."""
+    """Return a run's latest record, or None if it has none or the storage is slow to respond."""
     with contextlib.suppress(ReknitError, OSError):
         async with asyncio.timeout(_RECOVERY_READ_TIMEOUT):
             record: RunRecord | None = await in_thread(
@@ -104,9 +113,8 @@ def _read_leases(spec: JobSubmitted, job: str) -> tuple[int, dict[str, Lease | N
     records = RunRecords.of(spec, job)
     # A launcher writes its lease before its record, so read them in the other order.
     latest = records.latest_term()
-    return latest, {
-        name: lease for name, lease in records.leases(latest).items() if not _has_died(lease)
-    }
+    leases = records.leases(latest)
+    return latest, {name: lease for name, lease in leases.items() if not _has_died(lease)}
 
 
 def _has_died(lease: Lease | None) -> bool:
@@ -120,9 +128,8 @@ def _machine() -> str | None:
     """Return a value that is equal for processes that can see each other's PIDs."""
     try:
         boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-        return (
-            f"{socket.gethostname()}/{boot}/{Path('/proc/self/ns/pid').stat().st_ino}/{os.getuid()}"
-        )
+        namespace = Path("/proc/self/ns/pid").stat().st_ino
+        return f"{socket.gethostname()}/{boot}/{namespace}/{os.getuid()}"
     except OSError:
         return None
 
@@ -131,27 +138,26 @@ class TermLease:
     """Claims the term of this launcher's run and renews its lease, in the background.
 
     Args:
-        order: This launcher's command.
+        launch: This launcher's command.
         node: The name of this node in the run.
         broker: The result of `broker_key`.
-        observe: Returns the run's submission, the event log that has stored it, and the state of
-            this node.
+        observe: Returns the launcher's current view of its run.
         on_superseded: Called at each renewal that finds that the run has lost its term.
         notify: Prints a message.
     """
 
     def __init__(
         self,
-        order: LaunchSpec,
+        launch: LaunchSpec,
         node: str,
         broker: str,
         *,
-        observe: Callable[[], tuple[JobSubmitted, str, LeaseState]],
+        observe: Callable[[], RunView],
         on_superseded: Callable[[], None],
         notify: Notify,
     ) -> None:
         self.is_superseded = False
-        self._order = order
+        self._launch = launch
         self._observe = observe
         self._on_superseded = on_superseded
         self._notify = notify
@@ -189,14 +195,14 @@ class TermLease:
         spec, event_log, _ = self._observe()
 
         def record() -> None:
-            RunRecords.of(spec, self._order.job).record_completion(spec.run, event_log)
+            RunRecords.of(spec, self._launch.job).record_completion(spec.run, event_log)
 
         try:
             await in_thread(call_with_retries, record, spec.checkpoint_dir, _RECORD_TIMEOUT)
         except (ReknitError, OSError) as error:
             self._notify(
                 f"failed to mark the run as completed, so the same command may resume it: {error}",
-                True,
+                warning=True,
             )
 
     async def release(self) -> None:
@@ -219,40 +225,45 @@ class TermLease:
                 if not is_failing and self._claimed_for != event_log:
                     self._notify(
                         f"failed to record the run, which its checkpoints need; retrying: {error}",
-                        True,
+                        warning=True,
                     )
                 is_failing = True
             else:
                 is_failing = False
                 # The run may have been continued in a later term while the storage was read.
-                self.is_superseded = is_superseded and self._observe()[1] == event_log
+                self.is_superseded = is_superseded and self._observe().event_log == event_log
                 if self.is_superseded:
                     self._on_superseded()
             self._has_tried.set()
+
+            pause = RETRY_PAUSE if is_failing else RENEW_SECONDS
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(
-                    self._is_due.wait(), RETRY_PAUSE if is_failing else RENEW_SECONDS
-                )
+                await asyncio.wait_for(self._is_due.wait(), pause)
+
         with contextlib.suppress(ReknitError, OSError):  # The lease then expires.
-            await in_thread(self._remove, self._observe()[0])
+            await in_thread(self._remove, self._observe().spec)
 
     def _renew(self, spec: JobSubmitted, event_log: str, state: LeaseState) -> bool:
-        """Renew the lease, claim the term if necessary, and return whether the run is superseded."""
-        records = RunRecords.of(spec, self._order.job)
+        """Renew the lease and claim the term. Return whether the run is superseded."""
+        records = RunRecords.of(spec, self._launch.job)
+        is_submitter = spec.run == self._launch.spec.run
         if spec.term is None:
-            if spec.run == self._order.spec.run and not records.is_marked(spec.run, has_term=False):
+            if is_submitter and not records.is_marked(spec.run, has_term=False):
                 records.mark(spec.run, has_term=False)
             return False
+
         if not records.is_marked(spec.run):
-            if self._claimed_for is None and spec.run != self._order.spec.run:
-                # This node has a directory of its own, whose terms belong to other runs.
+            if self._claimed_for is None and not is_submitter:
+                # This node has a separate directory, whose terms belong to other runs.
                 return False
             # The storage was full at the request, or a purge has removed the mark.
             records.mark(spec.run)
+
         standing = records.standing(spec, event_log)
         if standing == "superseded":
             records.release(spec.term, self._holder)
             return True
+
         self._renewals += 1
         records.renew(
             spec.term, self._holder, self._new_lease(renewals=self._renewals, state=state)
@@ -266,4 +277,4 @@ class TermLease:
 
     def _remove(self, spec: JobSubmitted) -> None:
         if spec.term is not None:
-            RunRecords.of(spec, self._order.job).release(spec.term, self._holder)
+            RunRecords.of(spec, self._launch.job).release(spec.term, self._holder)

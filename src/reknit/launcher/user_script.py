@@ -20,23 +20,25 @@ class Script:
     """The script, module or program that the workers run."""
 
     path: Path  # Absolute path of the file.
-    module: str  # The module name if it was given with `-m`; otherwise empty.
+    module: str | None  # The module name if it was given with `-m`.
     args: tuple[str, ...]  # The script's arguments, unchanged.
     typed: str  # The script as the user typed it, which becomes sys.argv[0].
 
     @property
     def name(self) -> str:
-        """The module or file name, which identifies the script even if its path differs between nodes."""
+        """The module or file name, which is the same on all nodes even if the path is not."""
         return self.module or self.path.name
 
     @property
     def stem(self) -> str:
         """The script's short name, from which the default job name is derived."""
-        return self.module.rpartition(".")[2] or self.path.stem
+        if self.module:
+            return self.module.rpartition(".")[2]
+        return self.path.stem
 
     @property
     def target(self) -> str:
-        """The module name or absolute path of the script, as recorded in the `JobSubmitted` event."""
+        """The module name or absolute path, as recorded in the `JobSubmitted` event."""
         return self.module or str(self.path)
 
 
@@ -49,15 +51,19 @@ def find(script: str, args: tuple[str, ...], *, module: bool, no_python: bool = 
                 f"the program {script!r} does not exist or is not executable",
                 hint="with --no-python, pass a program on PATH or a path such as ./train.sh",
             )
-        return Script(Path(program).absolute(), "", args, script)
+        return Script(Path(program).absolute(), None, args, script)
+
+    module_name = script if module else None
     if os.environ.get("PYTHON_EXEC"):  # Another interpreter has its own modules and syntax.
-        return Script(Path(script).absolute(), script if module else "", args, script)
+        return Script(Path(script).absolute(), module_name, args, script)
+
     path = _module_file(script) if module else Path(script)
     if not module and not path.exists():
         hint = f"the working directory is {Path.cwd()}"
         if path.suffix != ".py" and path.with_suffix(".py").exists():
             hint = f"did you mean {path.with_suffix('.py')}?"
         raise UsageError(f"the script {script!r} does not exist", hint=hint)
+
     if path.is_dir():
         if importlib.machinery.PathFinder.find_spec("__main__", [str(path.absolute())]) is None:
             raise UsageError(
@@ -66,7 +72,7 @@ def find(script: str, args: tuple[str, ...], *, module: bool, no_python: bool = 
             )
     elif path.is_file() and path.suffix != ".pyc" and not zipfile.is_zipfile(path):
         _check_syntax(script, path)
-    return Script(path.absolute(), script if module else "", args, script)
+    return Script(path.absolute(), module_name, args, script)
 
 
 def _check_syntax(script: str, path: Path) -> None:
@@ -79,22 +85,23 @@ def _check_syntax(script: str, path: Path) -> None:
     try:
         compile(source, str(path), "exec", dont_inherit=True)
     except (SyntaxError, ValueError) as error:
-        shown = "".join(traceback.format_exception_only(error)).rstrip()
-        raise UsageError(f"the script {script!r} does not compile\n{shown}") from error
+        details = "".join(traceback.format_exception_only(error)).rstrip()
+        raise UsageError(f"the script {script!r} does not compile\n{details}") from error
 
 
 def _module_file(name: str) -> Path:
     """Return the file of a module, without running the ``__init__`` of any package."""
     find_spec = importlib.machinery.PathFinder.find_spec
     top, *parts = name.split(".")
-    # The second lookup finds frozen modules and editable installs.
-    spec = (
-        (find_spec(top, [str(Path.cwd()), *sys.path]) or importlib.util.find_spec(top))
-        if top
-        else None
-    )
+    spec = None
+    if top:
+        # The second lookup finds frozen modules and editable installs.
+        spec = find_spec(top, [str(Path.cwd()), *sys.path]) or importlib.util.find_spec(top)
     for part in parts:
-        spec = spec and find_spec(part, list(spec.submodule_search_locations or ()))
+        if spec is None:
+            break
+        spec = find_spec(part, list(spec.submodule_search_locations or ()))
+
     if spec is None:
         raise UsageError(
             f"there is no module {name!r}", hint=f"the working directory is {Path.cwd()}"

@@ -26,7 +26,7 @@ from reknit.checkpoint.run_record import Fenced, RunRecords
 from reknit.events import Continuation, JobSubmitted
 from reknit.job.run.resume import RunRecord, run_to_resume
 from reknit.job.run.terms import Lease, registration
-from reknit.launcher.submission import choose_starting_point
+from reknit.launcher.starting_point import choose_starting_point
 from reknit.services.checkpoint.cleanup import clean_up_checkpoints
 from reknit.services.checkpoint.decide import Catalog
 

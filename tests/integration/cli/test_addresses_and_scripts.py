@@ -14,7 +14,7 @@ from reknit.deploy.broker_lookup import given
 from reknit.events import JobSubmitted
 from reknit.launcher.job_name import random_name
 from reknit.launcher.run_spec import count_node_workers
-from reknit.launcher.submission import size
+from reknit.launcher.starting_point import describe_size
 from reknit.launcher.user_script import find
 
 
@@ -116,7 +116,7 @@ def test_job_name_is_script_name_with_random_suffix(tmp_path: Path) -> None:
     ],
 )
 def test_job_size_description(spec: dict[str, int], expected: str) -> None:
-    assert size(JobSubmitted(run="r", script="s", **spec)) == expected  # type: ignore[arg-type]
+    assert describe_size(JobSubmitted(run="r", script="s", **spec)) == expected  # type: ignore[arg-type]
 
 
 def test_module_is_found_in_working_directory(

@@ -13,25 +13,26 @@ import psutil
 import pytest
 
 from reknit._utils.errors import UsageError
-from reknit.config import host_discovery, host_list, labels
-from reknit.config.host_discovery import HostListWatcher, Source, read, source_of
+from reknit.config import host_list, labels
+from reknit.config.host_discovery import HostSource, source_of
 from reknit.config.host_list import HostIndex, unresolved
 from reknit.events import ListedHost
+from reknit.launcher.host_list_watcher import HostListWatcher, read, resolve_host
 
 
-def script(directory: Path, body: str, name: str = "hosts.sh") -> Source:
+def script(directory: Path, body: str, name: str = "hosts.sh") -> HostSource:
     path = directory / name
     fresh = directory / f".{name}"
     fresh.write_text(f"#!/bin/sh\n{body}\n")
     fresh.chmod(0o755)
     fresh.replace(path)
-    return Source("script", str(path))
+    return HostSource("script", str(path))
 
 
-def listing(directory: Path, text: str) -> Source:
+def listing(directory: Path, text: str) -> HostSource:
     path = directory / "hosts"
     path.write_text(text)
-    return Source("file", str(path))
+    return HostSource("file", str(path))
 
 
 # --------------------------------------------------------------------------------------------------------------- lines
@@ -85,11 +86,11 @@ def test_empty_list_is_rejected() -> None:
 @pytest.mark.parametrize(
     ("text", "found"),
     [
-        ("script:/usr/bin/hosts", Source("script", "/usr/bin/hosts")),
-        ("file:/etc/my:hosts", Source("file", "/etc/my:hosts")),
+        ("script:/usr/bin/hosts", HostSource("script", "/usr/bin/hosts")),
+        ("file:/etc/my:hosts", HostSource("file", "/etc/my:hosts")),
     ],
 )
-def test_discovery_source_is_parsed(text: str, found: Source) -> None:
+def test_discovery_source_is_parsed(text: str, found: HostSource) -> None:
     assert source_of(text) == found
     assert source_of(str(found)) == found
 
@@ -167,13 +168,13 @@ def test_script_failure_is_reported(tmp_path: Path, body: str, why: str) -> None
 def test_unusable_source_is_reported(tmp_path: Path) -> None:
     plain = listing(tmp_path, "n1\n")
     with pytest.raises(UsageError, match="cannot be run: Permission denied"):
-        asyncio.run(read(Source("script", plain.path)))
+        asyncio.run(read(HostSource("script", plain.path)))
     with pytest.raises(UsageError, match="cannot be run: No such file"):
-        asyncio.run(read(Source("script", str(tmp_path / "none"))))
+        asyncio.run(read(HostSource("script", str(tmp_path / "none"))))
     with pytest.raises(UsageError, match="cannot be read: No such file"):
-        asyncio.run(read(Source("file", str(tmp_path / "none"))))
+        asyncio.run(read(HostSource("file", str(tmp_path / "none"))))
     with pytest.raises(UsageError, match="cannot be read: Is a directory"):
-        asyncio.run(read(Source("file", str(tmp_path))))
+        asyncio.run(read(HostSource("file", str(tmp_path))))
 
 
 def test_hanging_script_is_killed_with_its_children(tmp_path: Path) -> None:
@@ -192,15 +193,15 @@ def test_hanging_script_is_killed_with_its_children(tmp_path: Path) -> None:
 
 
 def test_host_names_are_resolved() -> None:
-    found = asyncio.run(host_discovery.resolve_host("localhost"))
+    found = asyncio.run(resolve_host("localhost"))
     assert set(found) <= {"127.0.0.1", "::1"}
     assert found
-    assert asyncio.run(host_discovery.resolve_host("::1")) == ("::1",)
+    assert asyncio.run(resolve_host("::1")) == ("::1",)
 
 
 def test_overlong_host_name_raises_usage_error() -> None:
     with pytest.raises(UsageError, match="does not resolve"):
-        asyncio.run(host_discovery.resolve_host("x" * 80 + ".example.org"))
+        asyncio.run(resolve_host("x" * 80 + ".example.org"))
 
 
 # --------------------------------------------------------------------------------------------------------------- watch
@@ -292,7 +293,7 @@ def test_previous_addresses_are_kept_while_resolution_fails(
 def test_localhost_entry_includes_own_address(tmp_path: Path) -> None:
     async def scenario() -> None:
         hosts = await HostListWatcher(
-            listing(tmp_path, "localhost\n10.0.0.9\n"), own="10.0.0.7"
+            listing(tmp_path, "localhost\n10.0.0.9\n"), own_address="10.0.0.7"
         ).poll()
         assert hosts is not None
         assert "10.0.0.7" in hosts[0].addresses

@@ -107,9 +107,9 @@ def test_new_port_is_chosen_when_free_port_is_taken_before_bind(
         other.bind(("127.0.0.1", 0))
         other.listen()
         choices = [other.getsockname()[1]]
-        choose = Broker._choose_port
+        choose = Broker._free_port
         monkeypatch.setattr(
-            Broker, "_choose_port", lambda self: (choices.pop(), True) if choices else choose(self)
+            Broker, "_free_port", lambda self: choices.pop() if choices else choose(self)
         )
         broker = Broker(tmp_path)
         try:

@@ -42,9 +42,9 @@ async def test_killed_process_is_restarted_and_stop_ends_it() -> None:
     await wait_until(
         lambda: supervisor.pid("p") not in {None, first}, "the process to be restarted"
     )
-    assert [mark.what for mark in supervisor.marks] == ["p"]
+    assert [mark.what for mark in supervisor.process_ids] == ["p"]
     await supervisor.stop(5.0)
-    assert [n.what for n in notices] == ["started", "died", "started", "ended"]
+    assert [n.kind for n in notices] == ["started", "died", "started", "ended"]
     assert "SIGKILL" in str(notices[1])
     assert set(psutil.Process().children()) <= set(others)
 
@@ -54,8 +54,8 @@ async def test_crash_loop_is_abandoned_and_reports_last_output(tmp_path: Path) -
     supervisor = ProcessSupervisor(notices.append, backoff=FAST)
     await supervisor.start(python("p", "raise SystemExit('no such thing')", log=tmp_path / "log"))
     assert await supervisor.wait("p") == 1
-    assert [n.what for n in notices].count("died") == 2
-    assert notices[-1].what == "given up"
+    assert [n.kind for n in notices].count("died") == 2
+    assert notices[-1].kind == "given up"
     assert "no such thing" in str(notices[-1])
     assert not supervisor.is_supervised("p")
     await supervisor.stop(1.0)
@@ -70,7 +70,7 @@ def test_backoff_grows_until_failure_limit() -> None:
 
 def test_consecutive_unreachable_broker_exits_reach_limit() -> None:
     unreached = BrokerFailureCounter(maximum=3)
-    assert [unreached.ended(code) for code in (75, 75, 1, 75, 75, 75)] == [False] * 5 + [True]
+    assert [unreached.record_exit(code) for code in (75, 75, 1, 75, 75, 75)] == [False] * 5 + [True]
 
 
 async def test_expected_exit_is_not_restarted() -> None:
@@ -82,7 +82,7 @@ async def test_expected_exit_is_not_restarted() -> None:
 
     await supervisor.start(python("p", "raise SystemExit(3)"), final)
     assert await supervisor.wait("p") == 3
-    assert [n.what for n in notices] == ["started", "ended"]
+    assert [n.kind for n in notices] == ["started", "ended"]
 
 
 async def test_output_is_captured_including_long_and_unterminated_lines() -> None:
@@ -120,7 +120,7 @@ async def test_stop_escalates_to_sigkill() -> None:
     )
     await wait_until(lambda: len(ready) == 2, "both processes to start")
     supervisor.signal("frozen", signal.SIGSTOP)
-    pids = [mark.pid for mark in supervisor.marks]
+    pids = [mark.pid for mark in supervisor.process_ids]
     await supervisor.stop(0.2)
     assert not any(alive(pid) for pid in pids)
 

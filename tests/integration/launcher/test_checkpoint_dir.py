@@ -18,7 +18,7 @@ from reknit.launcher.submission import check_shared_checkpoint_dir
 
 
 def test_check_creates_the_directory_and_leaves_it_empty(tmp_path: Path) -> None:
-    assert checkpoint_dir_fault(tmp_path / "a" / "b", "j") == ""
+    assert checkpoint_dir_fault(tmp_path / "a" / "b", "j") is None
     assert list((tmp_path / "a" / "b").iterdir()) == []
     (tmp_path / "a" / "b" / "j").mkdir()
     check_checkpoint_dir(tmp_path / "a" / "b", "j")
@@ -28,7 +28,7 @@ def test_check_creates_the_directory_and_leaves_it_empty(tmp_path: Path) -> None
 def test_check_follows_symbolic_links(tmp_path: Path) -> None:
     (tmp_path / "real").mkdir()
     (tmp_path / "link").symlink_to("real")
-    assert checkpoint_dir_fault(tmp_path / "link" / "deeper", "j") == ""
+    assert checkpoint_dir_fault(tmp_path / "link" / "deeper", "j") is None
 
 
 def test_check_names_the_path_that_is_not_a_directory(tmp_path: Path) -> None:
@@ -53,7 +53,7 @@ def test_check_fails_when_directory_cannot_be_created() -> None:
 
 
 def test_concurrent_checks_succeed(tmp_path: Path) -> None:
-    found: list[str] = []
+    found: list[str | None] = []
     threads = [
         threading.Thread(
             target=lambda: found.append(checkpoint_dir_fault(tmp_path / "a" / "b", "j"))
@@ -64,7 +64,7 @@ def test_concurrent_checks_succeed(tmp_path: Path) -> None:
         thread.start()
     for thread in threads:
         thread.join(30)
-    assert found == [""] * 16
+    assert found == [None] * 16
 
 
 # Mounts a read-only and a full file system in a private mount namespace.
@@ -127,5 +127,5 @@ def test_joining_node_needs_write_access_only_for_periodic_checkpoints(tmp_path:
     records = RunRecords.of(fine, "j")
     records.mark(fine.run, has_term=False)
     assert records.held_term(fine.run, "log") is None
-    assert check_shared_checkpoint_dir(fine, "j") == ""
-    assert check_shared_checkpoint_dir(JobSubmitted(run="r", script="t.py"), "j") == ""
+    assert check_shared_checkpoint_dir(fine, "j") is None
+    assert check_shared_checkpoint_dir(JobSubmitted(run="r", script="t.py"), "j") is None

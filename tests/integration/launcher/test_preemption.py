@@ -29,20 +29,20 @@ def event(kind: str, *machines: str) -> str:
             TERMINATION.replace("terminate", "hibernate"),
             "AWS will hibernate this instance at 12:03 UTC",
         ),
-        (PREEMPTED, "FALSE\n", ""),
+        (PREEMPTED, "FALSE\n", None),
         (PREEMPTED, "TRUE\n", "Google Cloud will preempt this instance"),
-        (MAINTENANCE, "NONE", ""),
-        (MAINTENANCE, "MIGRATE_ON_HOST_MAINTENANCE", ""),
+        (MAINTENANCE, "NONE", None),
+        (MAINTENANCE, "MIGRATE_ON_HOST_MAINTENANCE", None),
         (
             MAINTENANCE,
             "TERMINATE_ON_HOST_MAINTENANCE",
             "Google Cloud will stop this instance for maintenance",
         ),
-        (AZURE, '{"DocumentIncarnation": 1, "Events": []}', ""),
+        (AZURE, '{"DocumentIncarnation": 1, "Events": []}', None),
         (AZURE, event("Preempt", "set_3"), "Azure will preempt this machine at 12:03 UTC"),
-        (AZURE, event("Preempt", "set_1", "set_2"), ""),
-        (AZURE, event("Freeze", "set_3"), ""),
-        ("http://10.0.0.1/x", " false\n", ""),
+        (AZURE, event("Preempt", "set_1", "set_2"), None),
+        (AZURE, event("Freeze", "set_3"), None),
+        ("http://10.0.0.1/x", " false\n", None),
         (
             "http://10.0.0.1/x",
             "at noon\nor later",
@@ -50,7 +50,7 @@ def event(kind: str, *machines: str) -> str:
         ),
     ],
 )
-def test_notice_parses_each_provider_format(url: str, response: str, expected: str) -> None:
+def test_notice_parses_each_provider_format(url: str, response: str, expected: str | None) -> None:
     assert notice(url, response, "set_3") == expected
 
 
@@ -66,14 +66,14 @@ async def test_requests_follow_each_provider_protocol(
     monkeypatch.setenv("http_proxy", "http://127.0.0.1:9")
     warnings: list[str] = []
 
-    async def poll_notice(path: str, file: str = "") -> str:
+    async def poll_notice(path: str, file: str = "") -> str | None:
         return await PreemptionWatcher(
-            file, service.url + path, lambda text, _: warnings.append(text)
+            file, service.url + path, lambda text, **_: warnings.append(text)
         ).poll()
 
     aws, google = "/latest/meta-data/spot/instance-action", "/computeMetadata/v1/instance/preempted"
     azure = "/metadata/scheduledevents?api-version=2020-07-01"
-    assert [await poll_notice(path) for path in (aws, google, azure, "/plain")] == [""] * 4
+    assert [await poll_notice(path) for path in (aws, google, azure, "/plain")] == [None] * 4
     assert not warnings
     service.instance_action, service.preempted, service.plain = TERMINATION, "TRUE", "soon"
     service.events = [{"EventType": "Preempt", "Resources": ["set_3"], "NotBefore": ""}]
@@ -92,8 +92,10 @@ async def test_requests_follow_each_provider_protocol(
 
 async def test_failing_service_is_reported_once(service: MetadataService) -> None:
     warnings: list[str] = []
-    notices = PreemptionWatcher("", f"{service.url}/nothing", lambda text, _: warnings.append(text))
-    assert [await notices.poll() for _ in range(3)] == [""] * 3
+    notices = PreemptionWatcher(
+        "", f"{service.url}/nothing", lambda text, **_: warnings.append(text)
+    )
+    assert [await notices.poll() for _ in range(3)] == [None] * 3
     assert len(warnings) == 1
     assert "400" in warnings[0]
     with pytest.raises(asyncio.TimeoutError):

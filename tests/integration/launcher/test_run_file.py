@@ -11,7 +11,7 @@ from reknit._utils.output import Screen
 from reknit.config import torchrun_flags
 from reknit.config.home import Home
 from reknit.config.resolve import resolve
-from reknit.launcher.launcher import Launch
+from reknit.launcher.launcher import Launcher
 from reknit.launcher.run_spec import ControlPlaneLocation, build_launch_spec
 from reknit.launcher.user_script import find
 
@@ -29,12 +29,12 @@ def test_launcher_only_warns_when_run_file_cannot_be_written(
     directory.run_file.mkdir()
     script = find(str(tmp_path / "train.py"), (), module=False, no_python=False)
     flags = torchrun_flags.interpret(settings, unique_id="id")
-    order = build_launch_spec(settings, flags, script, directory, secret="", key=None, meeting=None)
+    spec = build_launch_spec(settings, flags, script, directory, secret="", key=None, meeting=None)
     screen = Screen()
     try:
-        launch = Launch(order, directory, ControlPlaneLocation(), screen)
-        launch._submitted = True
-        launch._record_processes()
+        launcher = Launcher(spec, directory, ControlPlaneLocation(), screen)
+        launcher._submitted = True
+        launcher._record_processes()
         state_files.writer.flush()
     finally:
         screen.close()

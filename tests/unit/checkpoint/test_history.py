@@ -32,8 +32,8 @@ from reknit.job.run.resume import RunRecord
 from reknit.job.status import requests
 from reknit.job.status.status import CheckpointStatus, Status
 from reknit.launcher.history_options import create_request
-from reknit.launcher.outcome import advise_resubmission, rollback_flags
-from reknit.launcher.submission import choose_starting_point
+from reknit.launcher.starting_point import choose_starting_point
+from reknit.launcher.summary import advise_resubmission, rollback_flags
 from reknit.services.checkpoint.cleanup import clean_up_checkpoints
 from reknit.services.checkpoint.decide import Catalog
 

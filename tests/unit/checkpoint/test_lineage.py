@@ -12,7 +12,7 @@ from reknit.checkpoint.lineage import ancestry, group_lineages, select_lineage
 from reknit.checkpoint.manifest import Listed, Manifest, StoredFile, write_manifest
 from reknit.events import JobSubmitted
 from reknit.job.run.resume import RunRecord
-from reknit.launcher.submission import choose_starting_point
+from reknit.launcher.starting_point import choose_starting_point
 
 INDEX = StoredFile(number=-1, bytes=0, hash="", worker="w")
 CHUNKS = (StoredFile(number=0, bytes=0, hash="", worker="w"),)

@@ -19,8 +19,9 @@ from reknit.events import (
 )
 from reknit.job.status.reducer import apply_event
 from reknit.job.status.status import Status
-from reknit.launcher.outcome import Failures, RunSummary, final_summary, unsaved
+from reknit.launcher.outcome import Failures
 from reknit.launcher.progress import grace_warning, line_of
+from reknit.launcher.summary import RunSummary, final_summary, unsaved
 
 FULL = "w0 cannot write to /ck: No space left on device"
 

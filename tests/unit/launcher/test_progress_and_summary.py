@@ -35,16 +35,9 @@ from reknit.job.sampling.micro_batch_assignment import split
 from reknit.job.status.reducer import apply_event, apply_heartbeat
 from reknit.job.status.status import Status
 from reknit.job.status.worker_counts import ADD_WORKERS_HINT
-from reknit.launcher.outcome import (
-    Failures,
-    LocalOutcome,
-    RunSummary,
-    final_summary,
-    local_outcome,
-    next_steps,
-    nodes_that_may_continue,
-)
+from reknit.launcher.outcome import Failures, LocalOutcome, local_outcome, nodes_that_may_continue
 from reknit.launcher.progress import is_in_progress, line_of, live_line, progress_bar, progress_key
+from reknit.launcher.summary import RunSummary, final_summary, next_steps
 
 TERMS = Terms(slots=4, micro_batch=8, samples=320, epochs=2, seed=0)
 
@@ -95,7 +88,7 @@ def test_root_cause_is_first_failure_not_resulting_ring_errors() -> None:
         exited("w2", -9),
     )
     assert found.root is not None
-    assert (found.root.worker, found.root.what, found.root.log) == (
+    assert (found.root.worker, found.root.description, found.root.log) == (
         "w3",
         "ValueError: boom",
         "/logs/w3.log",
@@ -137,7 +130,7 @@ def test_expected_exits_and_previous_runs_are_not_failures() -> None:
 def test_failure_description(event: Event, what: str) -> None:
     root = failures(submitted(), event).root
     assert root is not None
-    assert root.what == what
+    assert root.description == what
 
 
 def test_failure_summary_starts_with_root_cause() -> None:

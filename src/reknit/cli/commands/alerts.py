@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import time
 from typing import Annotated, Any
 
@@ -48,17 +49,13 @@ def alerts(
     """
     if context.invoked_subcommand is not None:
         return
+
     settings = options.settings(job=job, nats=nats)
     if follow:
-        asyncio.run(
-            for_each_event(
-                settings,
-                lambda received: _show(received, as_json=as_json),
-                areas=["monitor"],
-                follow=True,
-            )
-        )
+        show = functools.partial(_show, as_json=as_json)
+        asyncio.run(for_each_event(settings, show, areas=["monitor"], follow=True))
         return
+
     status, log = read_job(settings, _read)
     raised = [
         (received, alert)
@@ -103,7 +100,7 @@ def silence(
             parser=options.value(Duration),
             help="How long to mute the alert, such as 30m, 2h or 1d. 0 unmutes it.",
         ),
-    ] = "1h",  # type: ignore[assignment]  # it is parsed as what is typed
+    ] = "1h",  # type: ignore[assignment]  # typer passes the default through the parser.
     reason: Annotated[
         str, typer.Option("--reason", help="Reason to record in the event log.")
     ] = "",
@@ -115,20 +112,25 @@ def silence(
 
     A silenced alert is still raised, displayed and cleared.
     """
-    before = context.parent.params if context.parent is not None else {}
-    settings = options.settings(job=job or before.get("job"), nats=nats or before.get("nats"))
+    group_flags = context.parent.params if context.parent is not None else {}
+    settings = options.settings(
+        job=job or group_flags.get("job"), nats=nats or group_flags.get("nats")
+    )
     if name:
         asyncio.run(_silence(settings, name, about, duration, reason))
         return
+
     status, _ = read_job(settings, _read)
-    rows = [s for _, s in sorted(status.silences.items()) if s.until > time.time()]
+    rows = [entry for _, entry in sorted(status.silences.items()) if entry.until > time.time()]
     if as_json:
         output.document(rows)
     elif rows:
         columns = ("alert", "about", "until", "reason")
-        output.table(
-            columns, [(s.alert, s.subject or "all", _clock(s.until), s.reason) for s in rows]
-        )
+        cells = [
+            (entry.alert, entry.subject or "all", _format_time(entry.until), entry.reason)
+            for entry in rows
+        ]
+        output.table(columns, cells)
     else:
         output.note("no active silences")
 
@@ -139,9 +141,14 @@ async def _silence(settings: Settings, name: str, about: str, seconds: float, re
         now = time.monotonic() + reader.bus.ahead
         request = requests.silence(name, about, seconds=seconds, now=now, reason=reason)
         await reader.bus.publish(reader.job, request)
-    what = f"{name if name != 'all' else 'any alert'}{f' about {about}' if about else ''}"
-    until = f"silenced {what} until {_clock(request.until)}"
-    output.note(until if seconds else f"removed the silence for {what}")
+
+    target = "any alert" if name == "all" else name
+    if about:
+        target += f" about {about}"
+    if seconds:
+        output.note(f"silenced {target} until {_format_time(request.until)}")
+    else:
+        output.note(f"removed the silence for {target}")
 
 
 async def _read(reader: JobReader) -> tuple[Status, list[tuple[Received, Alert]]]:
@@ -169,14 +176,13 @@ def _show(received: Received, *, as_json: bool) -> None:
 
 
 def _row(received: Received, alert: Alert, status: Status | None = None) -> tuple[Any, ...]:
-    until = (
-        silenced_until(status, alert.alert, alert.subject)
-        if status is not None and alert.state == "raised"
-        else 0
-    )
-    state = f"silenced until {_clock(until)}" if until > time.time() else alert.state
+    state: str = alert.state
+    if status is not None and alert.state == "raised":
+        until = silenced_until(status, alert.alert, alert.subject)
+        if until > time.time():
+            state = f"silenced until {_format_time(until)}"
     return (
-        _clock(received.time),
+        _format_time(received.time),
         state,
         alert.severity,
         alert.alert,
@@ -186,5 +192,5 @@ def _row(received: Received, alert: Alert, status: Status | None = None) -> tupl
     )
 
 
-def _clock(at: float) -> str:
-    return time.strftime("%T", time.localtime(at))
+def _format_time(unix_time: float) -> str:
+    return time.strftime("%T", time.localtime(unix_time))

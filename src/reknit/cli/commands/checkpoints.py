@@ -1,10 +1,9 @@
-"""Implements `reknit checkpoints`, which lists, verifies, exports, compares, protects and deletes checkpoints."""
+"""`reknit checkpoints`: list, save, inspect, export, compare, pin and delete checkpoints."""
 
 from __future__ import annotations
 
 import asyncio
 import functools
-import inspect
 import math
 import time
 from collections.abc import Callable
@@ -50,7 +49,7 @@ if TYPE_CHECKING:
     from reknit.checkpoint.formats.compare import Difference
 
 T = TypeVar("T")
-Finder = Callable[[], JobLocation]
+JobLocator = Callable[[], JobLocation]
 """A function that returns the checkpoint directory and the name of the selected job."""
 CheckpointArgument = Annotated[
     str,
@@ -80,30 +79,32 @@ group = typer.Typer(
 app.add_typer(group, name="checkpoints")
 
 
-def read_selected(reference: str, read: Callable[[Path], T], place: Finder) -> T:
+def read_selected(reference: str, read: Callable[[Path], T], locate_job: JobLocator) -> T:
     """Find the checkpoint that the user named and load it with `read`.
 
     Warn if newer checkpoints were skipped.
     """
-    found, skipped = find(reference, read, place)
+    result, skipped = find(reference, read, locate_job)
     for reason in skipped:
         output.warn(f"skipped a newer checkpoint: {reason}")
-    return found
+    return result
 
 
 def locate_checkpoints(settings: Settings) -> JobLocation:
-    """Return the checkpoint directory or object store URL of the selected job, and the job's name."""
+    """Return the checkpoint directory or object store URL of the selected job, and its name."""
     name = settings.job.job
-    where = settings.checkpoint.checkpoint_dir
+    directory = settings.checkpoint.checkpoint_dir
     # With both values given, the job does not need to be known on this machine.
-    if not (name and where):
-        name, known = (
-            asyncio.run(_locate_via_broker(settings))
-            if needs_broker_lookup(settings)
-            else _locate_locally(settings)
-        )
-        where = where or known
-    return where if is_address(where) else str(Path(where).expanduser().absolute()), name
+    if not (name and directory):
+        if needs_broker_lookup(settings):
+            name, recorded_directory = asyncio.run(_locate_via_broker(settings))
+        else:
+            name, recorded_directory = _locate_locally(settings)
+        directory = directory or recorded_directory
+
+    if not is_address(directory):
+        directory = str(Path(directory).expanduser().absolute())
+    return directory, name
 
 
 def with_job_flags(function: Callable[..., int | None]) -> Callable[..., int | None]:
@@ -115,18 +116,11 @@ def with_job_flags(function: Callable[..., int | None]) -> Callable[..., int | N
     flags = {"job": options.JobFlag, "nats": options.NatsFlag, "checkpoint_dir": CheckpointDirFlag}
 
     @functools.wraps(function)
-    def wrapper(**given: Any) -> int | None:
-        selection = {name: given.pop(name) for name in flags}
-        return function(lambda: locate_checkpoints(options.settings(**selection)), **given)
+    def wrapper(**arguments: Any) -> int | None:
+        selection = {name: arguments.pop(name) for name in flags}
+        return function(lambda: locate_checkpoints(options.settings(**selection)), **arguments)
 
-    signature = inspect.signature(function, eval_str=True)
-    more = [
-        inspect.Parameter(n, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=k)
-        for n, k in flags.items()
-    ]
-    wrapper.__signature__ = signature.replace(
-        parameters=[*list(signature.parameters.values())[1:], *more]
-    )  # type: ignore[attr-defined]
+    options.expose_flags(wrapper, function, flags)
     return wrapper
 
 
@@ -136,17 +130,19 @@ def _locate_locally(settings: Settings) -> tuple[str, str]:
 
 
 async def _locate_via_broker(settings: Settings) -> tuple[str, str]:
-    """Return the job's name and the checkpoint directory of its latest run, according to the event log."""
+    """Read the job's name and its latest run's checkpoint directory from the event log."""
     async with open_job(settings) as reader:
-        specs = [r.event for r in await reader.log(["job"]) if isinstance(r.event, JobSubmitted)]
-        return reader.job, specs[-1].checkpoint_dir if specs else reader.directory.checkpoint_dir()
+        for received in reversed(await reader.log(["job"])):
+            if isinstance(received.event, JobSubmitted):
+                return reader.job, received.event.checkpoint_dir
+        return reader.job, reader.directory.checkpoint_dir()
 
 
 @group.command()
 @command_handler
 @with_job_flags
 def ls(
-    place: Finder,
+    locate_job: JobLocator,
     *,
     check: Annotated[
         bool, typer.Option("--verify", help="Read every file and check its hash.")
@@ -157,7 +153,7 @@ def ls(
 
     Exits with code 1 if a checkpoint is found to be damaged.
     """
-    directory, name = place()
+    directory, name = locate_job()
     stored = list_checkpoints(directory, name)
     before_spikes = find_kept_for_spikes(stored)
     rows = [_row(listed, before_spikes, check=check) for listed in stored if listed.is_visible]
@@ -165,10 +161,13 @@ def ls(
         output.document(rows)
     elif rows:
         columns = ("step", "id", "number", "run", "time", "size", "state", "where", "problem")
-        output.table(columns, [tuple(_cell(row, column) for column in columns) for row in rows])
+        cells = [[_cell(row, column) for column in columns] for row in rows]
+        output.table(columns, cells)
     else:
         output.note(f"job {name} has no checkpoints in {directory}")
-    return CheckpointError.exit_code if any(row["state"] == "damaged" for row in rows) else 0
+
+    has_damage = any(row["state"] == "damaged" for row in rows)
+    return CheckpointError.exit_code if has_damage else 0
 
 
 @group.command()
@@ -201,26 +200,37 @@ def _row(listed: Listed, before_spikes: set[str], *, check: bool) -> dict[str, A
             verify_files(fetch(listed.path))
             state = "verified"
         except CheckpointError as error:
-            state, problem = "damaged", str(error)
+            state = "damaged"
+            problem = str(error)
     if manifest is not None and not manifest.finite and not problem:
         problem = "the weights contain NaN or Inf"
+
+    measured = dict(manifest.measured) if manifest else {}
     return {
-        "step": manifest.step if manifest else None,
-        "id": manifest.checkpoint if manifest else None,
-        "number": manifest.number if manifest else None,
-        "run": manifest.run if manifest else None,
-        "epoch": manifest.epoch if manifest else None,
-        "generation": manifest.generation if manifest else None,
-        "time": manifest.created if manifest else None,
-        "size": manifest.bytes if manifest else None,
+        **_manifest_columns(manifest),
         "pinned": listed.pinned,
         "final": manifest is not None and manifest.ends_training,
         "before_spike": manifest is not None and manifest.checkpoint in before_spikes,
-        "measured": dict(manifest.measured) if manifest else {},
+        "measured": measured,
         "path": str(listed.path),
         "state": state,
         "where": describe_location(listed),
         "problem": problem,
+    }
+
+
+def _manifest_columns(manifest: Manifest | None) -> dict[str, Any]:
+    if manifest is None:
+        return dict.fromkeys(("step", "id", "number", "run", "epoch", "generation", "time", "size"))
+    return {
+        "step": manifest.step,
+        "id": manifest.checkpoint,
+        "number": manifest.number,
+        "run": manifest.run,
+        "epoch": manifest.epoch,
+        "generation": manifest.generation,
+        "time": manifest.created,
+        "size": manifest.bytes,
     }
 
 
@@ -232,16 +242,24 @@ def _cell(row: dict[str, Any], column: str) -> str:
         return time.strftime("%F %T", time.localtime(value))
     if column == "size":
         return format_bytes(value)
-    notes = [f"{name} {found:.4g}" for name, found in row["measured"].items()]
+    if column != "state":
+        return str(value)
+
+    notes = [f"{name} {score:.4g}" for name, score in row["measured"].items()]
     notes += [mark.replace("_", " ") for mark in ("final", "before_spike", "pinned") if row[mark]]
-    return f"{value}" + (f" ({', '.join(notes)})" if column == "state" and notes else "")
+    if notes:
+        return f"{value} ({', '.join(notes)})"
+    return str(value)
 
 
 @group.command()
 @command_handler
 @with_job_flags
 def show(
-    place: Finder, checkpoint: CheckpointArgument = LATEST, *, as_json: options.JsonFlag = False
+    locate_job: JobLocator,
+    checkpoint: CheckpointArgument = LATEST,
+    *,
+    as_json: options.JsonFlag = False,
 ) -> None:
     """Show a checkpoint's run, step and contents.
 
@@ -249,7 +267,7 @@ def show(
     """
     from reknit.checkpoint.restore import CheckpointReader
 
-    reader = CheckpointReader(find_listed(checkpoint, place).path)
+    reader = CheckpointReader(find_listed(checkpoint, locate_job).path)
     manifest = reader.manifest
     index = reader.index
     objects: dict[str, list[Entry]] = {}
@@ -266,26 +284,34 @@ def show(
         }
         for name, entries in objects.items()
     ]
+
     if as_json:
         tensors = [
-            {"name": one.path, "type": one.dtype, "shape": one.shape}
-            for one in index.layout.entries
+            {"name": entry.path, "type": entry.dtype, "shape": entry.shape}
+            for entry in index.layout.entries
         ]
         output.document({**_manifest_fields(manifest), "objects": rows, "tensors": tensors})
         return
-    taken = time.strftime("%F %T", time.localtime(manifest.created))
+
+    saved_at = time.strftime("%F %T", time.localtime(manifest.created))
     output.data(
-        f"checkpoint {manifest.checkpoint} of job {manifest.job}, run {manifest.run}, saved {taken}"
+        f"checkpoint {manifest.checkpoint} of job {manifest.job}, run {manifest.run}, saved "
+        f"{saved_at}"
     )
     progress = format_count(manifest.step, "step")
     if not manifest.has_parts:  # The manifests of restart mode do not record the epoch.
         progress += f" and {format_count(manifest.epoch, 'full epoch')}"
-    output.data(f"{progress} completed" + ("" if manifest.finite else "; contains NaN or Inf"))
+    progress += " completed"
+    if not manifest.finite:
+        progress += "; contains NaN or Inf"
+    output.data(progress)
+
     columns = ("object", "tensors", "elements", "types", "size")
-    cells = [
-        (*list(row.values())[:3], ", ".join(row["types"]), format_bytes(row["bytes"]))
-        for row in rows
-    ]
+    cells = []
+    for row in rows:
+        types = ", ".join(row["types"])
+        size = format_bytes(row["bytes"])
+        cells.append((row["object"], row["tensors"], row["elements"], types, size))
     output.table(columns, cells)
 
 
@@ -303,42 +329,39 @@ def _object_name(path: str) -> str:
 @command_handler
 @with_job_flags
 def verify(
-    place: Finder, checkpoint: CheckpointArgument = LATEST, *, as_json: options.JsonFlag = False
+    locate_job: JobLocator,
+    checkpoint: CheckpointArgument = LATEST,
+    *,
+    as_json: options.JsonFlag = False,
 ) -> int:
     """Check the hash of every file in a checkpoint.
 
     Exits with code 1 if a file is damaged, or if `latest` had to skip a newer checkpoint.
     """
-    found, skipped = find(checkpoint, verify_files, place)
+    manifest, skipped = find(checkpoint, verify_files, locate_job)
     for reason in skipped:
         output.warn(f"skipped a newer checkpoint: {reason}")
     if as_json:
-        output.document(_manifest_fields(found))
+        output.document(_manifest_fields(manifest))
     else:
         output.data(
-            f"{found.checkpoint}: {len(found.files)} files, {format_bytes(found.bytes)}, all "
-            "hashes match"
+            f"{manifest.checkpoint}: {len(manifest.files)} files, {format_bytes(manifest.bytes)}, "
+            "all hashes match"
         )
     return 1 if skipped else 0
 
 
 def _manifest_fields(manifest: Manifest) -> dict[str, Any]:
-    index, *chunks = (
-        {**msgspec.structs.asdict(stored), "file": stored.file} for stored in manifest.files
-    )
+    files = [{**msgspec.structs.asdict(stored), "file": stored.file} for stored in manifest.files]
+    index, *chunks = files
     return {**msgspec.structs.asdict(manifest), "index": index, "chunks": chunks}
-
-
-_TOKENIZER_NOTE = (
-    "checkpoints do not include the tokenizer; add it with tokenizer.save_pretrained({!r})"
-)
 
 
 @group.command()
 @command_handler
 @with_job_flags
 def export(
-    place: Finder,
+    locate_job: JobLocator,
     checkpoint: CheckpointArgument = LATEST,
     *,
     to: Annotated[
@@ -373,13 +396,13 @@ def export(
     """Export a model as safetensors, .pt, Hugging Face or DCP."""
     from reknit.checkpoint.formats import export as formats
 
-    known = formats.infer_format(to, form, what)
-    written = formats.export(
-        read_selected(checkpoint, lambda path: formats.read(path, what), place), to, known, what
-    )
+    output_format = formats.infer_format(to, form, what)
+    state = read_selected(checkpoint, lambda path: formats.read(path, what), locate_job)
+    written = formats.export(state, to, output_format, what)
     if as_json:
         output.document(written)
         return
+
     output.note(
         f"exported {written.what} at step {written.step} to {written.path} (checkpoint "
         f"{written.checkpoint})"
@@ -389,7 +412,10 @@ def export(
     if written.left_out:
         output.note(f"not exported: {format_names(written.left_out, 10)}")
     if written.form == "hf":
-        output.note(_TOKENIZER_NOTE.format(str(written.path)))
+        output.note(
+            "checkpoints do not include the tokenizer; add it with "
+            f"tokenizer.save_pretrained({str(written.path)!r})"
+        )
 
 
 _DIFF_ARGUMENT = "A checkpoint's ID, step or directory, or a weights file."
@@ -399,7 +425,7 @@ _DIFF_ARGUMENT = "A checkpoint's ID, step or directory, or a weights file."
 @command_handler
 @with_job_flags
 def diff(
-    place: Finder,
+    locate_job: JobLocator,
     a: Annotated[str, typer.Argument(help=_DIFF_ARGUMENT)],
     b: Annotated[str, typer.Argument(help=_DIFF_ARGUMENT)],
     *,
@@ -412,49 +438,48 @@ def diff(
     """
     from reknit.checkpoint.formats.compare import compare, select_comparable
 
-    place = functools.cache(place)  # Each lookup prints the job's name, so look it up only once.
-    states = [_state(reference, place) for reference in (a, b)]
+    locate_job = functools.cache(
+        locate_job
+    )  # Each lookup prints the job's name, so look it up only once.
+    states = [_load_state(reference, locate_job) for reference in (a, b)]
     differences, total = compare(*select_comparable(*states))
     if as_json:
         output.document({"equal": not differences, "compared": total, "differences": differences})
     elif differences:
         columns = ("name", "a", "b", "changed", "largest", "relative")
         output.table(columns, map(_difference_row, differences))
-    if not as_json:
-        output.note(
-            f"{len(differences)} of {format_count(total, 'tensor')} and values differ"
-            if differences
-            else "equal"
-        )
+        output.note(f"{len(differences)} of {format_count(total, 'tensor')} and values differ")
+    else:
+        output.note("equal")
     return 1 if differences else 0
 
 
-def _difference_row(one: Difference) -> tuple[str, ...]:
-    if not one.changed:  # The entry is not a tensor, or the tensors cannot be compared elementwise.
-        return one.name, one.a or "-", one.b or "-", "", "", ""
+def _difference_row(difference: Difference) -> tuple[str, ...]:
+    if not difference.changed:
+        # The entry is not a tensor, or the tensors cannot be compared elementwise.
+        return difference.name, difference.a or "-", difference.b or "-", "", "", ""
     return (
-        one.name,
-        one.a,
+        difference.name,
+        difference.a,
         "=",
-        f"{one.changed} of {one.elements}",
-        f"{one.largest:.3g}",
-        f"{one.relative:.3g}",
+        f"{difference.changed} of {difference.elements}",
+        f"{difference.largest:.3g}",
+        f"{difference.relative:.3g}",
     )
 
 
-def _state(reference: str, place: Finder) -> Any:
+def _load_state(reference: str, locate_job: JobLocator) -> Any:
     from reknit.checkpoint.formats.read_weights import read_weights
     from reknit.checkpoint.formats.state_dicts import state_dicts
     from reknit.checkpoint.formats.weight_files import weight_files
     from reknit.checkpoint.restore import read_checkpoint
 
-    if (
-        Path(reference).exists()
-        and not reference.isdecimal()
-        and (found := weight_files(reference)).form != "reknit"
-    ):
-        return read_weights(found)
-    state, left_out = state_dicts(read_selected(reference, read_checkpoint, place))
+    if Path(reference).exists() and not reference.isdecimal():
+        weights = weight_files(reference)
+        if weights.form != "reknit":
+            return read_weights(weights)
+
+    state, left_out = state_dicts(read_selected(reference, read_checkpoint, locate_job))
     for reason in left_out:
         output.warn(f"not compared: {reason}")
     return state
@@ -463,43 +488,44 @@ def _state(reference: str, place: Finder) -> Any:
 @group.command()
 @command_handler
 @with_job_flags
-def pin(place: Finder, checkpoint: CheckpointArgument = LATEST) -> None:
+def pin(locate_job: JobLocator, checkpoint: CheckpointArgument = LATEST) -> None:
     """Protect a checkpoint from automatic deletion."""
-    _set_pinned(checkpoint, place, pinned=True)
+    _set_pinned(checkpoint, locate_job, pinned=True)
 
 
 @group.command()
 @command_handler
 @with_job_flags
-def unpin(place: Finder, checkpoint: CheckpointArgument) -> None:
+def unpin(locate_job: JobLocator, checkpoint: CheckpointArgument) -> None:
     """Allow a protected checkpoint to be deleted again."""
-    _set_pinned(checkpoint, place, pinned=False)
+    _set_pinned(checkpoint, locate_job, pinned=False)
 
 
-def _set_pinned(reference: str, place: Finder, *, pinned: bool) -> None:
-    found = find_listed(reference, place)
-    if found.manifest is None:
-        raise UsageError(f"cannot protect {found.path} from deletion: {found.problem}")
+def _set_pinned(reference: str, locate_job: JobLocator, *, pinned: bool) -> None:
+    listed = find_listed(reference, locate_job)
+    if listed.manifest is None:
+        raise UsageError(f"cannot protect {listed.path} from deletion: {listed.problem}")
     if pinned:
-        (found.path / PIN).write_bytes(b"")
-        if not (found.path / MANIFEST).exists():
-            (found.path / PIN).unlink(missing_ok=True)
+        (listed.path / PIN).write_bytes(b"")
+        if not (listed.path / MANIFEST).exists():
+            (listed.path / PIN).unlink(missing_ok=True)
             raise UsageError(
-                f"cannot pin {found.manifest.checkpoint}: the checkpoint has just been deleted"
+                f"cannot pin {listed.manifest.checkpoint}: the checkpoint has just been deleted"
             )
     else:
-        (found.path / PIN).unlink(missing_ok=True)
-    if isinstance(found.path, Path):
-        sync_directory(found.path)
-    at = found.manifest
-    output.note(f"{'pinned' if pinned else 'unpinned'} {at.checkpoint} (step {at.step})")
+        (listed.path / PIN).unlink(missing_ok=True)
+    if isinstance(listed.path, Path):
+        sync_directory(listed.path)
+
+    verb = "pinned" if pinned else "unpinned"
+    output.note(f"{verb} {listed.manifest.checkpoint} (step {listed.manifest.step})")
 
 
 @group.command()
 @command_handler
 @with_job_flags
 def rm(
-    place: Finder,
+    locate_job: JobLocator,
     checkpoint: CheckpointArgument,
     *,
     last: Annotated[
@@ -513,21 +539,23 @@ def rm(
 
     Files in the checkpoint's directory that reknit did not write are kept.
     """
-    found = find_listed(checkpoint, place)
-    parsed = parse_directory(found.path.name)
-    if not found.is_visible or parsed is None:
-        raise UsageError(f"cannot delete {found.path}: it is not a reknit checkpoint of a job")
+    listed = find_listed(checkpoint, locate_job)
+    parsed = parse_directory(listed.path.name)
+    if not listed.is_visible or parsed is None:
+        raise UsageError(f"cannot delete {listed.path}: it is not a reknit checkpoint of a job")
     name = parsed[1]
-    if found.pinned:
+    if listed.pinned:
         raise UsageError(
             f"cannot delete {name}: the checkpoint is pinned (protected from deletion)",
             hint=f"run `reknit checkpoints unpin {name}` first",
         )
-    run = find_dependent_run(list_manifests(found.path.parent.parent, found.path.parent.name), name)
+
+    job_directory = listed.path.parent
+    run = find_dependent_run(list_manifests(job_directory.parent, job_directory.name), name)
     if run and not last:
         raise UsageError(
             f"run {run} could not resume without {name}",
             hint="add --last to delete it anyway",
         )
-    delete(found.path)
+    delete(listed.path)
     output.note(f"deleted {name}")

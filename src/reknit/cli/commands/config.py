@@ -28,16 +28,13 @@ def show(*, as_json: options.JsonFlag = False) -> None:
     """
     settings = options.settings()
     for variable, suggestion in unknown_env(os.environ):
-        output.warn(
-            f"unknown environment variable {variable}"
-            + (f"; did you mean {suggestion}?" if suggestion else "")
-        )
+        hint = f"; did you mean {suggestion}?" if suggestion else ""
+        output.warn(f"unknown environment variable {variable}{hint}")
+
     rows: list[dict[str, Any]] = [
         {
             "name": name,
-            "value": masked(
-                name, value if isinstance(value, int | float | str | bool) else str(value)
-            ),
+            "value": masked(name, _json_value(value)),
             "source": source,
             "modes": list(modes_of(name)),
             "environment": list(env_names(name)),
@@ -48,16 +45,21 @@ def show(*, as_json: options.JsonFlag = False) -> None:
     if as_json:
         output.document(rows)
         return
-    output.table(
-        ("setting", "value", "source", "modes", "description"),
-        [
-            (r["name"], _shown(r["value"]), r["source"], ", ".join(r["modes"]), r["meaning"])
-            for r in rows
-        ],
-    )
+    output.table(("setting", "value", "source", "modes", "description"), map(_cells, rows))
 
 
-def _shown(value: Any) -> str:
+def _cells(row: dict[str, Any]) -> tuple[str, ...]:
+    modes = ", ".join(row["modes"])
+    return row["name"], _format_value(row["value"]), row["source"], modes, row["meaning"]
+
+
+def _json_value(value: Any) -> Any:
+    if isinstance(value, int | float | str | bool):
+        return value
+    return str(value)
+
+
+def _format_value(value: Any) -> str:
     if isinstance(value, bool):
         return str(value).lower()
     if isinstance(value, float):

@@ -96,16 +96,17 @@ def flip_bit(
 
 
 async def _inject(settings: Settings, request: ChaosRequested) -> None:
-    async with open_active_job(settings) as (reader, found, _liveness):
-        if found.spec is None or not found.spec.chaos:
+    async with open_active_job(settings) as (reader, status, _liveness):
+        if status.spec is None or not status.spec.chaos:
             raise UsageError(
                 f"fault injection is not enabled for job {reader.job!r}",
                 hint="start it with `reknit run --ring --allow-chaos …`",
             )
-        known = sorted(member.worker for member in found.members)
-        if request.worker not in known:
-            hint = did_you_mean(request.worker, known, "known workers")
+        workers = sorted(member.worker for member in status.members)
+        if request.worker not in workers:
+            hint = did_you_mean(request.worker, workers, "known workers")
             raise UsageError(f"job {reader.job!r} has no worker {request.worker!r}", hint=hint)
+
         await reader.bus.publish(reader.job, request)
         when = f"in step {request.at_step} or later" if request.at_step >= 0 else "now"
         output.note(

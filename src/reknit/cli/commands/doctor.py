@@ -17,12 +17,12 @@ def doctor(*, as_json: options.JsonFlag = False) -> int:
 
     Each check reports ok, warn or fail, with a suggested fix. Exits with code 1 if a check fails.
     """
-    findings = check_machine(options.settings)
+    results = check_machine(options.settings)
     if as_json:
-        output.document([dataclasses.asdict(finding) for finding in findings])
+        output.document([dataclasses.asdict(result) for result in results])
     else:
-        output.table(
-            ("state", "check", "result", "suggestion"),
-            [(f.state, f.what, f.found, f.todo) for f in findings],
-        )
-    return 1 if any(f.state == "fail" for f in findings) else 0
+        rows = [(result.state, result.what, result.found, result.todo) for result in results]
+        output.table(("state", "check", "result", "suggestion"), rows)
+
+    has_failed = any(result.state == "fail" for result in results)
+    return 1 if has_failed else 0

@@ -12,14 +12,14 @@ from reknit.config.home import Home
 from reknit.config.value_types import NonNegativeFloat
 from reknit.deploy import shared_control_plane
 
-GRACE = 15.0
+_DEFAULT_TIMEOUT = 15.0
 
 
 @app.command()
 @command_handler
 def down(
     *,
-    within: Annotated[
+    timeout: Annotated[
         float,
         typer.Option(
             "--within",
@@ -27,7 +27,7 @@ def down(
             parser=options.value(NonNegativeFloat),
             help="Seconds to wait before the remaining processes are killed.",
         ),
-    ] = GRACE,
+    ] = _DEFAULT_TIMEOUT,
     force: Annotated[
         bool, typer.Option("--force", help="Stop the broker even if jobs are running on it.")
     ] = False,
@@ -37,4 +37,5 @@ def down(
     If jobs are running, the command lists them and stops nothing. The event logs of the jobs are
     kept and remain readable.
     """
-    return shared_control_plane.stop(Home.at(options.settings().control.home), within, force=force)
+    home = Home.at(options.settings().control.home)
+    return shared_control_plane.stop(home, timeout, force=force)

@@ -51,7 +51,8 @@ def drain(
 
 
 async def _drain(settings: Settings, target: str, reason: str, *, replace: bool) -> None:
-    async with open_active_job(settings) as (reader, found, _liveness):
-        await reader.bus.publish(reader.job, requests.drain(found, target, reason, replace=replace))
-        then = " after its replacement has joined" if replace else ""
-        output.note(f"requested that {target} leave job {reader.job}{then}")
+    async with open_active_job(settings) as (reader, status, _liveness):
+        request = requests.drain(status, target, reason, replace=replace)
+        await reader.bus.publish(reader.job, request)
+        condition = " after its replacement has joined" if replace else ""
+        output.note(f"requested that {target} leave job {reader.job}{condition}")

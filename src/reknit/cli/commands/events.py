@@ -22,6 +22,7 @@ from reknit.deploy.job_reader import JobReader, open_job
 from reknit.events import AREAS, Event, JobFinished, kind_of
 
 _MAX_FIELD_LENGTH = 120
+_EMPTY_VALUES: tuple[object, ...] = ("", 0, -1, None, [], {})  # 0 also matches False and 0.0.
 Show = Callable[[Received], None]
 
 
@@ -55,8 +56,8 @@ def events(
     as_json: options.JsonLinesFlag = False,
 ) -> None:
     """Print a job's event log."""
-    areas = _areas(area)
-    time_from, seq_from = _since(since)
+    areas = _parse_areas(area)
+    time_from, seq_from = _parse_since(since)
     settings = options.settings(job=job, nats=nats)
     rows: list[dict[str, Any]] = []
 
@@ -93,23 +94,23 @@ async def for_each_event(
 
 
 async def _follow(reader: JobReader, show: Show, areas: Sequence[str] | None) -> None:
-    over = asyncio.Event()
-    state = {"over": False, "live": False}
+    finished = asyncio.Event()
+    is_replaying = True
 
     def on_event(received: Received) -> None:
-        # The backlog can contain the end of an earlier run, so only the latest event counts.
-        state["over"] = isinstance(received.event, JobFinished)
-        if areas is None or kind_of(received.event).partition(".")[0] in areas:
+        area, _, _ = kind_of(received.event).partition(".")
+        if areas is None or area in areas:
             show(received)
-        if state["live"] and state["over"]:
-            over.set()
+        if isinstance(received.event, JobFinished):
+            finished.set()
+        elif is_replaying:
+            # The backlog can contain the end of an earlier run, so only its last event counts.
+            finished.clear()
 
-    await reader.bus.follow(
-        on_event, job=reader.job, areas=None if areas is None else sorted({*areas, "job"})
-    )
-    state["live"] = True
-    if not state["over"]:
-        await over.wait()
+    subscribed_areas = None if areas is None else sorted({*areas, "job"})
+    await reader.bus.follow(on_event, job=reader.job, areas=subscribed_areas)
+    is_replaying = False
+    await finished.wait()
 
 
 def row_of(received: Received) -> dict[str, Any]:
@@ -126,61 +127,64 @@ def row_of(received: Received) -> dict[str, Any]:
 
 def line_of(received: Received) -> str:
     """Format an event as one line: sequence number, time, type, publisher and non-empty fields."""
-    clock = (
-        time.strftime("%T", time.localtime(received.time)) + f".{int(received.time % 1 * 1000):03d}"
-    )
+    milliseconds = int(received.time % 1 * 1000)
+    clock = time.strftime("%T", time.localtime(received.time)) + f".{milliseconds:03d}"
     kind = kind_of(received.event)
-    return f"{received.seq:>6}  {clock}  {kind:<21} {received.source:<16} {_fields(received.event)}".rstrip()
+    fields = _format_fields(received.event)
+    return f"{received.seq:>6}  {clock}  {kind:<21} {received.source:<16} {fields}".rstrip()
 
 
-def _fields(event: Event) -> str:
-    plain = output.plain(event)
-    empty_values = {"", 0, None, -1}  # This set also matches False and 0.0.
+def _format_fields(event: Event) -> str:
     parts = []
-    for name, value in plain.items():
-        if (
-            name == "kind"
-            or value in ([], {})
-            or (not isinstance(value, list | dict) and value in empty_values)
-        ):
-            continue
-        parts.append(f"{name}={_short(name, value)}")
+    for name, value in output.plain(event).items():
+        if name != "kind" and value not in _EMPTY_VALUES:
+            parts.append(f"{name}={_format_field(name, value)}")
     return " ".join(parts)
 
 
-def _short(name: str, value: Any) -> str:
+def _format_field(name: str, value: Any) -> str:
     if name == "members":
-        return ",".join(m["worker"] for m in value)
+        return ",".join(member["worker"] for member in value)
     if name == "ranges":
-        return ",".join(f"{r['worker']}:{r['first']}-{r['end']}" for r in value)
+        return ",".join(f"{share['worker']}:{share['first']}-{share['end']}" for share in value)
     if name == "terms":
         return f"({value['slots']} slots x {value['micro_batch']}, {value['samples']} samples)"
     if name == "evidence":
-        return f"({'; '.join(e['about'] + ' ' + e['source'] for e in value)})"
+        evidence = "; ".join(f"{item['about']} {item['source']}" for item in value)
+        return f"({evidence})"
     if name in {"shares", "bandwidth"}:
         value = ",".join(f"{server}:{number:.4g}" for server, number in value.items())
+    return _format_value(value)
+
+
+def _format_value(value: object) -> str:
     if isinstance(value, float):
         return f"{value:.4g}"
+
     text = str(value)
-    text = " | ".join(line.strip() for line in text.splitlines()) if "\n" in text else text
-    text = text if len(text) <= _MAX_FIELD_LENGTH else text[: _MAX_FIELD_LENGTH - 1] + "…"
-    return repr(text) if " " in text and isinstance(value, str) else text
+    if "\n" in text:
+        text = " | ".join(line.strip() for line in text.splitlines())
+    if len(text) > _MAX_FIELD_LENGTH:
+        text = text[: _MAX_FIELD_LENGTH - 1] + "…"
+    if isinstance(value, str) and " " in text:
+        return repr(text)
+    return text
 
 
-def _areas(requested: list[str] | None) -> list[str] | None:
+def _parse_areas(requested: list[str] | None) -> list[str] | None:
     if not requested:
         return None
-    known = [name for name in AREAS if name != "heartbeat"]
+    valid_areas = [name for name in AREAS if name != "heartbeat"]
     areas = [name for part in requested for name in part.split(",")]
     for name in areas:
-        if name not in known:
+        if name not in valid_areas:
             raise UsageError(
-                f"unknown event area {name!r}", hint=did_you_mean(name, known, "areas")
+                f"unknown event area {name!r}", hint=did_you_mean(name, valid_areas, "areas")
             )
     return areas
 
 
-def _since(requested: str | None) -> tuple[float, int]:
+def _parse_since(requested: str | None) -> tuple[float, int]:
     """Parse `--since` into the earliest Unix time and the earliest sequence number to show."""
     if not requested:
         return 0.0, 0

@@ -1,4 +1,4 @@
-"""`reknit ledger`: verify that each sample was used exactly once per epoch, and show where it was used."""
+"""`reknit ledger`: verify that each sample was used once per epoch, and show where."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ app.add_typer(group, name="ledger")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Steps:
-    """A range of training steps in which micro-batches were assigned to the workers in the same way."""
+class AssignedSteps:
+    """Consecutive steps whose micro-batches were assigned to the workers in the same way."""
 
     first: int
     last: int
@@ -75,63 +75,66 @@ def show(
 
     With --sample, show the step, micro-batch index and worker that used the sample in each epoch.
     """
-    line = _read_ledger(options.settings(job=job, nats=nats))
-    if line is None:
+    history = _read_ledger(options.settings(job=job, nats=nats))
+    if history is None:
         raise UsageError(
             "the job's event log contains no run", hint="try again after the run has started"
         )
-    found: list[Any] = _steps(line) if sample is None else list(find_uses(line, sample))
-    if as_lines:
-        for row in found:
-            output.line(row)
-    elif sample is None:
-        owners = (
-            ", ".join(f"{r.worker} {r.first}..{r.end - 1}" for r in row.ranges) for row in found
-        )
-        rows = (
-            (f"{row.first}..{row.last}", row.generation, slots)
-            for row, slots in zip(found, owners, strict=True)
-        )
-        output.table(("steps", "generation", "slots"), rows)
+
+    rows: list[Any]
+    if sample is None:
+        rows = _assigned_steps(history)
+        columns = ["steps", "generation", "slots"]
+        cells = map(_assignment_cells, rows)
     else:
-        output.table(("epoch", "step", "slot", "worker", "run"), (_cells(use) for use in found))
+        rows = list(find_uses(history, sample))
+        columns = ["epoch", "step", "slot", "worker", "run"]
+        cells = map(_sample_cells, rows)
+
+    if as_lines:
+        for row in rows:
+            output.line(row)
+    else:
+        output.table(columns, cells)
 
 
 def _read_ledger(settings: Settings) -> StepHistory | None:
-    """Return the history of committed steps in the job's latest run, or None if the job has no run."""
+    """Return the committed steps of the job's latest run, or None if the job has no run."""
 
     async def read(reader: JobReader) -> StepHistory | None:
         # Reading a long event log takes minutes, so the deadline allows for reconnects.
         log = functools.partial(
             reader.bus.read, job=reader.job, areas=exactly_once.AREAS, deadline=600.0
         )
-        return (await exactly_once.read(log)).line()
+        ledger = await exactly_once.read(log)
+        return ledger.line()
 
-    line = read_job(settings, read)
-    if line is not None and line.restart:
+    history = read_job(settings, read)
+    if history is not None and history.restart:
         raise UsageError(
             "this run has no ledger, because restart mode does not track samples",
             hint="run the script in ring mode to record which samples each step uses",
         )
-    return line
+    return history
 
 
-def _steps(line: StepHistory) -> list[Steps]:
-    line.join(0)
-    return [
-        Steps(
-            span.first,
-            span.end - 1,
-            span.generation,
-            [
-                Range(worker=worker, first=first, end=end)
-                for worker, first, end in line.known_owners[span.owner]
-            ],
-        )
-        for span in line.spans
-    ]
+def _assigned_steps(history: StepHistory) -> list[AssignedSteps]:
+    history.join(0)
+    steps = []
+    for span in history.spans:
+        owners = history.known_owners[span.owner]
+        ranges = [Range(worker=worker, first=first, end=end) for worker, first, end in owners]
+        steps.append(AssignedSteps(span.first, span.end - 1, span.generation, ranges))
+    return steps
 
 
-def _cells(use: SampleUse) -> tuple[object, ...]:
-    at = ("-", "-") if use.step is None else (use.step, use.slot)
-    return use.epoch + 1, *at, use.worker or use.missing, use.run
+def _assignment_cells(steps: AssignedSteps) -> tuple[object, ...]:
+    slots = ", ".join(f"{share.worker} {share.first}..{share.end - 1}" for share in steps.ranges)
+    return f"{steps.first}..{steps.last}", steps.generation, slots
+
+
+def _sample_cells(use: SampleUse) -> tuple[object, ...]:
+    worker = use.worker or use.missing
+    if use.step is None:
+        return use.epoch + 1, "-", "-", worker, use.run
+    return use.epoch + 1, use.step, use.slot, worker, use.run

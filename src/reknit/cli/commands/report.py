@@ -17,7 +17,7 @@ from reknit.job.report.text import explain_goodput
 from reknit.job.status.liveness import displayed_state
 
 _LISTED_INCIDENTS = 20
-_LEAST_SECONDS = 0.005  # A shorter phase would be shown as 0.00 s.
+_MIN_PHASE_SECONDS = 0.005  # A shorter phase would be shown as 0.00 s.
 _WIDTH = 100
 
 
@@ -44,14 +44,14 @@ async def _read(reader: JobReader) -> dict[str, Any]:
         raise UsageError(
             f"job {reader.job!r} was never submitted", hint="start it with: reknit run script.py"
         )
+
     status, liveness = await with_heartbeats(reader, status)
-    summary = summarize(
-        timeline,
-        status,
-        time.monotonic() + reader.bus.ahead if liveness.state == "running" else None,
-    )
+    now = time.monotonic() + reader.bus.ahead if liveness.state == "running" else None
+    summary = summarize(timeline, status, now)
     replacement = displayed_state(status, liveness)
-    return summary if replacement is None else summary | {"state": replacement[0]}
+    if replacement is not None:
+        summary["state"], _ = replacement
+    return summary
 
 
 def _show(summary: dict[str, Any]) -> None:
@@ -62,24 +62,28 @@ def _show(summary: dict[str, Any]) -> None:
         f"{_format_time(summary['started'])}"
     )
     output.data(f"goodput  {explain_goodput(summary)}")
+
     at_least = "at least " if summary["goodput_is_upper_bound"] else ""
     if summary["goodput"] is not None:
         output.data("")
         rows = [_phase_row(phase, is_upper_bound=bool(at_least)) for phase in summary["phases"]]
         output.table(("phase", "time", "share"), rows)
+
     shown = summary["incidents"][-_LISTED_INCIDENTS:]
     if omitted := summary["incident_count"] - len(shown):
         output.data(f"\n{format_count(omitted, 'earlier incident')} not shown; --json lists more")
     for incident in shown:
         output.data("")
         _show_incident(incident, at_least)
+
     if summary["nodes"]:
         output.data("")
         nodes = [
-            (one["node"], one["failures"], at_least + format_duration(one["seconds"]))
-            for one in summary["nodes"]
+            (node["node"], node["failures"], at_least + format_duration(node["seconds"]))
+            for node in summary["nodes"]
         ]
         output.table(("node", "failures", "lost time"), nodes)
+
     if summary["advice"]:
         output.data("")
     for advice in summary["advice"]:
@@ -89,38 +93,40 @@ def _show(summary: dict[str, Any]) -> None:
 def _phase_row(phase: dict[str, Any], *, is_upper_bound: bool) -> tuple[str, str, str]:
     if phase["seconds"] is None:
         return phase["label"], "unknown", ""
-    bound = "at most " if is_upper_bound and phase["phase"] == "training" else ""
-    return phase["label"], bound + format_duration(phase["seconds"]), f"{phase['share']:.1%}"
+    duration = format_duration(phase["seconds"])
+    if is_upper_bound and phase["phase"] == "training":
+        duration = f"at most {duration}"
+    return phase["label"], duration, f"{phase['share']:.1%}"
 
 
 def _show_incident(incident: dict[str, Any], bound: str) -> None:
-    facts = [
-        (
-            f"{bound}{format_duration(incident['seconds'])} "
-            f"lost{' so far' if incident['ongoing'] else ''}"
-        )
-    ]
+    lost_time = f"{bound}{format_duration(incident['seconds'])} lost"
+    if incident["ongoing"]:
+        lost_time += " so far"
+    facts = [lost_time]
     if incident["repeated_steps"] is not None:
         facts.append(format_count(incident["repeated_steps"], "repeated step"))
     if incident["resume"] is not None:
         facts.append(f"resume {incident['resume']}")
     if incident["compared_steps"]:
         facts.append(format_count(incident["compared_steps"], "compared step"))
-    node = f" (node {incident['node']})" if incident["node"] else ""
-    title = (
-        f"incident {incident['number']} at {_format_time(incident['started'])}: "
-        f"{incident['kind']}{node}"
-    )
+
+    started = _format_time(incident["started"])
+    title = f"incident {incident['number']} at {started}: {incident['kind']}"
+    if incident["node"]:
+        title += f" (node {incident['node']})"
     output.data(f"{title}, {', '.join(facts)}")
     output.data(_wrap(incident["cause"], "  cause: "))
+
     seconds: dict[str, float] = {}
     for phase in incident["phases"]:
         seconds[phase["label"]] = seconds.get(phase["label"], 0.0) + phase["seconds"]
-    if shown := [
+    shown = [
         f"{label} {format_duration(value)}"
         for label, value in seconds.items()
-        if value >= _LEAST_SECONDS
-    ]:
+        if value >= _MIN_PHASE_SECONDS
+    ]
+    if shown:
         output.data(_wrap(", ".join(shown), "  "))
 
 

@@ -1,4 +1,4 @@
-"""`reknit restart`: restart the ranks of a running job, optionally from an earlier checkpoint or without some steps."""
+"""`reknit restart`: restart a job's ranks, and optionally roll back or skip steps."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from reknit.events import (
 from reknit.job.run import history
 from reknit.job.status import requests
 from reknit.launcher.history_options import create_request
-from reknit.launcher.outcome import advise_resubmission
+from reknit.launcher.summary import advise_resubmission
 
 
 @app.command()
@@ -81,11 +81,9 @@ def restart(
     other script receives SIGTERM and starts again. The restart does not count toward
     --max-restarts. Ring mode does not support this command.
     """
-    asyncio.run(
-        _restart(
-            options.settings(job=job, nats=nats), create_request(rollback_to, skip_steps), wait
-        )
-    )
+    settings = options.settings(job=job, nats=nats)
+    request = create_request(rollback_to, skip_steps)
+    asyncio.run(_restart(settings, request, wait))
 
 
 async def _restart(settings: Settings, request: HistoryRequest | None, wait: float) -> None:
@@ -95,24 +93,28 @@ async def _restart(settings: Settings, request: HistoryRequest | None, wait: flo
         event = requests.restart(status, request)
         if request is not None and request.rollback_to is not None:
             await in_thread(_check_target, status.spec, reader.job, request.rollback_to)
+
         events: asyncio.Queue[Event] = asyncio.Queue()
         await reader.bus.follow(
-            lambda one: events.put_nowait(one.event), job=reader.job, areas=["job", "world"]
+            lambda received: events.put_nowait(received.event),
+            job=reader.job,
+            areas=["job", "world"],
         )
         await reader.bus.publish(reader.job, event)
         output.note(f"requested that job {reader.job} restart its ranks")
         if not wait:
             return
+
         generation = 0 if status.world is None else status.world.generation
         try:
-            output.note(
-                await asyncio.wait_for(_outcome(reader.job, event, generation, events), wait)
-            )
+            async with asyncio.timeout(wait):
+                message = await _wait_for_effect(reader.job, event, generation, events)
         except TimeoutError:
             raise ControlPlaneUnreachable(
                 f"job {reader.job} has not completed the request within {wait:g} s",
                 hint=f"the request remains pending; check `reknit status --job {reader.job}`",
             ) from None
+        output.note(message)
 
 
 def _check_target(spec: JobSubmitted, job: str, step: int) -> None:
@@ -129,17 +131,17 @@ def _check_target(spec: JobSubmitted, job: str, step: int) -> None:
             rollback_target(usable, step)
 
 
-async def _outcome(
+async def _wait_for_effect(
     job: str, restart: JobRestartRequested, generation: int, events: asyncio.Queue[Event]
 ) -> str:
-    """Wait until a request that was made in `generation` has taken effect, and return a message for the user."""
+    """Wait until a request made in `generation` has taken effect, and describe the effect."""
     request = restart.request
     while True:
-        match event := await events.get():
-            case WorldChanged(run=restart.run, status="running") if (
-                request is None and event.generation > generation
-            ):
-                return event.reason
+        event = await events.get()
+        match event:
+            case WorldChanged(run=restart.run, status="running"):
+                if request is None and event.generation > generation:
+                    return event.reason
             case HistoryChanged() if event.request == request:
                 return history.describe_change(event)
             case HistoryChangeRefused() if event.request == request:

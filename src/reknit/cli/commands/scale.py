@@ -27,10 +27,7 @@ def scale(
         str,
         typer.Argument(
             metavar="N",
-            help=(
-                "Total number of workers to train with across all nodes, excluding standby "
-                "(spare) workers."
-            ),
+            help="Total number of workers to train with across all nodes, excluding spares.",
         ),
     ],
     *,
@@ -42,10 +39,10 @@ def scale(
     Workers are started or gracefully removed until the job has the requested number. In restart
     mode, the number is rounded to a usable world size.
     """
-    asyncio.run(_scale(options.settings(job=job, nats=nats), _number(number)))
+    asyncio.run(_scale(options.settings(job=job, nats=nats), _parse_worker_count(number)))
 
 
-def _number(text: str) -> int:
+def _parse_worker_count(text: str) -> int:
     try:
         return int(convert(text, PositiveInt))
     except InvalidValueError as error:
@@ -57,20 +54,19 @@ def _number(text: str) -> int:
 
 
 async def _scale(settings: Settings, number: int) -> None:
-    async with open_active_job(settings) as (reader, found, _liveness):
-        slots = found.slots
-        await reader.bus.publish(reader.job, requests.scale(found, number))
-        if found.world is not None and found.world.members:
-            now = describe_group_size(found.world.members, slots)
+    async with open_active_job(settings) as (reader, status, _liveness):
+        await reader.bus.publish(reader.job, requests.scale(status, number))
+
+        if status.world is not None and status.world.members:
+            current = describe_group_size(status.world.members, status.slots)
         else:  # Training has not started, so count the workers that are starting.
-            now = format_worker_counts(
-                sum(w.state not in GONE and w.state != "refused" for w in found.workers.values())
-            )
-        spares = found.spec.spares if found.spec else 0
-        output.note(
-            f"requested scaling job {reader.job} from {now} to "
-            f"{format_worker_counts(number, spares)}"
-        )
+            absent_states = {*GONE, "refused"}
+            starting = sum(worker.state not in absent_states for worker in status.workers.values())
+            current = format_worker_counts(starting)
+        spares = status.spec.spares if status.spec else 0
+        target = format_worker_counts(number, spares)
+        output.note(f"requested scaling job {reader.job} from {current} to {target}")
+
         # A request makes the job try the failed sizes again.
-        if cause := sizes.reason_against(sizes.without_failures(found.size_limits), number):
+        if cause := sizes.reason_against(sizes.without_failures(status.size_limits), number):
             output.note(f"the request is rounded to a usable size (down, if possible): {cause}")

@@ -40,16 +40,8 @@ def init() -> None:
     Brokers that are started on this machine afterwards require credentials.
     """
     home = _home()
-    if not home.secure.exists() and (
-        running := [one.name for one in (home.up, *home.jobs()) if one.controlled]
-    ):
-        raise UsageError(
-            f"cannot secure this machine while unsecured brokers are running: {', '.join(running)}",
-            hint=(
-                "stop them with `reknit stop` or `reknit down`; their jobs can be resumed "
-                "afterwards"
-            ),
-        )
+    if not home.secure.exists():
+        _check_no_broker_runs(home)
     authority.create(home.secure)
     output.note(f"this machine is secured; the credentials are in {home.secure}")
     output.note(
@@ -102,10 +94,9 @@ def node(
             f"the name {CONTROL!r} is reserved for this machine's credentials",
             hint="choose a different name",
         )
+
     with authority.editing(home.secure) as keys:
-        directories = [home.up] if job == ALL_JOBS else [home.job(job), home.up]
-        here = next((one.endpoint() for one in directories if one.controlled), None)
-        broker = broker_lookup.given(nats) if nats else here
+        broker = broker_lookup.given(nats) if nats else _local_broker(home, job)
         if broker is None:
             raise UsageError(
                 "a credentials file needs the broker's address, but no broker is running on this "
@@ -116,6 +107,7 @@ def node(
                 ),
             )
         keys.add(name, role=_ROLES[role], job=job, url=broker.url, days=days)
+
     _wait_until_accepted(home, name)
     output.data(str(key_path(home.secure, name)))
     output.note(
@@ -154,20 +146,26 @@ def rotate(
             "--revoke cannot be combined with --finish",
             hint="finish this rotation, then start another one with --revoke",
         )
+
     with authority.editing(home.secure) as keys:
-        keys.finish() if finish else keys.rotate(revoke or ())
+        if finish:
+            keys.finish()
+        else:
+            keys.rotate(revoke or ())
     _wait_until_accepted(home, CONTROL)
+
     for name in sorted(keys.holders.keys() - {CONTROL}):
         output.data(str(key_path(home.secure, name)))
-    output.note(
-        "the broker now rejects the old credentials; copy these files to their machines again so "
-        "that workers reject them too"
-        if finish
-        else (
+    if finish:
+        output.note(
+            "the broker now rejects the old credentials; copy these files to their machines again "
+            "so that workers reject them too"
+        )
+    else:
+        output.note(
             "the old credentials, including revoked ones, are still valid. Copy these files over "
             "the old ones, then run `reknit secure rotate --finish`"
         )
-    )
 
 
 @group.command()
@@ -177,7 +175,8 @@ def ls(*, as_json: options.JsonFlag = False) -> None:
     keys = authority.read_authority(_home().secure)
     columns = ("name", "role", "job", "expires")
     rows = [
-        (name, one.role, one.job, format_date(one.expires)) for name, one in keys.holders.items()
+        (name, holder.role, holder.job, format_date(holder.expires))
+        for name, holder in keys.holders.items()
     ]
     if as_json:
         output.document([dict(zip(columns, row, strict=True)) for row in rows])
@@ -194,19 +193,41 @@ def _home() -> Home:
     return Home.at(options.settings().control.home)
 
 
+def _check_no_broker_runs(home: Home) -> None:
+    running = [directory.name for directory in (home.up, *home.jobs()) if directory.controlled]
+    if running:
+        raise UsageError(
+            f"cannot secure this machine while unsecured brokers are running: {', '.join(running)}",
+            hint=(
+                "stop them with `reknit stop` or `reknit down`; their jobs can be resumed "
+                "afterwards"
+            ),
+        )
+
+
+def _local_broker(home: Home, job: str) -> Endpoint | None:
+    """Return the job's broker if it is running, or else the broker of `reknit up`."""
+    if job != ALL_JOBS and home.job(job).controlled:
+        return home.job(job).endpoint()
+    if home.up.controlled:
+        return home.up.endpoint()
+    return None
+
+
 def _wait_until_accepted(home: Home, name: str) -> None:
     """Wait until every broker on this machine accepts the named credentials."""
 
     async def try_connect(url: str) -> None:
-        await (
-            await Bus.connect(
-                Endpoint(url=url, key=str(key_path(home.secure, name))), source="secure"
-            )
-        ).close()
+        endpoint = Endpoint(url=url, key=str(key_path(home.secure, name)))
+        bus = await Bus.connect(endpoint, source="secure")
+        await bus.close()
 
     deadline = time.monotonic() + _RELOAD_TIMEOUT
     for directory in (home.up, *home.jobs()):
-        while directory.controlled and (endpoint := directory.endpoint()) is not None:
+        while directory.controlled:
+            endpoint = directory.endpoint()
+            if endpoint is None:
+                break
             try:
                 asyncio.run(try_connect(endpoint.url))
                 break

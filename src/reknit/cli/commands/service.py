@@ -1,4 +1,4 @@
-"""`reknit service NAME`: run one service in the foreground, for example in a container or under systemd."""
+"""`reknit service NAME`: run one service in the foreground, as in a container or systemd."""
 
 from __future__ import annotations
 
@@ -62,17 +62,18 @@ def service(
     """
     if name not in _NAMES:
         raise UsageError(f"unknown service {name!r}", hint=did_you_mean(name, _NAMES, "services"))
-    if name != REDUCTION and (job or server or host or secret_file):
+    server_options = (job, server, host, secret_file)
+    if name != REDUCTION and any(server_options):
         raise UsageError(
             f"the {name} service handles all jobs on its broker",
             hint="use --job, --name, --host and --secret-file only with `reknit service reduction`",
         )
+
     settings = options.settings(nats=nats, job=job, host=host, secret_file=secret_file)
-    program = (
-        _reduction_server(settings, server)
-        if name == REDUCTION
-        else _control_plane_service(settings, name)
-    )
+    if name == REDUCTION:
+        program = _reduction_server(settings, server)
+    else:
+        program = _control_plane_service(settings, name)
     inherited = {
         variable: value for variable, value in os.environ.items() if variable not in program.unset
     }
@@ -89,11 +90,13 @@ def _reduction_server(settings: Settings, name: str | None) -> Program:
     if not settings.job.job:
         raise UsageError("a reduction server needs the name of its job", hint="add --job NAME")
     name = valid_name(name or f"{local_addresses.node_name()}-rs", "server")
+
     home = Home.at(settings.control.home)
     directory = home.job(settings.job.job)
     endpoint = _endpoint(settings, directory, home.up)
     host = settings.node.host or local_addresses.route_to(endpoint.url)
     run_spec.check_node_address(host)
+
     key = run_spec.key_for(home, run_spec.ControlPlaneLocation(endpoint), directory.name)
     directory.make()
     secret = run_spec.job_secret(settings, run_spec.take_secret(settings), directory, key)
@@ -107,7 +110,8 @@ def _endpoint(settings: Settings, *directories: ControlDirectory) -> Endpoint:
     if settings.control.nats:
         return broker_lookup.given(settings.control.nats, settings.control.nats_replicas)
     for directory in directories:
-        if directory.controlled and (endpoint := directory.endpoint()) is not None:
+        endpoint = directory.endpoint() if directory.controlled else None
+        if endpoint is not None:
             return endpoint
     raise ControlPlaneUnreachable(
         "`reknit up` is not running on this machine",

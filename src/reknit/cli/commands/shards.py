@@ -45,8 +45,8 @@ def ls(
     Work items (shards) are counted by state: done, held (assigned to a worker), free (unassigned),
     or set aside (failed repeatedly).
     """
-    name, known = read_job(options.settings(job=job, nats=nats), _leases)
-    _print_rows(progress_of(known), f"job {name} has no leases", as_json=as_json)
+    name, leases = read_job(options.settings(job=job, nats=nats), _read_leases)
+    _print_rows(progress_of(leases), f"job {name} has no leases", as_json=as_json)
 
 
 @group.command("show")
@@ -59,21 +59,18 @@ def show(
     as_json: options.JsonFlag = False,
 ) -> None:
     """List the work items that are in progress or have failed."""
-    name, known = read_job(options.settings(job=job, nats=nats), _leases)
-    _print_rows(
-        _rows(_find_lease(known, lease, name)),
-        f"lease {lease} has no held or failed shards",
-        as_json=as_json,
-    )
+    name, leases = read_job(options.settings(job=job, nats=nats), _read_leases)
+    rows = _rows(_find_lease(leases, lease, name))
+    _print_rows(rows, f"lease {lease} has no held or failed shards", as_json=as_json)
 
 
-def _print_rows(rows: list[dict[str, Any]], if_none: str, *, as_json: bool) -> None:
+def _print_rows(rows: list[dict[str, Any]], empty_message: str, *, as_json: bool) -> None:
     if as_json:
         output.document(rows)
     elif rows:
         output.table(tuple(rows[0]), [tuple(row.values()) for row in rows])
     else:
-        output.note(if_none)
+        output.note(empty_message)
 
 
 @group.command("requeue")
@@ -102,60 +99,52 @@ def requeue(
 
 
 async def _requeue(settings: Settings, lease: str, numbers: tuple[int, ...]) -> None:
-    async with open_active_job(settings) as (reader, found, _liveness):
-        one = _find_lease(found.leases, lease, reader.job)
-        if unknown := [
-            number for number in numbers if not ranges.contains(one.failed_shards, number)
-        ]:
+    async with open_active_job(settings) as (reader, status, _liveness):
+        failed_shards = _find_lease(status.leases, lease, reader.job).failed_shards
+        unknown = [number for number in numbers if not ranges.contains(failed_shards, number)]
+        if unknown:
             raise UsageError(
                 f"cannot retry shard {unknown[0]} of lease {lease!r}: it was not set aside after "
                 "repeated failures",
                 hint=f"list the failed shards with `reknit shards show {lease}`",
             )
-        count = len(set(numbers)) or ranges.size(one.failed_shards)
+
+        count = len(set(numbers)) if numbers else ranges.size(failed_shards)
         if count:
             await reader.bus.publish(reader.job, ShardsRequeued(lease=lease, shards=numbers))
         output.note(f"{format_count(count, 'shard')} of lease {lease} will be retried")
 
 
-async def _leases(reader: JobReader) -> tuple[str, Leases]:
-    known = Leases()
+async def _read_leases(reader: JobReader) -> tuple[str, Leases]:
+    leases = Leases()
     for received in await reader.log(AREAS):
-        known = apply_event(known, received.event)
-    return reader.job, known
+        leases = apply_event(leases, received.event)
+    return reader.job, leases
 
 
-def _find_lease(known: Leases, name: str, job: str) -> Lease:
-    if name not in known.leases:
-        hint = (
-            did_you_mean(name, list(known.leases), "known leases")
-            if known.leases
-            else "the job has no leases"
-        )
+def _find_lease(leases: Leases, name: str, job: str) -> Lease:
+    if name not in leases.leases:
+        hint = "the job has no leases"
+        if leases.leases:
+            hint = did_you_mean(name, list(leases.leases), "known leases")
         raise UsageError(f"job {job!r} has no lease {name!r}", hint=hint)
-    return known.leases[name]
+    return leases.leases[name]
 
 
 def _rows(lease: Lease) -> list[dict[str, Any]]:
-    """Return the table rows of `reknit shards show`, which list the work items that are in progress or have failed."""
-    held = [
-        {
-            "shards": f"{first}..{end - 1}",
-            "state": "lapsed" if one.lapsed else "held",
-            "worker": one.holder[0],
-        }
-        for one in lease.held
-        for first, end in one.shards
-    ]
-    failed = [
-        {
-            "shards": str(number),
-            "state": "set aside"
-            if ranges.contains(lease.failed_shards, number)
-            else f"failed {format_count(len(reasons), 'time')}",
-            "worker": "",
-            "reason": reasons[-1],
-        }
-        for number, reasons in sorted(lease.failures.items())
-    ]
-    return [{**row, "reason": ""} for row in held] + failed
+    """Return the table rows for the work items that are in progress or have failed."""
+    rows = []
+    for assignment in lease.held:
+        state = "lapsed" if assignment.lapsed else "held"
+        worker, _ = assignment.holder
+        for first, end in assignment.shards:
+            shards = f"{first}..{end - 1}"
+            rows.append({"shards": shards, "state": state, "worker": worker, "reason": ""})
+
+    for number, reasons in sorted(lease.failures.items()):
+        if ranges.contains(lease.failed_shards, number):
+            state = "set aside"
+        else:
+            state = f"failed {format_count(len(reasons), 'time')}"
+        rows.append({"shards": str(number), "state": state, "worker": "", "reason": reasons[-1]})
+    return rows

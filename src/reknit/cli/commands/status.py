@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import time
 from typing import Annotated, Any
 
@@ -12,7 +13,7 @@ from reknit._utils import output
 from reknit._utils.errors import UsageError
 from reknit.cli import options, status_lines
 from reknit.cli.app import app, command_handler
-from reknit.config.home import Home
+from reknit.config.home import Home, JobDirectory
 from reknit.config.settings import Settings
 from reknit.deploy.job_reader import JobReader, build_status, open_job, read_job, status_report
 from reknit.events import (
@@ -29,6 +30,18 @@ from reknit.job.status.worker_counts import ADD_WORKERS_HINT, count_spares
 _HEARTBEAT_TIMEOUT = 3.0  # Seconds to wait for a heartbeat before a node is shown as unresponsive.
 _SERVICE_TIMEOUT = 1.0  # Seconds to wait for the replies of services.
 _SERVICE_COLUMNS = ("name", "node", "address", "version", "pid", "health", "reason")
+_NODE_COLUMNS = (
+    "node",
+    "host",
+    "state",
+    "workers",
+    "members",
+    "restarts",
+    "flaps",
+    "quarantined until",
+    "seen",
+    "reason",
+)
 
 
 @app.command()
@@ -100,6 +113,7 @@ def status(
             "--follow requires --services",
             hint="to watch a job, run `reknit dashboard` or `watch reknit status`",
         )
+
     settings = options.settings(job=job, nats=nats)
     if all_jobs:
         _show_jobs(settings, as_json=as_json)
@@ -112,8 +126,8 @@ def status(
     elif services:
         _show_services(settings, as_json=as_json)
     else:
-        found, liveness = read_job(settings, build_status)
-        summary = status_report(found, liveness)
+        job_status, liveness = read_job(settings, build_status)
+        summary = status_report(job_status, liveness)
         if as_json:
             output.document(summary)
         else:
@@ -126,8 +140,8 @@ def _show(summary: dict[str, Any]) -> None:
         output.data(f"{name:<8} {text}")
     for columns, rows in (
         (status_lines.worker_columns(summary), status_lines.workers(summary)),
-        (status_lines.SERVER, status_lines.servers(summary)),
-        (status_lines.ALERT, status_lines.alerts(summary)),
+        (status_lines.SERVER_COLUMNS, status_lines.servers(summary)),
+        (status_lines.ALERT_COLUMNS, status_lines.alerts(summary)),
     ):
         if rows:
             output.data("")
@@ -137,138 +151,146 @@ def _show(summary: dict[str, Any]) -> None:
 def _show_jobs(settings: Settings, *, as_json: bool) -> None:
     """Print the jobs in this machine's state directory, latest first."""
     home = Home.at(settings.control.home)
-    rows: list[dict[str, Any]] = []
-    for directory in home.jobs():
-        runs = [run for run in directory.runs().nodes.values() if run.launcher.alive]
-        rows.append(
-            {
-                "job": directory.name,
-                "nodes": sorted(run.node for run in runs),
-                "ended": "" if runs else directory.runs().ended or "interrupted",
-                "script": runs[0].script if runs else "",
-                "used": directory.used,
-                "path": str(directory.path),
-            }
-        )
+    rows = [_describe_job(directory) for directory in home.jobs()]
     if as_json:
         output.document(rows)
         return
     if not rows:
         output.note("no jobs have been run on this machine")
         return
-    output.table(
-        ("job", "state on this machine", "last used", "directory"),
-        [
-            (
-                r["job"],
-                r["ended"] or f"running on {', '.join(r['nodes'])}",
-                time.strftime("%F %T", time.localtime(r["used"])),
-                r["path"],
-            )
-            for r in rows
-        ],
-    )
+
+    cells = []
+    for row in rows:
+        state = row["ended"] or f"running on {', '.join(row['nodes'])}"
+        last_used = time.strftime("%F %T", time.localtime(row["used"]))
+        cells.append((row["job"], state, last_used, row["path"]))
+    output.table(("job", "state on this machine", "last used", "directory"), cells)
+
+
+def _describe_job(directory: JobDirectory) -> dict[str, Any]:
+    runs = [run for run in directory.runs().nodes.values() if run.launcher.alive]
+    if runs:
+        ended = ""
+        script = runs[0].script
+    else:
+        ended = directory.runs().ended or "interrupted"
+        script = ""
+    return {
+        "job": directory.name,
+        "nodes": sorted(run.node for run in runs),
+        "ended": ended,
+        "script": script,
+        "used": directory.used,
+        "path": str(directory.path),
+    }
 
 
 def _show_membership(settings: Settings, *, history: bool, as_json: bool) -> None:
     if not history and not as_json:
-        found, liveness = read_job(settings, build_status)
-        if found.world is not None:
-            _show_members(found.world, status_report(found, liveness))
+        job_status, liveness = read_job(settings, build_status)
+        if job_status.world is not None:
+            _show_members(job_status.world, status_report(job_status, liveness))
         else:
             output.note("the job has no members yet, because no worker has registered")
         return
-    log = read_job(settings, lambda reader: reader.log(["job", "world", "ring", "worker"]))
-    log = log[max((i for i, r in enumerate(log) if isinstance(r.event, JobSubmitted)), default=0) :]
-    worlds = [(r.event, r.time) for r in log if isinstance(r.event, WorldChanged)]
-    recovered = {
-        r.event.generation: r.event.seconds for r in log if isinstance(r.event, RingRecovered)
-    }
-    if not history:
-        output.document(output.plain(worlds[-1][0]) if worlds else None)
-        return
-    slots = next((r.event.terms.slots for r in log if isinstance(r.event, WorkerRegistered)), 0)
-    _show_history(worlds, recovered, slots, as_json=as_json)
+
+    membership = read_job(settings, _read_membership)
+    if history:
+        _show_history(membership, as_json=as_json)
+    elif membership.changes:
+        latest, _ = membership.changes[-1]
+        output.document(output.plain(latest))
+    else:
+        output.document(None)
 
 
-def _show_members(now: WorldChanged, summary: dict[str, Any]) -> None:
-    state = summary["state"] + (
-        f" ({summary['reason']})" if summary["state"] in {"degraded", "unknown"} else ""
-    )
-    output.data(f"generation {now.generation}, {state}{_planned(now)}: {now.reason}")
-    if now.awaiting and summary["state"] == "paused":
-        output.data(f"waiting for {now.awaiting}: {ADD_WORKERS_HINT}")
-    if now.members:
-        rows = [(i, m.worker, m.node, m.role, m.pid, m.address) for i, m in enumerate(now.members)]
-        output.table(("ring", "worker", "node", "role", "pid", "address"), rows)
-    if now.evidence:
-        output.data("")
-        rows_of = [
-            (e.about, e.source, e.observer, "certain" if e.certain else "", e.detail)
-            for e in now.evidence
+@dataclasses.dataclass
+class _MembershipHistory:
+    """The membership changes of one run with their Unix times, and its recovery times."""
+
+    changes: list[tuple[WorldChanged, float]] = dataclasses.field(default_factory=list)
+    recovery_seconds: dict[int, float] = dataclasses.field(default_factory=dict)  # By generation.
+    slots: int = 0  # The number of micro-batches per step, which only ring mode has.
+
+
+async def _read_membership(reader: JobReader) -> _MembershipHistory:
+    history = _MembershipHistory()
+    for received in await reader.log(["job", "world", "ring", "worker"]):
+        event = received.event
+        match event:
+            case JobSubmitted():
+                history = _MembershipHistory()
+            case WorldChanged():
+                history.changes.append((event, received.time))
+            case RingRecovered():
+                history.recovery_seconds[event.generation] = event.seconds
+            case WorkerRegistered() if not history.slots:
+                history.slots = event.terms.slots
+    return history
+
+
+def _show_members(world: WorldChanged, summary: dict[str, Any]) -> None:
+    state = summary["state"]
+    if state in {"degraded", "unknown"}:
+        state += f" ({summary['reason']})"
+    output.data(f"generation {world.generation}, {state}{_graceful_suffix(world)}: {world.reason}")
+    if world.awaiting and summary["state"] == "paused":
+        output.data(f"waiting for {world.awaiting}: {ADD_WORKERS_HINT}")
+
+    if world.members:
+        rows = [
+            (position, member.worker, member.node, member.role, member.pid, member.address)
+            for position, member in enumerate(world.members)
         ]
-        output.table(("about", "evidence", "observer", "weight", "detail"), rows_of)
+        output.table(("ring", "worker", "node", "role", "pid", "address"), rows)
+
+    if world.evidence:
+        output.data("")
+        evidence = []
+        for item in world.evidence:
+            weight = "certain" if item.certain else ""
+            evidence.append((item.about, item.source, item.observer, weight, item.detail))
+        output.table(("about", "evidence", "observer", "weight", "detail"), evidence)
 
 
-def _planned(world: WorldChanged) -> str:
-    """Return the text ", graceful" for a membership change in which no worker failed, or else an empty string."""
+def _graceful_suffix(world: WorldChanged) -> str:
+    """Return the suffix that marks a membership change in which no worker failed."""
     return ", graceful" if world.planned else ""
 
 
-def _show_history(
-    worlds: list[tuple[WorldChanged, float]],
-    recovered: dict[int, float],
-    slots: int,
-    *,
-    as_json: bool,
-) -> None:
+def _show_history(history: _MembershipHistory, *, as_json: bool) -> None:
     if as_json:
-        output.document(
-            [
-                {**output.plain(w), "time": at, "recovered_seconds": recovered.get(w.generation)}
-                for w, at in worlds
-            ]
-        )
+        changes = []
+        for world, unix_time in history.changes:
+            seconds = history.recovery_seconds.get(world.generation)
+            changes.append({**output.plain(world), "time": unix_time, "recovered_seconds": seconds})
+        output.document(changes)
         return
+
     rows = []
-    for w, at in worlds:
-        seconds = recovered.get(w.generation)
+    for world, unix_time in history.changes:
+        state = world.status + _graceful_suffix(world)
+        spares = count_spares(world.members, history.slots)
+        workers = len(world.members) - spares
+        seconds = history.recovery_seconds.get(world.generation)
+        recovery = "" if seconds is None else f"{seconds * 1000:.0f} ms"
+        reason = world.reason
+        if world.awaiting:
+            reason += f"; waiting for {world.awaiting}"
         rows.append(
-            (
-                w.generation,
-                time.strftime("%T", time.localtime(at)),
-                w.status + _planned(w),
-                len(w.members) - count_spares(w.members, slots),
-                count_spares(w.members, slots),
-                f"{seconds * 1000:.0f} ms" if seconds is not None else "",
-                w.reason + (f"; waiting for {w.awaiting}" if w.awaiting else ""),
-            )
+            (world.generation, _format_time(unix_time), state, workers, spares, recovery, reason)
         )
     output.table(("generation", "time", "status", "workers", "spares", "recovered", "reason"), rows)
 
 
 def _show_nodes(settings: Settings, *, as_json: bool) -> None:
-    found = asyncio.run(_read_nodes(settings))
+    nodes = asyncio.run(_read_nodes(settings))
     if as_json:
-        output.document(found)
-    elif not found:
+        output.document(nodes)
+    elif not nodes:
         output.note("no node has joined yet")
     else:
-        output.table(
-            (
-                "node",
-                "host",
-                "state",
-                "workers",
-                "members",
-                "restarts",
-                "flaps",
-                "quarantined until",
-                "seen",
-                "reason",
-            ),
-            [node_row(node, time.time()) for node in found],
-        )
+        output.table(_NODE_COLUMNS, [node_row(node, time.time()) for node in nodes])
 
 
 async def _read_nodes(settings: Settings) -> list[dict[str, Any]]:
@@ -281,44 +303,44 @@ async def _read_nodes(settings: Settings) -> list[dict[str, Any]]:
                 if not isinstance(heartbeat, ServerHeartbeat):
                     status = apply_heartbeat(status, heartbeat, time.monotonic())
                     live = True
-    return rows_of(status, time.monotonic(), time.time() if live else None, live=live)
+    unix_time = time.time() if live else None
+    return rows_of(status, time.monotonic(), unix_time, live=live)
 
 
-def node_row(node: dict[str, Any], wall: float) -> tuple[object, ...]:
+def node_row(node: dict[str, Any], now: float) -> tuple[object, ...]:
     """Format a node's status as a table row for `reknit status --nodes`."""
     until = max(node["held_until"], node["quarantined_until"])
-    quarantined = (
-        f"{time.strftime('%T', time.localtime(until))} ({until - wall:.0f} s)"
-        if until > wall
-        else ""
-    )
+    quarantined = ""
+    if until > now and node["state"] != "gone":
+        quarantined = f"{_format_time(until)} ({until - now:.0f} s)"
+
+    seen = ""
     heartbeat_age = node["silent"]
-    # Heartbeats are not stored. If a node sent none while this command listened, show the time of
-    # its last event.
-    seen = (
-        f"{heartbeat_age:.1f} s ago"
-        if heartbeat_age is not None
-        else f"last event {_clock(node['seen'])}"
-        if node["seen"]
-        else ""
-    )
-    since = _clock(node["gone_at"]) if not node["up"] else ""
+    if heartbeat_age is not None:
+        seen = f"{heartbeat_age:.1f} s ago"
+    elif node["seen"]:
+        # Heartbeats are not stored, and the node has sent none while this command listened.
+        seen = f"last event {_format_time(node['seen'])}"
+
+    state = node["state"]
+    if not node["up"] and node["gone_at"]:
+        state += f" since {_format_time(node['gone_at'])}"
     return (
         node["node"],
         node["host"],
-        f"{node['state']} since {since}" if since else node["state"],
+        state,
         node["workers"],
         node["members"],
         node["restarts"],
         node["flaps"],
-        quarantined if node["state"] != "gone" else "",
+        quarantined,
         seen,
         node["reason"],
     )
 
 
-def _clock(at: float) -> str:
-    return time.strftime("%T", time.localtime(at)) if at else ""
+def _format_time(unix_time: float) -> str:
+    return time.strftime("%T", time.localtime(unix_time))
 
 
 def _show_services(settings: Settings, *, as_json: bool) -> None:
@@ -328,42 +350,44 @@ def _show_services(settings: Settings, *, as_json: bool) -> None:
     elif not rows:
         output.note("no service replied; check that the job is running")
     else:
-        output.table(
-            _SERVICE_COLUMNS, [[row[column] or "-" for column in _SERVICE_COLUMNS] for row in rows]
-        )
+        cells = [[row[column] or "-" for column in _SERVICE_COLUMNS] for row in rows]
+        output.table(_SERVICE_COLUMNS, cells)
 
 
 async def _follow_services(settings: Settings, *, as_json: bool) -> None:
     async with open_job(settings) as reader:
         if not reader.live:
             output.note("the job's broker is not running, so there will be no changes")
-        before: dict[str, dict[str, Any]] = {}
+
+        previous: dict[str, dict[str, Any]] = {}
         while True:
-            now = await _read_services(reader)
-            for id_ in sorted(before.keys() | now.keys()):
-                if before.get(id_) != now.get(id_):
-                    what = "joined" if id_ not in before else "changed" if id_ in now else "left"
-                    _show_service_change(
-                        {"time": time.time(), "what": what, **(now.get(id_) or before[id_])},
-                        as_json=as_json,
-                    )
-            before = now
+            current = await _read_services(reader)
+            for instance in sorted(previous.keys() | current.keys()):
+                if instance not in previous:
+                    _show_service_change("joined", current[instance], as_json=as_json)
+                elif instance not in current:
+                    _show_service_change("left", previous[instance], as_json=as_json)
+                elif current[instance] != previous[instance]:
+                    _show_service_change("changed", current[instance], as_json=as_json)
+            previous = current
 
 
 async def _read_services(reader: JobReader) -> dict[str, dict[str, Any]]:
-    """Return the table row of each service by instance ID, including services of other applications on the broker."""
-    found = await reader.bus.micro.ask(_SERVICE_TIMEOUT)
-    rows = {id_: {**info, **info.get("metadata", {})} for id_, info in found.items()}
-    shown = {
-        id_: {"id": id_, **{column: row.get(column, "") for column in _SERVICE_COLUMNS}}
-        for id_, row in rows.items()
-    }
-    return dict(sorted(shown.items(), key=lambda item: (str(item[1]["name"]), item[0])))
+    """Return the row of each service by instance ID, including those of other applications."""
+    replies = await reader.bus.micro.ask(_SERVICE_TIMEOUT)
+    rows = []
+    for instance, info in replies.items():
+        fields = {**info, **info.get("metadata", {})}
+        cells = {column: fields.get(column, "") for column in _SERVICE_COLUMNS}
+        rows.append({"id": instance, **cells})
+    rows.sort(key=lambda row: (str(row["name"]), row["id"]))
+    return {row["id"]: row for row in rows}
 
 
-def _show_service_change(row: dict[str, Any], *, as_json: bool) -> None:
+def _show_service_change(change: str, row: dict[str, Any], *, as_json: bool) -> None:
+    now = time.time()
     if as_json:
-        output.line(row)
+        output.line({"time": now, "what": change, **row})
     else:
-        clock = time.strftime("%T", time.localtime(row["time"]))
-        output.data(f"{clock}  {row['what']:<8} {row['name']}  {row['health']}: {row['reason']}")
+        clock = _format_time(now)
+        output.data(f"{clock}  {change:<8} {row['name']}  {row['health']}: {row['reason']}")

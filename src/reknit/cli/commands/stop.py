@@ -68,70 +68,72 @@ def stop(
     resume.
     """
     settings = options.settings(job=job, nats=nats)
-    asyncio.run(
-        _stop(settings, reason or "requested by reknit stop", at_once=now, force=force, wait=wait)
-    )
+    reason = reason or "requested by reknit stop"
+    asyncio.run(_stop(settings, reason, immediately=now, force=force, wait=wait))
 
 
 async def _stop(
-    settings: Settings, reason: str, *, at_once: bool, force: bool, wait: float
+    settings: Settings, reason: str, *, immediately: bool, force: bool, wait: float
 ) -> None:
-    async with open_active_job(settings, must_live=False) as (reader, found, liveness):
-        assert found.spec is not None
-        unknown = liveness.state == "unknown"
-        if liveness.state == "absent" or (unknown and force):
-            request = RunEndRequested(run=found.spec.run, outcome="stopped", reason=reason)
-            await reader.bus.publish(reader.job, request)
-            with (
-                contextlib.nullcontext()
-                if reader.live
-                else temporary_membership_service(reader.endpoint)
-            ):
-                await _wait_for_membership_service(reader, found.run)
-            if unknown:
-                output.warn(f"job {reader.job} is now marked as stopped, but {liveness.reason}")
-            else:
-                output.note(f"job {reader.job} had been interrupted and is now marked as stopped")
+    async with open_active_job(settings, must_live=False) as (reader, status, liveness):
+        if liveness.state == "absent":
+            await _mark_as_stopped(reader, status.run, reason)
+            output.note(f"job {reader.job} had been interrupted and is now marked as stopped")
             return
+        if liveness.state == "unknown" and force:
+            await _mark_as_stopped(reader, status.run, reason)
+            output.warn(f"job {reader.job} is now marked as stopped, but {liveness.reason}")
+            return
+
         if not reader.live:
             raise unknown_state_error(reader.job, liveness)
-        if unknown:
+        if liveness.state == "unknown":
             output.warn(
                 f"{liveness.reason}; a node receives the request when it reconnects. If those "
                 "nodes no longer exist, add --force"
             )
-        await reader.bus.publish(reader.job, JobStopRequested(reason=reason, at_once=at_once))
-        output.note(f"requested that job {reader.job} stop" + (" immediately" if at_once else ""))
-        if not at_once and (lost := _unsaved(found)):
-            output.note(lost)
+
+        await reader.bus.publish(reader.job, JobStopRequested(reason=reason, at_once=immediately))
+        if immediately:
+            output.note(f"requested that job {reader.job} stop immediately")
+        else:
+            output.note(f"requested that job {reader.job} stop")
+            _report_unsaved_steps(status)
         if wait:
-            await _wait_until_finished(reader, found, wait)
+            await _wait_until_finished(reader, status, wait)
 
 
-def _unsaved(found: Status) -> str:
-    """Return a warning if a job has unsaved steps but no worker left to save them, or else an empty string."""
-    saved = max(found.saving.step, found.saving.restored)
-    if found.members or found.committed <= max(saved, 0):
-        return ""
-    latest = (
-        f"the latest checkpoint is at step {saved}" if saved >= 0 else "the run has no checkpoint"
-    )
-    return (
+async def _mark_as_stopped(reader: JobReader, run: str, reason: str) -> None:
+    """End a run whose nodes cannot be asked to stop."""
+    await reader.bus.publish(reader.job, RunEndRequested(run=run, outcome="stopped", reason=reason))
+    with contextlib.ExitStack() as stack:
+        if not reader.live:
+            stack.enter_context(temporary_membership_service(reader.endpoint))
+        await _wait_for_membership_service(reader, run)
+
+
+def _report_unsaved_steps(status: Status) -> None:
+    """Print a notice if a job has unsaved steps, but no worker left to save them."""
+    saved = max(status.saving.step, status.saving.restored)
+    if status.members or status.committed <= max(saved, 0):
+        return
+
+    latest = "the run has no checkpoint"
+    if saved >= 0:
+        latest = f"the latest checkpoint is at step {saved}"
+    output.note(
         "cannot save a final checkpoint, because no worker has the state of step "
-        f"{found.committed}; {latest}"
+        f"{status.committed}; {latest}"
     )
 
 
-async def _end_of(reader: JobReader, run: str) -> JobFinished:
+async def _wait_for_end(reader: JobReader, run: str) -> JobFinished:
     finished: asyncio.Future[JobFinished] = asyncio.get_running_loop().create_future()
 
     def on_event(received: Received) -> None:
-        if (
-            isinstance(received.event, JobFinished)
-            and received.event.run == run
-            and not finished.done()
-        ):
-            finished.set_result(received.event)
+        event = received.event
+        if isinstance(event, JobFinished) and event.run == run and not finished.done():
+            finished.set_result(event)
 
     await reader.bus.follow(on_event, job=reader.job, areas=["job"])
     return await finished
@@ -139,7 +141,7 @@ async def _end_of(reader: JobReader, run: str) -> JobFinished:
 
 async def _wait_for_membership_service(reader: JobReader, run: str) -> None:
     try:
-        await asyncio.wait_for(_end_of(reader, run), _SERVICE_TIMEOUT)
+        await asyncio.wait_for(_wait_for_end(reader, run), _SERVICE_TIMEOUT)
     except TimeoutError:
         raise ControlPlaneUnreachable(
             f"the membership service did not end run {run} within {_SERVICE_TIMEOUT:g} s",
@@ -150,16 +152,16 @@ async def _wait_for_membership_service(reader: JobReader, run: str) -> None:
         ) from None
 
 
-async def _wait_until_finished(reader: JobReader, found: Status, wait: float) -> None:
+async def _wait_until_finished(reader: JobReader, status: Status, wait: float) -> None:
     started = time.monotonic()
     try:
         async with asyncio.timeout(wait):
-            end = await _end_of(reader, found.run)
-            # In restart mode, the nodes may still be saving the latest snapshot.
-            while found.mode != "ring" and await responding_nodes(
-                reader.bus, reader.job, list(found.nodes)
-            ):  # noqa: ASYNC110
-                await asyncio.sleep(_POLL_INTERVAL)
+            end = await _wait_for_end(reader, status.run)
+            if status.mode != "ring":
+                # The nodes may still be saving the latest snapshot.
+                nodes = list(status.nodes)
+                while await responding_nodes(reader.bus, reader.job, nodes):  # noqa: ASYNC110
+                    await asyncio.sleep(_POLL_INTERVAL)
     except TimeoutError:
         raise ControlPlaneUnreachable(
             f"job {reader.job} did not stop within {wait:g} s",

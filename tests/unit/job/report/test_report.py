@@ -38,7 +38,7 @@ from reknit.job.report.summary import summarize
 from reknit.job.report.timeline import Timeline
 from reknit.job.status.reducer import apply_event
 from reknit.job.status.status import Status
-from reknit.launcher.outcome import goodput_line
+from reknit.launcher.summary import goodput_line
 from reknit.services.monitor.recovery_trace import count_ended, traces_of
 
 

@@ -39,7 +39,8 @@ from reknit.events import (
 )
 from reknit.job.status.json_report import report
 from reknit.job.status.nodes import nodes
-from reknit.launcher.outcome import Failures, RunSummary, final_summary
+from reknit.launcher.outcome import Failures
+from reknit.launcher.summary import RunSummary, final_summary
 from reknit.services.monitor.decide import decide
 from reknit.services.monitor.rules.failures import RECOVERED_AFTER
 from reknit.services.monitor.state import View

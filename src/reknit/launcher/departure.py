@@ -1,0 +1,230 @@
+"""Ends a node's participation in a run: announces a stop, and determines the node's outcome."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import signal
+import time
+
+from reknit._utils.errors import MISSING_NODES_EXIT_CODE, ControlPlaneUnreachable
+from reknit.bus.bus import Bus
+from reknit.deploy.job_reader import responding_nodes, run_service
+from reknit.deploy.notify import Notify
+
+from .observer import RunObserver
+from .outcome import local_outcome, nodes_that_may_continue
+
+# Seconds to wait for `job.finished` after the agent has exited.
+FINISH_EVENT_TIMEOUT = 5.0
+_FINISH_TIMEOUT_WITH_PEERS = 1.0  # The run may continue on the other nodes.
+_FINISH_TIMEOUT_AFTER_SIGNAL = 0.3  # A user or a scheduler is waiting for the exit.
+
+_LINGER_SECONDS = 10.0  # How long the broker stays up after the job, for other nodes to exit.
+_POLL_INTERVAL = 0.25
+
+
+@dataclasses.dataclass(slots=True)
+class StopCauses:
+    """The reasons for which a launcher must stop.
+
+    Attributes:
+        requested: Set by the first stop signal, preemption notice or call of `fail`.
+        signals: The stop signals in order of arrival. A preemption notice counts as SIGTERM.
+        notice: The text of the preemption notice.
+        is_preemption: Whether the notice arrived before any stop signal.
+        fatal: The description of a fatal error in the launcher.
+    """
+
+    requested: asyncio.Event = dataclasses.field(default_factory=asyncio.Event)
+    signals: list[int] = dataclasses.field(default_factory=list)
+    notice: str | None = None
+    is_preemption: bool = False
+    fatal: str | None = None
+
+    @property
+    def first_signal(self) -> int | None:
+        """The signal that requested the stop."""
+        return self.signals[0] if self.signals else None
+
+    @property
+    def is_forced(self) -> bool:
+        """Whether a second signal has canceled the grace period."""
+        return len(self.signals) > 1
+
+    @property
+    def reason(self) -> str | None:
+        """The preemption notice or the name of the signal that requested the stop."""
+        if self.notice:
+            return self.notice
+        if self.signals:
+            return signal.Signals(self.signals[0]).name
+        return None
+
+    def add_signal(self, number: int) -> None:
+        """Request a stop because of a signal."""
+        self.signals.append(number)
+        self.requested.set()
+
+    def fail(self, error: str) -> None:
+        """Request a stop because of a fatal error."""
+        self.fatal = error
+        self.requested.set()
+
+
+class Departure:
+    """The steps of leaving a run that depend on whether other nodes continue it."""
+
+    def __init__(
+        self, bus: Bus, observer: RunObserver, stop: StopCauses, *, grace: float, hosts_broker: bool
+    ) -> None:
+        self._bus = bus
+        self._observer = observer
+        self._job = observer.status.job
+        self._stop = stop
+        self._grace = grace
+        self._hosts_broker = hosts_broker
+
+    async def announce(self, notify: Notify) -> None:
+        """Print what a stop signal means for this node and for the job."""
+        peers = await self._responding_peers()
+        if self._observer.status.mode == "ring":
+            self._announce_in_ring_mode(peers, notify)
+            return
+
+        message = (
+            f"{self._stop.reason}: stopping the ranks on this node (they have {self._grace:g} s "
+            "to save and exit; pressing Ctrl-C now kills them)"
+        )
+        if peers:
+            message += "; any nodes that remain restart their ranks when enough nodes are available"
+            if self._hosts_broker:
+                message += " and the broker, which runs on this node, is reachable"
+        notify(message)
+
+    def _announce_in_ring_mode(self, peers: set[str], notify: Notify) -> None:
+        names = ", ".join(sorted(peers))
+        if len(peers) >= self._observer.spec.min_nodes:
+            action = f"draining this node; training continues on {names}"
+            if self._hosts_broker:
+                notify(
+                    "this node runs the broker, so no other node can join until it is started "
+                    "again",
+                    warning=True,
+                )
+        else:
+            action = "saving a checkpoint and stopping"
+            if peers:
+                action += f"; training pauses on {names} until more nodes join"
+
+        key = "Ctrl-C" if self._stop.is_preemption else "Ctrl-C again"
+        limit = f"up to {self._grace:g} s; press {key} to stop immediately"
+        notify(f"{self._stop.reason}: {action} ({limit})")
+
+    async def determine_outcome(self, code: int, *, has_run_agent: bool) -> tuple[str, str]:
+        """Return this node's outcome and the reason for it, given the agent's exit code."""
+        peers = await self._responding_peers()
+        if has_run_agent and not self._stop.fatal:
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._observer.over.wait(), self._finish_timeout(peers))
+
+        finished = self._observer.status.finished
+        if finished is not None:
+            if code == 1:
+                await self._wait_for_agent_left()
+            return finished.outcome, finished.reason
+        if code == MISSING_NODES_EXIT_CODE:  # The other nodes give up too, but may still be saving.
+            return "failed", self._stop.fatal or self._observer.status.stopping
+        if peers:
+            return await self._outcome_with_peers(code, peers)
+        return self._outcome_of_last_node(code)
+
+    async def wait_for_peers(self, outcome: str) -> None:
+        """Wait while other nodes are exiting, because they need this node's broker."""
+        timeout = _LINGER_SECONDS
+        if outcome in {"drained", "stopped"}:  # The other nodes may be saving a checkpoint.
+            timeout = max(timeout, self._grace)
+
+        deadline = time.monotonic() + timeout
+        while time.monotonic() < deadline:
+            peers = await self._responding_peers()
+            if not peers:
+                return
+            if outcome == "drained" and not self._observer.all_leaving(peers):
+                return  # The other nodes wait for a replacement of this node.
+            await asyncio.sleep(_POLL_INTERVAL)
+
+    async def _responding_peers(self) -> set[str]:
+        nodes = self._observer.status.nodes.values()
+        names = {node.node for node in nodes if node.up}
+        # Only `worker.started` shows that a lost node has returned.
+        receives_worker_events = self._hosts_broker or self._observer.spec.mode == "ring"
+        if not receives_worker_events:
+            names |= {node.node for node in nodes if node.lost}
+        names.discard(self._observer.node)
+        return await responding_nodes(self._bus, self._job, sorted(names))
+
+    def _finish_timeout(self, peers: set[str]) -> float:
+        if self._stop.signals:
+            return _FINISH_TIMEOUT_AFTER_SIGNAL
+        if peers:
+            return _FINISH_TIMEOUT_WITH_PEERS
+        return FINISH_EVENT_TIMEOUT
+
+    async def _outcome_with_peers(self, code: int, peers: set[str]) -> tuple[str, str]:
+        names = ", ".join(sorted(peers))
+        if self._stop.fatal:
+            return "failed", f"{self._stop.fatal}; the job may continue on {names}"
+        if code != 0:
+            return "failed", f"the job continues on {names}"
+        if not await self._are_all_stopping(peers):
+            return "drained", f"the job continues on {names}"
+        if self._stop.reason is not None:
+            return "stopped", self._stop.reason
+        return "stopped", self._observer.status.stopping or "all nodes have left"
+
+    def _outcome_of_last_node(self, code: int) -> tuple[str, str]:
+        observer = self._observer
+        end = local_outcome(
+            observer.status,
+            observer.failures,
+            node=observer.node,
+            code=code,
+            stop_reason=self._stop.reason,
+            fatal=self._stop.fatal,
+            agent_left=observer.agent_left,
+        )
+        unresponsive = nodes_that_may_continue(observer.status, end, observer.node)
+        if not unresponsive:
+            return end.outcome, end.reason
+
+        outcome = "failed" if end.outcome == "failed" else "drained"
+        names = ", ".join(unresponsive)
+        return outcome, f"{end.reason}; the job may continue on {names}, which did not respond"
+
+    async def _are_all_stopping(self, peers: set[str]) -> bool:
+        """Return whether the given nodes, which have just responded, are leaving the job too."""
+        if self._observer.status.stopping:
+            return True
+        if not self._stop.signals:
+            return False
+        if self._observer.status.mode == "ring":
+            return self._observer.all_leaving(peers)
+        staying = await asyncio.gather(*(self._is_staying(node) for node in peers))
+        return not any(staying)
+
+    async def _is_staying(self, node: str) -> bool:
+        try:
+            active_run = await self._bus.request(run_service(self._job), node, timeout=1.0)
+        except ControlPlaneUnreachable:
+            return False  # The node has exited in the meantime.
+        return bool(active_run)
+
+    async def _wait_for_agent_left(self) -> None:
+        """Wait for the agent's final event, which follows all failure reports of its workers."""
+        deadline = time.monotonic() + FINISH_EVENT_TIMEOUT
+        while time.monotonic() < deadline:
+            if self._observer.agent_left is not None:
+                return
+            await asyncio.sleep(0.02)

@@ -1,0 +1,88 @@
+"""The entry point of `reknit run`, which validates the command and starts the launcher."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import shutil
+import uuid
+
+from reknit._utils import output
+from reknit._utils.output import Screen
+from reknit.config import socket_directory, torchrun_flags
+from reknit.config.home import Home
+from reknit.config.modes import restrict_to_mode
+from reknit.config.settings import Settings
+from reknit.deploy import rendezvous
+
+from . import accelerate_config
+from .job_name import JobNamer
+from .launcher import Launcher
+from .run_spec import (
+    build_launch_spec,
+    key_for,
+    locate_control_plane,
+    take_secret,
+)
+from .user_script import find
+
+
+def run_node(settings: Settings, script_name: str, args: tuple[str, ...]) -> int:
+    """Run this node's part of a job, and return the exit code of `reknit run`."""
+    settings, warnings = restrict_to_mode(settings)
+    for warning in warnings:
+        output.warn(warning)
+    settings = accelerate_config.apply(settings)
+    flags = torchrun_flags.interpret(settings, unique_id=str(uuid.uuid4()))
+    for note in flags.notes:
+        output.note(note)
+
+    script = find(script_name, args, module=flags.module, no_python=flags.ranks.no_python)
+    socket_directory.check()
+    home = Home.at(settings.control.home)
+    secret = take_secret(settings)
+
+    with contextlib.ExitStack() as stack:
+        namer = JobNamer(settings, flags, script, home, stack)
+        if flags.rendezvous is None:
+            meeting = None
+            directory = home.job(namer.choose())
+        else:
+            meeting = rendezvous.locate(
+                flags.rendezvous,
+                job_id=flags.job,
+                choose_name=lambda: (namer.choose(), namer.resumes),
+                secret=secret,
+                home=home,
+                host=settings.node.host,
+            )
+            namer.resumes |= meeting.resumes
+            directory = home.job(meeting.job)
+
+        is_new_job = not directory.path.exists() or directory == namer.created_directory
+        location = locate_control_plane(settings, home, directory, meeting)
+        key = key_for(home, location, directory.name)
+        if key is not None:
+            # Make checkpoints, cached data and logs private. Child processes inherit this.
+            os.umask(0o077)
+        directory.make()
+
+        launcher = None
+        screen = Screen()
+        try:
+            launch = build_launch_spec(
+                settings, flags, script, directory, secret=secret, key=key, meeting=meeting
+            )
+            launcher = Launcher(namer.apply_to(launch), directory, location, screen)
+            namer.record_start(directory)
+            code = asyncio.run(launcher.run())
+            namer.record_exit(directory, code)
+            return code
+        finally:
+            screen.close()
+            # If no run started, `reknit status` must not find a job. Another node may share the
+            # directory, though.
+            has_joined_run = launcher is not None and launcher.has_joined_run
+            if is_new_job and not has_joined_run and not directory.controlled:
+                shutil.rmtree(directory.path, ignore_errors=True)

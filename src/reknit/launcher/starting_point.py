@@ -1,0 +1,211 @@
+"""Decides whether a new run starts at step 0 or resumes from a checkpoint."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import msgspec
+
+from reknit._utils.errors import (
+    CheckpointError,
+    UsageError,
+)
+from reknit._utils.formatting import format_count
+from reknit.checkpoint.deadline import call_with_retries
+from reknit.checkpoint.formats.weight_files import weight_files
+from reknit.checkpoint.latest import candidates, check_formats, run_of_listed
+from reknit.checkpoint.lineage import Lineage, group_lineages, select_lineage
+from reknit.checkpoint.local_cache import list_checkpoints
+from reknit.checkpoint.manifest import Listed, Manifest
+from reknit.events import JobSubmitted
+from reknit.job.run import resume
+from reknit.job.run.resume import RunRecord
+from reknit.job.sampling.sample_order import schedule_of
+from reknit.job.status.worker_counts import format_worker_counts
+
+from . import history_options
+
+FRESH_START_HINT = "add --resume never to start at step 0"
+
+
+def choose_starting_point(
+    spec: JobSubmitted, job: str, last: RunRecord | None = None, *, automatic: bool = False
+) -> tuple[JobSubmitted, str]:
+    """Decide whether a new run starts from scratch or resumes from a checkpoint.
+
+    Args:
+        spec: The `JobSubmitted` event of the new run.
+        job: The name of the job.
+        last: The job's previous run.
+        automatic: Whether to resume ``last`` if it is unfinished and has a checkpoint.
+
+    Returns:
+        The updated event, and a message for the user, which may be empty.
+    """
+    stored = call_with_retries(
+        lambda: list_checkpoints(spec.checkpoint_dir, job), spec.checkpoint_dir
+    )
+    saved = {run_of_listed(checkpoint) for checkpoint in stored if checkpoint.is_visible}
+    spec = history_options.select_run(spec, job, last, saved)
+
+    listed = [checkpoint for checkpoint in stored if not checkpoint.foreign]
+    check_formats(listed, _runs_to_read(spec, last, automatic=automatic))
+    unfinished_run = None
+    if automatic and not spec.resume:
+        unfinished_run = _run_after_rollback(stored, resume.run_to_resume(job, spec, last, saved))
+
+    if spec.resume:
+        run = _run_after_rollback(stored, spec.resume_run)
+        spec, notice = _resume_on_request(spec, job, run, listed, last)
+    elif unfinished_run:
+        spec, notice = _resume_unfinished(spec, job, unfinished_run, listed, last)
+    elif spec.fresh:
+        notice = ""
+    else:
+        notice = _unused_checkpoints_message(group_lineages(_manifests(listed)))
+    return history_options.with_history(spec, job, stored, notice)
+
+
+def _run_after_rollback(stored: Sequence[Listed], run: str) -> str:
+    """Return `run`, or its predecessor if a rollback has abandoned all of its checkpoints."""
+    abandoned_runs = {run_of_listed(checkpoint) for checkpoint in stored if checkpoint.is_abandoned}
+    if run not in abandoned_runs:
+        return run
+    usable = candidates(stored, after=run)
+    return run_of_listed(usable[0]) if usable else run
+
+
+def _manifests(listed: Sequence[Listed]) -> list[Manifest]:
+    return [checkpoint.manifest for checkpoint in listed if checkpoint.manifest is not None]
+
+
+def _problems(listed: Sequence[Listed]) -> list[str]:
+    return [checkpoint.problem for checkpoint in listed if checkpoint.manifest is None]
+
+
+def _resume_unfinished(
+    spec: JobSubmitted, job: str, run: str, listed: Sequence[Listed], last: RunRecord | None
+) -> tuple[JobSubmitted, str]:
+    """Resume the unfinished run of a named job."""
+    manifests = _manifests(listed)
+    if not any(manifest.run == run for manifest in manifests):
+        raise CheckpointError(
+            f"failed to resume run {run}: {'; '.join(_problems(listed))}",
+            hint=f"repair or remove the damaged checkpoints, or {FRESH_START_HINT}",
+        )
+
+    lineage = select_lineage(job, manifests, run)
+    assert lineage is not None
+    message = (
+        f"the previous run did not complete; resuming from {lineage}, checkpoint "
+        f"{lineage.latest.checkpoint}; {FRESH_START_HINT}"
+    )
+    return _with_lineage(spec, lineage, last), message
+
+
+def _resume_on_request(
+    spec: JobSubmitted, job: str, run: str, listed: Sequence[Listed], last: RunRecord | None
+) -> tuple[JobSubmitted, str]:
+    """Resume the run that `--resume` or `--rollback-to` has selected."""
+    lineage = select_lineage(job, _manifests(listed), run)
+    problems = _problems(listed)
+    if lineage is None:
+        if problems:
+            # Only unreadable checkpoints exist. The workers will fail and report the cause.
+            return spec, ""
+        request = spec.history_request
+        rolls_back = request is not None and request.rollback_to is not None
+        flag = "--rollback-to" if rolls_back else "--resume"
+        raise UsageError(
+            f"there is nothing to resume: job {job!r} has no checkpoint in {spec.checkpoint_dir}",
+            hint=(
+                f"remove {flag}; with --job, the same command resumes an unfinished run if there "
+                "is one"
+            ),
+        )
+
+    message = f"resuming from {lineage}, checkpoint {lineage.latest.checkpoint}"
+    for problem in problems:
+        message += f"; skipped an unreadable checkpoint: {problem}"
+    terms = lineage.latest.terms
+    if terms is not None and lineage.latest.step >= schedule_of(terms).steps:
+        message += (
+            f"; all {terms.epochs} epochs are complete, so training continues only if the script "
+            "requests more"
+        )
+    if lineage.latest.workers:
+        workers = format_worker_counts(lineage.latest.workers)
+        message += f"; saved with {workers}, resuming with {describe_size(spec)}"
+    if last is not None and last.run == lineage.run:
+        difference = last.difference_from(spec)
+        if difference:
+            message += f"; that run had a different {difference}"
+    return _with_lineage(spec, lineage, last), message
+
+
+def _runs_to_read(
+    spec: JobSubmitted, last: RunRecord | None, *, automatic: bool
+) -> tuple[str, ...] | None:
+    """Return the runs that a command is expected to resume, or None if it could be any run."""
+    if spec.resume_run:
+        return (spec.resume_run,)
+    has_completed = last is not None and last.completed
+    resumes_automatically = automatic and not has_completed
+    if not spec.resume and not resumes_automatically:
+        return ()
+    return None if last is None else last.runs
+
+
+def with_weights(spec: JobSubmitted) -> JobSubmitted:
+    """Add the hash of the `--init-from` weights to a `JobSubmitted` event.
+
+    A resumed run ignores `--init-from`.
+    """
+    if not spec.init_from or spec.resume:
+        return msgspec.structs.replace(spec, init_from="")
+    weights = weight_files(spec.init_from)
+    return msgspec.structs.replace(spec, init_from=str(weights.path), init_digest=weights.digest())
+
+
+def _with_lineage(spec: JobSubmitted, lineage: Lineage, last: RunRecord | None) -> JobSubmitted:
+    """Return a copy of `spec` that resumes from the latest checkpoint of a lineage.
+
+    The ID of the original run is taken from `last` if possible, because that run's checkpoints may
+    have been deleted.
+    """
+    if last is not None and lineage.runs.intersection(last.runs):
+        first_run = last.first_run or last.run
+    else:
+        first_run = min(lineage.runs)
+    saved_size = lineage.latest.workers or None
+    return msgspec.structs.replace(
+        spec, resume=True, resume_run=lineage.run, resume_size=saved_size, first_run=first_run
+    )
+
+
+def _unused_checkpoints_message(lineages: Sequence[Lineage]) -> str:
+    """List the checkpoints from which a new run could have resumed. The text may be empty."""
+    if not lineages:
+        return ""
+    if len(lineages) == 1:
+        step = lineages[0].latest.step
+        return (
+            f"starting at step 0; add --resume latest to resume from the checkpoint at step {step}"
+        )
+    runs = "; ".join(str(lineage) for lineage in lineages)
+    return f"starting at step 0; add --resume RUN to resume an earlier run: {runs}"
+
+
+def describe_size(spec: JobSubmitted) -> str:
+    """Describe the number of workers and spares of a job, for example `2 workers and 1 spare`."""
+    least = spec.min_nodes * spec.nproc_per_node
+    most = spec.max_nodes * spec.nproc_per_node
+    active = min(most, spec.slots) if spec.slots else most
+    spares = most + spec.spares - active
+
+    text = format_worker_counts(active, spares)
+    if least < active:
+        text = f"{least} to {text}"
+    if active < most:
+        text += f" (limited by {format_count(spec.slots, 'slot')} per step)"
+    return text
