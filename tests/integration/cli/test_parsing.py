@@ -5,12 +5,14 @@ hint.
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
+from typer.main import get_command
 from typer.testing import CliRunner, Result
 
 from reknit.cli.app import application
@@ -20,8 +22,6 @@ from reknit.launcher import doctor
 
 @pytest.fixture(autouse=True)
 def _clean(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    import os
-
     for name in list(os.environ):
         if name.startswith(("REKNIT_", "PET_")):
             monkeypatch.delenv(name)
@@ -239,25 +239,17 @@ def test_down_explains_why_nothing_was_stopped(tmp_path: Path) -> None:
     assert "still used by" not in message
 
 
-def _job_commands() -> list[list[str]]:
-    """Return the paths of all commands that have a --job option."""
-    from typer.main import get_command
-
-    found: list[list[str]] = []
-
-    def walk(command: Any, path: list[str]) -> None:
-        for name, sub in getattr(command, "commands", {}).items():
-            walk(sub, [*path, name])
-        if any("--job" in getattr(p, "opts", ()) for p in command.params):
-            found.append(path)
-
-    walk(get_command(application()), [])
-    return found
-
-
-@pytest.mark.parametrize("subcommand", _job_commands(), ids=" ".join)
-def test_every_job_command_accepts_nats_option(subcommand: list[str]) -> None:
-    assert "--nats" in call(*subcommand, "--help").stdout
+def test_every_job_command_accepts_nats_option() -> None:
+    pending: list[Any] = [get_command(application())]
+    checked = set()
+    while pending:
+        command = pending.pop()
+        pending += getattr(command, "commands", {}).values()
+        flags = {flag for param in command.params for flag in param.opts}
+        if "--job" in flags:
+            assert "--nats" in flags, command.name
+            checked.add(command.name)
+    assert {"run", "status", "flip-bit"} <= checked
 
 
 def test_events_rejects_invalid_area_and_time() -> None:
@@ -337,8 +329,8 @@ def test_doctor_recommends_matching_torch_build(
     assert (found.state, found.found) == (state, build + note)
 
 
-@pytest.mark.slow
 def test_doctor_reports_unwritable_state_directory(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(doctor, "_torch_features", list)  # Its subprocess imports torch.
     monkeypatch.setenv("REKNIT_HOME", "/proc/none")
     result = call("doctor")
     assert result.exit_code == 1

@@ -48,7 +48,6 @@ def rejected(sandbox: Sandbox, *flags: str, code: int = 2) -> str:
         ("--checkpoint-dir", "file:///proc/x", "/proc/x"),
         ("--checkpoint-dir", "foo://bucket/x", "foo://bucket/x"),
         ("--discover", "file:/no/such/list", "No such file or directory"),
-        ("--label", "rack", "KEY=VALUE"),
         ("--preempt-file", "s.py", "s.py"),
         ("--preempt-url", "ibm", "azure"),
     ],

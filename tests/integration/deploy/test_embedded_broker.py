@@ -240,7 +240,8 @@ async def main():
     try:
         while True:
             # Events are compressed, so only random text fills the disk quickly.
-            big = Alert(alert="a", subject="s", state="raised", severity="info", reason=os.urandom(250_000).hex())
+            reason = os.urandom(250_000).hex()
+            big = Alert(alert="a", subject="s", state="raised", severity="info", reason=reason)
             await bus.publish("j", big, deadline=5.0)
             stored += 1
     except ControlPlaneUnreachable:
@@ -268,24 +269,26 @@ finally:
     [
         (
             (
-                "[ERR] JetStream failed to store a msg on stream 'R > E': write 1.blk: no space left "
-                "on device"
+                "[ERR] JetStream failed to store a msg on stream 'R > E': write 1.blk: no space "
+                "left on device"
             ),
             "no space left",
         ),
         ("[ERR] Critical write error: write 1.blk: input/output error", "input/output error"),
-        ("[WRN] JetStream failed to store a msg on stream 'R > E': maximum bytes exceeded", ""),
+        ("[WRN] JetStream failed to store a msg on stream 'R > E': maximum bytes exceeded", None),
         (
             "[ERR] JetStream failed to store a msg on stream: write 1.blk: disk quota exceeded",
             "disk quota exceeded",
         ),
-        ("[INF] Server is ready", ""),
+        ("[INF] Server is ready", None),
     ],
 )
-def test_write_error_is_extracted_from_server_log(line: str, reason: str) -> None:
+def test_write_error_is_extracted_from_server_log(line: str, reason: str | None) -> None:
     error_text = write_error(line)
-    assert reason in error_text
-    assert bool(error_text) == bool(reason)
+    if reason is None:
+        assert error_text is None
+    else:
+        assert reason in error_text
 
 
 @pytest.mark.slow

@@ -170,7 +170,7 @@ from reknit._utils import prctl
 prctl.adopt_orphans()
 # Start a child that leaves an orphan in its own session, which has children of its own.
 command = ["setsid", "sh", "-c", "sleep 99 & sleep 99"]
-source = f"import subprocess; subprocess.Popen({command}, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)"
+source = f"from subprocess import DEVNULL, Popen; Popen({command}, stdout=DEVNULL, stderr=DEVNULL)"
 subprocess.run([sys.executable, "-c", source], check=True)
 import psutil
 deadline = time.monotonic() + 30

@@ -51,7 +51,7 @@ def pod_of(document: dict[str, Any]) -> dict[str, Any]:
     return document["spec"]["template"]["spec"]
 
 
-# ------------------------------------------------------------------------------------------------------- everything
+# Everything
 
 
 def test_files_use_only_known_environment_variables() -> None:
@@ -62,7 +62,7 @@ def test_files_use_only_known_environment_variables() -> None:
         assert named <= KNOWN_ENV | THIRD_PARTY_ENV | systemd_variables, file
 
 
-# ---------------------------------------------------------------------------------------------------------- compose
+# Compose
 
 
 def test_compose_runs_every_service_once_with_a_valid_endpoint() -> None:
@@ -125,7 +125,7 @@ def test_alert_rules_and_dashboard_use_existing_metrics_and_states() -> None:
             assert set(states.split("|")) <= set(STATES)
 
 
-# ------------------------------------------------------------------------------------------------------- kubernetes
+# Kubernetes
 
 
 def test_kubernetes_selectors_find_their_pods() -> None:
@@ -281,7 +281,7 @@ def test_kustomize_builds_all_manifests() -> None:
     assert sorted(kinds) == sorted([*(d["kind"] for d in documents()), "ConfigMap"])
 
 
-# ------------------------------------------------------------------------------------------------ reduction servers
+# Reduction servers
 
 DEFAULT_GRACE = NodeSettings().grace
 
@@ -390,7 +390,7 @@ def test_slurm_reduction_server_uses_the_broker_of_the_elastic_nodes() -> None:
     assert set(re.findall(r"--[\w-]+", arguments)) <= service_flags()
 
 
-# ---------------------------------------------------------------------------------------------------------- systemd
+# Systemd
 
 
 @pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="systemd is not installed")
@@ -416,7 +416,7 @@ def test_systemd_units_stop_the_launcher_gracefully() -> None:
         assert int(re.findall(r"TimeoutStopSec=(\d+)", unit)[0]) >= 30
 
 
-# ------------------------------------------------------------------------------------------------------------ image
+# Image
 
 
 def test_dockerfile_copies_all_inputs_of_the_wheel() -> None:
@@ -439,7 +439,7 @@ def test_dockerfile_copies_all_inputs_of_the_wheel() -> None:
     assert all((INFRA.parent / name).exists() for name in copied)
 
 
-# ------------------------------------------------------------------------------------------------------- monitoring
+# Monitoring
 
 
 @pytest.mark.skipif(

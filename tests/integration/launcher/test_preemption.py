@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -16,8 +17,12 @@ TERMINATION = '{"action": "terminate", "time": "2026-12-21T12:03:00Z"}'
 
 
 def event(kind: str, *machines: str) -> str:
-    fields = f'"EventType": "{kind}", "Resources": {list(machines)}, "NotBefore": "Mon, 21 Dec 2026 12:03:47 GMT"'
-    return f'{{"DocumentIncarnation": 1, "Events": [{{{fields}}}]}}'.replace("'", '"')
+    fields = {
+        "EventType": kind,
+        "Resources": machines,
+        "NotBefore": "Mon, 21 Dec 2026 12:03:47 GMT",
+    }
+    return json.dumps({"DocumentIncarnation": 1, "Events": [fields]})
 
 
 @pytest.mark.parametrize(

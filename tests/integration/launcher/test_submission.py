@@ -32,22 +32,22 @@ def command(directory: Path, *, ring: bool = False) -> tuple[LaunchSpec, JobDire
     settings = resolve({"ring": ring}, {}, directory)
     job = Home(directory).job("job")
     job.make()
-    script = Script(Path("/train.py"), "", (), "train.py")
+    script = Script(Path("/train.py"), None, (), "train.py")
     flags = interpret(settings, unique_id="id")
     return build_launch_spec(settings, flags, script, job, secret="", key=None, meeting=None), job
 
 
 @contextlib.asynccontextmanager
-async def running(order: LaunchSpec) -> AsyncIterator[JobSubmitted]:
+async def running(launch: LaunchSpec) -> AsyncIterator[JobSubmitted]:
     """Hold the first term of the job, as a launcher with another broker does."""
-    spec = msgspec.structs.replace(order.spec, term=1)
+    spec = msgspec.structs.replace(launch.spec, term=1)
     lease = term_lease.TermLease(
-        order,
+        launch,
         "a",
         "theirs",
-        observe=lambda: (spec, "log", "running"),
+        observe=lambda: term_lease.RunView(spec, "log", "running"),
         on_superseded=bool,
-        notify=print,
+        notify=lambda text, **_: print(text),
     )
     try:
         await until(lambda: RunRecords.of(spec, "job").latest())
@@ -73,14 +73,14 @@ async def test_launcher_restores_a_purged_mark(tmp_path: Path) -> None:
 async def test_unnamed_command_is_refused_when_a_disconnected_run_renews_its_leases(
     endpoint: Endpoint, tmp_path: Path, ring: bool
 ) -> None:
-    order, directory = command(tmp_path, ring=ring)
+    launch, directory = command(tmp_path, ring=ring)
     async with joined(endpoint) as bus, running(command(tmp_path, ring=ring)[0]) as spec:
         await bus.publish("job", spec)
         await bus.publish("job", AgentJoined(node="a", run=spec.run, host="a", pid=1, nproc=1))
         await bus.publish("job", AgentLeft(node="a"))
         with contextlib.ExitStack() as claims, contextlib.closing(Screen()) as screen:
             second = submission.Submission(
-                bus, order, directory, claims, screen, broker="ours", hosts_broker=False
+                bus, launch, directory, claims, screen, broker="ours", hosts_broker=False
             )
             with pytest.raises(UsageError, match="already running on a"):
                 await asyncio.wait_for(second.enter(), TIMEOUT)

@@ -33,7 +33,7 @@ PINS = [
 ]
 
 
-# ------------------------------------------------------------------------------------------------------------- pins
+# Pins
 
 
 def pip(*args: str, **env: str) -> subprocess.CompletedProcess[str]:
@@ -127,7 +127,7 @@ def test_torch_pin_accepts_the_default_build_and_prefers_the_cpu_build(tmp_path:
         assert f"Would install torch-{version}\n" in result.stdout, result.stderr
 
 
-# ----------------------------------------------------------------------------------------------------- make setup
+# Make setup
 
 
 @pytest.fixture

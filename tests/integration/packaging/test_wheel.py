@@ -54,7 +54,6 @@ def modules(*directories: str) -> set[str]:
     }
 
 
-@pytest.mark.slow
 def test_wheel_contains_every_module(built: Built) -> None:
     names = set(zipfile.ZipFile(built.wheel).namelist())
     wanted = {name.removeprefix("src/") for name in modules("src")}

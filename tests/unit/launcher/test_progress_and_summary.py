@@ -398,8 +398,8 @@ def test_steps_lost_without_checkpoint_are_reported() -> None:
         (
             120,
             (
-                f"{'#' * 18}{'-' * 12} step 12/20  epoch 2/2  loss 0.25  1,234 samples/s  2 workers  "
-                "1:20 left"
+                f"{'#' * 18}{'-' * 12} step 12/20  epoch 2/2  loss 0.25  1,234 samples/s  "
+                "2 workers  1:20 left"
             ),
         ),
         (79, "######---- step 12/20  loss 0.25  1,234 samples/s  2 workers  1:20 left"),

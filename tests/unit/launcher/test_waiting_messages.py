@@ -23,7 +23,7 @@ def test_unchanged_message_is_repeated_only_after_a_minute() -> None:
 
 def test_only_a_paused_run_waits() -> None:
     status = Status("j")
-    assert missing(status) == ""
-    for state, waits in (("paused", "1 more node"), ("running", ""), ("finished", "")):
+    assert missing(status) is None
+    for state, waits in (("paused", "1 more node"), ("running", None), ("finished", None)):
         world = WorldChanged(generation=1, run="", status=state, members=(), awaiting="1 more node")  # type: ignore[arg-type]
         assert missing(apply_event(status, world, 0.0)) == waits

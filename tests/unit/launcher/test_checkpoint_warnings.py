@@ -52,9 +52,9 @@ def restored(step: int) -> CheckpointRestored:
 @pytest.mark.parametrize(
     ("events", "outcome", "expected"),
     [
-        ((), "completed", ""),
-        ((finished(50),), "completed", ""),
-        ((committed("a", 20), finished(50)), "completed", ""),
+        ((), "completed", None),
+        ((finished(50),), "completed", None),
+        ((committed("a", 20), finished(50)), "completed", None),
         (
             (failed("a", "w0: other"), failed("b"), finished(50)),
             "completed",
@@ -70,24 +70,24 @@ def restored(step: int) -> CheckpointRestored:
             "stopped",
             f"the latest checkpoint is at step 20; 2 later checkpoints failed: {FULL}",
         ),
-        ((failed("a"), committed("b", 40), finished(50)), "completed", ""),
+        ((failed("a"), committed("b", 40), finished(50)), "completed", None),
         (
             (finished(50, "stopped"),),
             "stopped",
             "no checkpoint was written: the 50 steps of this run cannot be resumed",
         ),
-        ((finished(0, "stopped"),), "stopped", ""),
-        ((finished(50),), "drained", ""),
+        ((finished(0, "stopped"),), "stopped", None),
+        ((finished(50),), "drained", None),
         (
             (restored(40), finished(50, "stopped")),
             "stopped",
             "no checkpoint was written: --resume latest will resume from step 40 again",
         ),
-        ((restored(40), finished(40, "stopped")), "stopped", ""),
+        ((restored(40), finished(40, "stopped")), "stopped", None),
     ],
 )
 def test_final_warning_describes_resumable_state(
-    events: tuple[Event, ...], outcome: str, expected: str
+    events: tuple[Event, ...], outcome: str, expected: str | None
 ) -> None:
     assert unsaved(status(*events), outcome) == expected
 
