@@ -35,10 +35,11 @@ def write_part(path: Path, rank: int) -> tuple[StoredPart, StoredFile]:
             "cpu",
             SHARD,
             segment=rank,
+            offset=SHARD * number,
             global_offset=(SHARD * rank,),
             sharded_like="model.weight",
         )
-        for name in ("model.weight", "model.grad.weight")
+        for number, name in enumerate(("model.weight", "model.grad.weight"))
     )
     description = msgpack_codec.encode(Description(tensors=tensors, items={}))
     data = (bytes(2 * SHARD) + description).ljust(1024)
