@@ -1,6 +1,6 @@
-"""Turns datasets, loaders and streams into micro-batches that do not depend on which worker computes them.
+"""Turns datasets, loaders and streams into micro-batches that are the same on every worker.
 
 A micro-batch is determined by the seed, the step and its slot (its index within the step).
 ``inputs`` selects the source of micro-batches. The package also has the digests with which workers
-compare their data, and the file cache behind ``reknit.open``.
+compare their data.
 """

@@ -1,10 +1,10 @@
-"""Fetches and collates micro-batches, seeding the random number generators separately for each one."""
+"""Fetches and collates micro-batches, and seeds the random number generators (RNGs) for each."""
 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
 
 import msgspec
 import numpy as np
@@ -22,6 +22,7 @@ from . import dataset_fingerprint
 from .random_generators import ReachableGenerators, seed_each
 
 Collate = Callable[[list[Any]], Any]
+_BEFORE_FIRST_SLOT = -1  # Selects the seed for the code that precedes a step's micro-batches.
 
 
 def length_of(dataset: Any, call: str = "ring.steps") -> int:
@@ -53,32 +54,34 @@ class Fetched(msgspec.Struct, frozen=True):
     # Number of samples in the batch. It is less than requested if the collate function dropped
     # some.
     size: int
-    # Warning to print if the loss is weighted by `size`; empty if the size is certain.
-    size_warning: str = ""
-    about: Any = None  # Additional information from the source, such as a position in a stream.
+    # Warning to print if the loss is weighted by `size`, or None if the size is certain.
+    size_warning: str | None = None
+    metadata: Any = None  # Additional information from the source, such as a position in a stream.
 
 
 class Fetch:
     """Loads and collates samples by index, using the dataset's ``__getitems__`` if it has one."""
 
     def __init__(self, dataset: Any, collate: Collate | None = None) -> None:
-        self._own = collate is not None
+        self._has_custom_collate = collate is not None
         self._dataset = dataset
         self._collate = collate or default_collate
-        self._many: Callable[[Sequence[int]], list[Any]] | None = getattr(
+        self._getitems: Callable[[Sequence[int]], list[Any]] | None = getattr(
             dataset, "__getitems__", None
         )
 
     def __call__(self, ids: Sequence[int]) -> Fetched:
         """Load the dataset samples with the given indices and collate them into a micro-batch."""
-        return self.collated(
-            self._many(list(ids)) if self._many is not None else [self._dataset[i] for i in ids]
-        )
+        if self._getitems is not None:
+            return self.collate(self._getitems(list(ids)))
+        return self.collate([self._dataset[index] for index in ids])
 
-    def collated(self, items: list[Any]) -> Fetched:
+    def collate(self, items: list[Any]) -> Fetched:
         """Collate loaded samples, and determine how many of them the batch contains."""
-        if not self._own:
-            return Fetched(self._collate(items) if items else None, len(items))
+        if not self._has_custom_collate:
+            batch = self._collate(items) if items else None
+            return Fetched(batch, len(items))
+
         missing = sum(item is None for item in items)
         try:
             batch = self._collate(items)
@@ -86,15 +89,26 @@ class Fetch:
             if missing < len(items):
                 raise
             batch = None  # All samples were None, so there was nothing to collate.
-        size = size_of(batch, items)
+
         if batch is None and not missing:
             # The collate function returns nothing; the script gets its data elsewhere.
+            return Fetched(None, len(items))
+        size = size_of(batch, items)
+        size_warning = _size_warning(size, len(items), missing)
+        if size is None:
             size = len(items)
-        size_warning = "" if size == len(items) else _size_warning(size, len(items), missing)
-        return Fetched(batch, len(items) if size is None else size, size_warning)
+        return Fetched(batch, size, size_warning)
 
 
-def _size_warning(size: int | None, samples: int, missing: int) -> str:
+class _SlotSamples(NamedTuple):
+    step: int
+    slot: int
+    ids: tuple[int, ...]
+
+
+def _size_warning(size: int | None, samples: int, missing: int) -> str | None:
+    if size == samples:
+        return None
     if size is not None:
         return (
             f"a batch contains {size} samples although {samples} were requested, and is weighted "
@@ -107,7 +121,7 @@ def _size_warning(size: int | None, samples: int, missing: int) -> str:
             "batch cannot be determined, so it is weighted as a full batch. Pass its size: "
             "step.backward(loss, weight=size)"
         )
-    return ""
+    return None
 
 
 def _no_slots(_step: int) -> Sequence[int]:
@@ -127,11 +141,11 @@ class Batches:
     ) -> None:
         self.schedule = schedule
         self.dataset = dataset
-        self._last: tuple[int, int, tuple[int, ...]] = (-1, -1, ())
+        self._last_samples: _SlotSamples | None = None
         self._fetch = Fetch(dataset, collate)
-        self._own = ReachableGenerators(dataset=dataset, collate=collate)
+        self._generators = ReachableGenerators(dataset=dataset, collate=collate)
         self._last_fetch = Fetched(None, 0)
-        self._fetched = False
+        self._has_fetched = False
         # See `random_generators.find_declared`.
         self.declared_generators: list[tuple[str, Any]] = []
         # Returns the slots that this worker is expected to compute in a step. It is used for
@@ -141,10 +155,10 @@ class Batches:
         self.first_order = 0
 
     def close(self) -> None:
-        """Release the resources that are used to load micro-batches, such as data loader processes."""
+        """Release the resources that load micro-batches, such as data loader processes."""
 
     def content(self, seconds: float, /) -> Content:
-        """Return a fingerprint of the dataset's content, spending at most about ``seconds`` of CPU time on it."""
+        """Return a fingerprint of the dataset's content, within about ``seconds`` of CPU time."""
         return dataset_fingerprint.compute(
             self.dataset, self.schedule.samples, self.seed, seconds=seconds
         )
@@ -168,19 +182,19 @@ class Batches:
         """
 
     def note(self, _step: int, _slot: int, /) -> LaneNote | None:
-        """Return the position in an iterable dataset after a micro-batch, or None for other kinds of dataset."""
+        """Return the position after a micro-batch, or None unless the dataset is iterable."""
         return None
 
     def auditable(self, _step: int, /) -> bool:
-        """Return whether another worker's micro-batch in this step can be loaded cheaply to verify its gradients."""
+        """Return whether a peer's micro-batch in this step can be loaded cheaply to verify it."""
         return True
 
     def needs_long_seek(self, _step: int, _slot: int, /) -> bool:
-        """Return whether loading a micro-batch requires skipping over a large part of an iterable dataset."""
+        """Return whether loading a micro-batch skips over a large part of an iterable dataset."""
         return False
 
     def export(self) -> Any:
-        """Return the current position in the dataset for saving, or None if the step number alone determines it."""
+        """Return the position in the dataset for saving, or None if the step determines it."""
         return None
 
     def restore(self, position: Any, step: int) -> None:
@@ -207,7 +221,9 @@ class Batches:
         Thread-safe.
         """
         drawn = self.drawn(step)
-        return None if drawn is None else (self.schedule.epoch_of(step), drawn.digest)
+        if drawn is None:
+            return None
+        return self.schedule.epoch_of(step), drawn.digest
 
     @property
     def size(self) -> int:
@@ -215,8 +231,8 @@ class Batches:
         return self._last_fetch.size
 
     @property
-    def size_warning(self) -> str:
-        """The warning to print if the loss is weighted by an uncertain batch size, or an empty string."""
+    def size_warning(self) -> str | None:
+        """The warning to print if the loss is weighted by an uncertain batch size, or None."""
         return self._last_fetch.size_warning
 
     def samples(self, step: int, slot: int) -> tuple[int, ...]:
@@ -224,34 +240,40 @@ class Batches:
 
         Thread-safe.
         """
-        last = self._last
-        if last[:2] != (step, slot):
-            last = self._last = (step, slot, tuple(self.schedule.slot_samples(step, slot).tolist()))
-        return last[2]
+        cached = self._last_samples
+        if cached is not None and (cached.step, cached.slot) == (step, slot):
+            return cached.ids
+        ids = tuple(self.schedule.slot_samples(step, slot).tolist())
+        self._last_samples = _SlotSamples(step, slot, ids)
+        return ids
 
     def fetch(self, step: int, slot: int) -> Any:
-        """Seed the random number generators for micro-batch ``slot`` of ``step``, and load that micro-batch.
+        """Seed the RNGs for micro-batch ``slot`` of ``step``, and load that micro-batch.
 
         The forward pass continues from the resulting RNG state.
         """
         self.seed_all(slot_seed(self.schedule.seed, step, slot))
         self._last_fetch = self._fetch(self.samples(step, slot))
-        if not self._fetched:
-            self._fetched = True
-            self._own.refresh()
+        if not self._has_fetched:
+            self._has_fetched = True
+            self._generators.refresh()
         return self._last_fetch.batch
 
     def seed(self, seed: int) -> None:
-        """Seed the global random number generators and those of the dataset and the collate function."""
+        """Seed the global RNGs and those of the dataset and the collate function."""
         seed_all(seed)
-        self._own.seed(seed)
+        self._generators.seed(seed)
 
     def begin(self, step: int) -> None:
-        """Seed the random number generators for the code that runs before the first micro-batch of ``step``."""
-        self.seed_all(slot_seed(self.schedule.seed, step, -1))
+        """Seed the RNGs for the code that runs before the first micro-batch of ``step``."""
+        self.seed_all(slot_seed(self.schedule.seed, step, _BEFORE_FIRST_SLOT))
+
+    def _seed_forward_pass(self, step: int, slot: int) -> None:
+        """Seed the RNGs for a prefetched micro-batch, differently than for loading it."""
+        self.seed_all(slot_seed(self.schedule.seed, step, slot) ^ 1)
 
     def seed_after_micro_batches(self, step: int, passes: int = 0) -> None:
-        """Seed the random number generators identically on all workers, for the code after a step's micro-batches.
+        """Seed the RNGs identically on all workers, for the code after a step's micro-batches.
 
         ``passes`` selects a different seed for each repeated pass over the micro-batches of the
         same step.
@@ -259,18 +281,19 @@ class Batches:
         self.seed_all(slot_seed(self.schedule.seed, step, self.schedule.slots + passes))
 
     def generators(self) -> list[Any]:
-        """Return the random number generators that `seed_all` seeds in addition to the global ones."""
-        return [*self._own.generators, *(generator for _, generator in self.declared_generators)]
+        """Return the RNGs that `seed_all` seeds in addition to the global ones."""
+        declared = [generator for _, generator in self.declared_generators]
+        return self._generators.generators + declared
 
     def seed_all(self, seed: int) -> None:
-        """Seed the global random number generators, those of the dataset, and those in the ``State``."""
+        """Seed the global RNGs, those of the dataset, and those in the ``State``."""
         self.seed(seed)
         if self.declared_generators:
             seed_each(self.declared_generators, seed)
 
 
 def size_of(batch: Any, items: Sequence[Any]) -> int | None:
-    """Return the number of samples in a batch that was collated from ``items``, or None if it is ambiguous.
+    """Return how many samples a batch collated from ``items`` has, or None if that is ambiguous.
 
     The function compares the lengths of the batch's fields. If any field has one entry for each
     item, no sample was dropped. Otherwise, if all fields have the same length, that length is the
@@ -279,19 +302,21 @@ def size_of(batch: Any, items: Sequence[Any]) -> int | None:
     if batch is None:
         return 0
     if isinstance(batch, (tuple, list)):
-        known = {id(item) for item in items}
-        if all(id(part) in known for part in batch):
+        item_ids = {id(item) for item in items}
+        if all(id(part) in item_ids for part in batch):
             return len(batch)  # The batch is a list of the unchanged samples.
         parts = list(batch)
     else:
         parts = _parts(batch)
+
     shapes = {shape for item in items for shape in _shapes(item)}
-    lengths = {
-        length for part in parts if (length := _length(part, len(items), shapes)) is not None
-    }
+    lengths = {_length(part, len(items), shapes) for part in parts}
+    lengths.discard(None)
     if len(items) in lengths:
         return len(items)
-    return lengths.pop() if len(lengths) == 1 else None
+    if len(lengths) == 1:
+        return lengths.pop()
+    return None
 
 
 def _parts(batch: Any) -> list[Any]:
@@ -306,30 +331,30 @@ def _parts(batch: Any) -> list[Any]:
 def _length(part: Any, samples: int, shapes: set[tuple[int, ...]]) -> int | None:
     shape = getattr(part, "shape", None)
     if shape is None:
-        return (
-            len(part)
-            if hasattr(part, "__len__") and not isinstance(part, (str, bytes, Mapping))
-            else None
-        )
+        if hasattr(part, "__len__") and not isinstance(part, (str, bytes, Mapping)):
+            return len(part)
+        return None
+    if len(shape) == 0:
+        return None
     if len(shape) > 1 and shape[1] == samples and tuple(shape[1:]) not in shapes:
         return samples  # The layout is (time, batch, ...).
-    return int(shape[0]) if len(shape) else None
+    return int(shape[0])
 
 
 def _shapes(item: Any) -> list[tuple[int, ...]]:
-    parts = (
-        item.values()
-        if isinstance(item, Mapping)
-        else item
-        if isinstance(item, (tuple, list))
-        else (item,)
-    )
+    parts: Iterable[Any]
+    if isinstance(item, Mapping):
+        parts = item.values()
+    elif isinstance(item, (tuple, list)):
+        parts = item
+    else:
+        parts = [item]
     return [tuple(part.shape) for part in parts if hasattr(part, "shape")]
 
 
 @dataclasses.dataclass(frozen=True)
 class Draw:
-    """The index and seed that a script receives instead of a micro-batch when it generates its own data.
+    """The index and seed that replace a micro-batch if the script generates its own data.
 
     The global random number generators of torch, NumPy and `random` are also seeded for each draw.
 
@@ -353,7 +378,7 @@ class Draw:
 
 
 class Draws(Batches):
-    """Provides a `Draw` (an index and a seed) in place of each micro-batch, for scripts that have no dataset.
+    """Provides a `Draw` in place of each micro-batch, for scripts that have no dataset.
 
     Args:
         steps: Total number of steps in the run.
@@ -362,7 +387,10 @@ class Draws(Batches):
     """
 
     def __init__(self, steps: int, slots: int, seed: int) -> None:
-        super().__init__(None, SampleSchedule(steps * slots, 1, slots, 1, seed, order="draws"))
+        schedule = SampleSchedule(
+            samples=steps * slots, micro_batch=1, slots=slots, epochs=1, seed=seed, order="draws"
+        )
+        super().__init__(None, schedule)
         # Each draw has weight 1 unless the script passes a different weight.
         self._last_fetch = Fetched(None, 1)
 
@@ -371,7 +399,7 @@ class Draws(Batches):
         return Content()
 
     def fetch(self, step: int, slot: int) -> Draw:
-        """Seed the random number generators for a micro-batch, and return its index and seed as a `Draw`."""
+        """Seed the RNGs for a micro-batch, and return its index and seed as a `Draw`."""
         seed = slot_seed(self.schedule.seed, step, slot)
         self.seed_all(seed)
         return Draw(self.samples(step, slot)[0], seed)

@@ -1,4 +1,4 @@
-"""Validates the data arguments of ``ring.steps`` and ``ring.evaluate``, and selects the source of micro-batches."""
+"""Validates the data passed to ``ring.steps`` and ``ring.evaluate``, and selects its reader."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ def batches_of(
         UsageError: If the type of ``data`` is not supported, or if another argument conflicts with
             it.
     """
+    has_batching_options = micro_batch is not None or collate is not None
     if data is None:
-        return _draws(
-            steps, slots, seed, other=micro_batch is not None or collate is not None or epochs != 1
-        )
-    if isinstance(data, DataLoader) and (micro_batch is not None or collate is not None):
+        return _draws(steps, slots, seed, has_dataset_options=has_batching_options or epochs != 1)
+
+    if isinstance(data, DataLoader) and has_batching_options:
         raise UsageError(
             "ring.steps does not accept micro_batch or collate together with a DataLoader",
             hint=(
@@ -42,25 +42,39 @@ def batches_of(
                 "its collate_fn is used"
             ),
         )
-    stream = _stream_of(data)
-    if stream is not None:
-        bare = not isinstance(data, DataLoader)
+
+    if isinstance(data, DataLoader):
+        if not _is_stream(data.dataset):
+            return batches_of_loader(data, slots=slots, epochs=epochs, seed=seed, steps=steps)
         return batches_of_stream(
-            DataLoader(stream) if bare else data,
-            size=_size(micro_batch) if bare else data.batch_size,
+            data,
+            size=data.batch_size,
             slots=slots,
             epochs=epochs,
             seed=seed,
-            collate=collate if bare else custom_collate(data),
+            collate=custom_collate(data),
             steps=steps,
         )
-    if isinstance(data, DataLoader):
-        return batches_of_loader(data, slots=slots, epochs=epochs, seed=seed, steps=steps)
-    schedule = SampleSchedule(length_of(data), _size(micro_batch), slots, epochs, seed)
-    return Batches(data, schedule if steps is None else schedule.of_steps(steps), collate)
+    if _is_stream(data):
+        return batches_of_stream(
+            DataLoader(data),
+            size=_require_micro_batch(micro_batch),
+            slots=slots,
+            epochs=epochs,
+            seed=seed,
+            collate=collate,
+            steps=steps,
+        )
+
+    schedule = SampleSchedule(
+        length_of(data), _require_micro_batch(micro_batch), slots, epochs, seed
+    )
+    if steps is not None:
+        schedule = schedule.of_steps(steps)
+    return Batches(data, schedule, collate)
 
 
-def _size(micro_batch: int | None) -> int:
+def _require_micro_batch(micro_batch: int | None) -> int:
     if micro_batch is None:
         raise UsageError(
             "ring.steps requires micro_batch when it is given a dataset",
@@ -69,16 +83,15 @@ def _size(micro_batch: int | None) -> int:
     return micro_batch
 
 
-def _stream_of(data: Any) -> Any:
-    """Return the dataset if it is an iterable without sample indices, and None if it is map-style."""
-    dataset = data.dataset if isinstance(data, DataLoader) else data
-    numbered = hasattr(dataset, "__getitem__") and hasattr(dataset, "__len__")
-    if isinstance(dataset, IterableDataset) or (hasattr(dataset, "__iter__") and not numbered):
-        return dataset
-    return None
+def _is_stream(dataset: Any) -> bool:
+    """Return whether the dataset is an iterable without sample indices."""
+    if isinstance(dataset, IterableDataset):
+        return True
+    is_map_style = hasattr(dataset, "__getitem__") and hasattr(dataset, "__len__")
+    return hasattr(dataset, "__iter__") and not is_map_style
 
 
-def _draws(steps: int | None, slots: int, seed: int, *, other: bool) -> Draws:
+def _draws(steps: int | None, slots: int, seed: int, *, has_dataset_options: bool) -> Draws:
     if steps is None:
         raise UsageError(
             "ring.steps requires the number of steps when it is given no dataset",
@@ -89,7 +102,7 @@ def _draws(steps: int | None, slots: int, seed: int, *, other: bool) -> Draws:
             f"steps must be at least 1, got {steps}",
             hint="pass a positive number of steps to ring.steps",
         )
-    if other:
+    if has_dataset_options:
         raise UsageError(
             "ring.steps does not accept epochs, micro_batch or collate without a dataset",
             hint=(
@@ -116,6 +129,7 @@ def resolve_eval_inputs(
                 hint="pass micro_batch=N, the number of samples in one forward pass",
             )
         return data, micro_batch, collate
+
     if isinstance(data.dataset, IterableDataset) or data.batch_sampler is None:
         raise UnsupportedInRingMode(
             "ring.evaluate cannot split a loader that has an iterable dataset or batch_size=None",
@@ -124,9 +138,14 @@ def resolve_eval_inputs(
                 "every worker"
             ),
         )
+
     batches = batches_of_loader(data, slots=1, epochs=1, seed=0)
     dataset = data.dataset
     drawn = batches.drawn(0)
     if drawn is not None:
         dataset = Subset(dataset, [index for batch in drawn.batches for index in batch])
-    return dataset, micro_batch or batches.schedule.micro_batch, collate or custom_collate(data)
+    if not micro_batch:
+        micro_batch = batches.schedule.micro_batch
+    if not collate:
+        collate = custom_collate(data)
+    return dataset, micro_batch, collate

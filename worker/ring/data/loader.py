@@ -1,4 +1,4 @@
-"""Provides micro-batches from a map-style ``DataLoader``, using its sampler, batch size and worker processes.
+"""Provides micro-batches from a map-style ``DataLoader``, with its sampler and worker processes.
 
 All workers must use the same sample order, regardless of when they join the job. ``SamplerOrder``
 therefore iterates over a copy of the sampler, with a seed that depends only on the epoch. If the
@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import copy
 import itertools
+import math
 import operator
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext, suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -41,26 +42,25 @@ from reknit.worker.process.global_generators import preserve_rng, seed_all
 from reknit.worker.state.tensors import content_digest
 
 from .batches import Batches, Collate, Fetch, Fetched, length_of
-from .prefetch import AHEAD, BatchRequest, Key, LoaderFetch
-from .random_generators import ReachableGenerators
+from .prefetch import BatchKey, BatchRequest, LoaderFetch, keys_after
+from .random_generators import SEED_MASK, ReachableGenerators
 
-_KEPT = 2
-"""Number of epochs whose order is cached: the current one, and the previous one for steps that are
-still in progress.
-"""
-
-
-_FEW = 8
-_ENDLESS = 4
-"""A sampler without a length is treated as infinite if it yields more than this multiple of the
-dataset's size.
-"""
+_CACHED_EPOCHS = 2
+"""The current epoch's order is cached, and the previous one's for steps still in progress."""
+_SMALL_SHARD = 8
+"""Up to this many samples, the ranks of a sampler can have the same samples by chance."""
+_INFINITE_FACTOR = 4
+"""A sampler without a length is infinite if it exceeds this multiple of the dataset's size."""
+_INFINITE_MARGIN = 1000
+_MAX_NESTED_SAMPLERS = 16
+_UNKNOWN_COUNT = -1  # The value of `EpochOrder.distinct` for keys that are not hashable.
+_COPIED_CONTAINERS = (list, dict, tuple, np.ndarray, torch.Tensor)
 
 
 class SamplerOrder:
     """Groups the indices from a sampler into the micro-batches of each epoch.
 
-    Only `known` is thread-safe.
+    Only `cached` is thread-safe.
 
     Args:
         sampler: A sampler that yields single indices, or a batch sampler that yields lists of them.
@@ -93,10 +93,12 @@ class SamplerOrder:
         self._epochs: dict[int, EpochOrder] = {}
         self._count = 0
         self._samples = samples
-        self._batch = size or 1
-        self._iterators: tuple[int, list[Iterator[Any]]] = (-1, [])
-        # Whether the sampler is infinite.
-        self.endless = not _has_length(sampler) and self._is_infinite()
+        self._batch_size = size or 1
+        # For an infinite sampler: one iterator per rank, and the epoch that they yield next.
+        self._iterators: list[Iterator[Any]] = []
+        self._iterator_epoch: int | None = None
+
+        self.is_infinite = not _has_length(sampler) and self._exceeds_limit()
         self._count = len(self.draw(0).batches)
         if not self._count:
             raise UsageError(
@@ -109,7 +111,7 @@ class SamplerOrder:
         """The number of micro-batches in each epoch."""
         return self._count
 
-    def known(self, epoch: int) -> EpochOrder | None:
+    def cached(self, epoch: int) -> EpochOrder | None:
         """Return the cached sample order of an epoch, or None if it is not cached. Thread-safe."""
         return self._epochs.get(epoch)
 
@@ -119,16 +121,14 @@ class SamplerOrder:
         Raises:
             UsageError: If the epoch has fewer samples than the first epoch has micro-batches.
         """
-        known = self._epochs.get(epoch)
-        if known is not None:
-            return known
+        if epoch in self._epochs:
+            return self._epochs[epoch]
+
         # DistributedSampler has its own generator, so it leaves the global ones unchanged.
-        with (
-            nullcontext()
-            if type(self._sampler) is DistributedSampler and self._size
-            else preserve_rng()
-        ):
-            batches = self._next_epoch(epoch) if self.endless else self._batches(epoch)
+        has_own_generator = type(self._sampler) is DistributedSampler and self._size is not None
+        rng_guard = nullcontext() if has_own_generator else preserve_rng()
+        with rng_guard:
+            batches = self._next_epoch(epoch) if self.is_infinite else self._batches(epoch)
         if self._count and len(batches) != self._count:
             try:
                 batches = rebatch(batches, self._count)
@@ -137,85 +137,102 @@ class SamplerOrder:
                     f"{type(self._sampler).__name__} yields too few samples in this epoch: {error}",
                     hint="all epochs of a run must have the same number of steps",
                 ) from error
+
         drawn = _summarize_order(batches)
-        self._epochs = {e: d for e, d in self._epochs.items() if abs(e - epoch) < _KEPT} | {
-            epoch: drawn
+        recent = {
+            number: order
+            for number, order in self._epochs.items()
+            if abs(number - epoch) < _CACHED_EPOCHS
         }
+        self._epochs = recent | {epoch: drawn}
         return drawn
 
     def _batches(self, epoch: int) -> list[Batch]:
-        sampler_copy = _copy(self._sampler)
-        shared = _find_distributed(sampler_copy)
-        if shared is None:
-            return self._iterate(_set_epoch(sampler_copy, epoch), epoch)
-        if (
-            shared is sampler_copy
-            and self._size is not None
-            and type(sampler_copy).__iter__ is DistributedSampler.__iter__
-        ):
-            return self._distributed(_set_epoch(sampler_copy, epoch))
-        each = []
-        for rank in range(shared.num_replicas):
-            one = _copy(sampler_copy)
-            (one if shared is sampler_copy else one.sampler).rank = rank
-            # The rank is set first, because some samplers select their shard in set_epoch.
-            _set_epoch(one, epoch)
-            each.append(self._iterate(one, epoch))
-        self._check_ranks(each)
-        return interleave(each)
+        """Return one epoch of batches from a finite sampler, for all of its ranks."""
+        sampler = _copy_sampler(self._sampler)
+        distributed = _find_distributed(sampler)
+        if distributed is None:
+            _set_epoch(sampler, epoch)
+            return self._iterate(sampler, epoch)
 
-    def _is_infinite(self) -> bool:
-        most = _ENDLESS * self._samples + 1000
+        yields_indices = distributed is sampler and self._size is not None
+        if yields_indices and type(sampler).__iter__ is DistributedSampler.__iter__:
+            _set_epoch(sampler, epoch)
+            return self._distributed(sampler)
+
+        by_rank = []
+        for rank in range(distributed.num_replicas):
+            rank_sampler = _copy_sampler(sampler)
+            # The rank is set first, because some samplers select their shard in set_epoch.
+            _find_distributed(rank_sampler).rank = rank
+            _set_epoch(rank_sampler, epoch)
+            by_rank.append(self._iterate(rank_sampler, epoch))
+        self._check_ranks(by_rank)
+        return interleave(by_rank)
+
+    def _exceeds_limit(self) -> bool:
+        """Return whether the sampler appears infinite, and record a batch sampler's batch size."""
+        limit = _INFINITE_FACTOR * self._samples + _INFINITE_MARGIN
         with preserve_rng():
             self._seed_all(0)
-            given = itertools.islice(_copy(self._sampler), most)
+            items = itertools.islice(_copy_sampler(self._sampler), limit)
             if self._size is None:
-                self._batch = max(1, len(next(given, ())))
-            return sum(1 for _ in given) >= most - 1
+                first_batch = next(items, ())
+                self._batch_size = max(1, len(first_batch))
+            return sum(1 for _ in items) >= limit - 1
 
     def _next_epoch(self, epoch: int) -> list[Batch]:
-        """Take one epoch of batches from an infinite sampler, first skipping earlier epochs if necessary."""
-        if self._iterators[0] != epoch:
-            sampler_copy = _copy(self._sampler)
-            each = [
-                _copy(sampler_copy)
-                for _ in range(sampler_copy.num_replicas if _has_ranks(sampler_copy) else 1)
-            ]
-            for rank, one in enumerate(each):
-                if len(each) > 1:
-                    one.rank = rank
-            self._iterators = 0, [iter(one) for one in each]
+        """Take one epoch of batches from an infinite sampler, skipping earlier ones if needed."""
+        if self._iterator_epoch != epoch:
+            self._restart_iterators()
             for earlier in range(epoch):
                 self._next_epoch(earlier)
-        batches = -(-self._samples // (self._batch * len(self._iterators[1])))
-        count = batches * (self._size or 1)
-        found = []
-        for iterator in self._iterators[1]:
-            self._seed_for(epoch)
-            taken = list(itertools.islice(iterator, count))
-            found.append(
-                [list(batch) for batch in taken]
-                if self._size is None
-                else split_batches(taken, self._batch)
-            )
-        self._iterators = epoch + 1, self._iterators[1]
-        self._check_ranks(found)
-        return interleave(found)
 
-    def _check_ranks(self, each: list[list[Batch]]) -> None:
-        """Raise an error if the sampler ignores its ``rank``, since training would then use only one rank's samples."""
-        if len(each) < 2 or self._count:
-            return
-        first, *others = (
-            list(itertools.chain.from_iterable(one)) for one in (each[0], each[1], each[-1])
-        )
-        if all(repr(one) == repr(first) for one in others):
-            ignores_rank = len(first) > 1
-        else:  # Detect a sampler that has a fixed shard, and uses the rank only to shuffle it.
-            share = set(map(repr, first))
-            ignores_rank = _FEW < len(share) == len(first) < self._samples
-            ignores_rank = ignores_rank and all(set(map(repr, one)) == share for one in others)
-        if ignores_rank:
+        batches_per_rank = math.ceil(self._samples / (self._batch_size * len(self._iterators)))
+        by_rank = []
+        for iterator in self._iterators:
+            self._seed_for(epoch)
+            by_rank.append(self._take_batches(iterator, batches_per_rank))
+        self._iterator_epoch = epoch + 1
+        self._check_ranks(by_rank)
+        return interleave(by_rank)
+
+    def _restart_iterators(self) -> None:
+        template = _copy_sampler(self._sampler)
+        ranks = template.num_replicas if _has_ranks(template) else 1
+        samplers = [_copy_sampler(template) for _ in range(ranks)]
+        if ranks > 1:
+            for rank, sampler in enumerate(samplers):
+                sampler.rank = rank
+        self._iterators = [iter(sampler) for sampler in samplers]
+        self._iterator_epoch = 0
+
+    def _take_batches(self, iterator: Iterator[Any], count: int) -> list[Batch]:
+        if self._size is None:
+            batches = list(itertools.islice(iterator, count))
+            return [list(batch) for batch in batches]
+        indices = list(itertools.islice(iterator, count * self._size))
+        return split_batches(indices, self._size)
+
+    def _ignores_rank(self, by_rank: list[list[Batch]]) -> bool:
+        """Return whether the first, second and last ranks have the same samples."""
+        first = _sample_keys(by_rank[0])
+        second = _sample_keys(by_rank[1])
+        last = _sample_keys(by_rank[-1])
+        if first == second == last:
+            return len(first) > 1
+
+        # Detect a sampler that has a fixed shard, and uses the rank only to shuffle it.
+        shard = set(first)
+        has_duplicates = len(shard) < len(first)
+        if has_duplicates or not _SMALL_SHARD < len(shard) < self._samples:
+            return False
+        return shard == set(second) == set(last)
+
+    def _check_ranks(self, by_rank: list[list[Batch]]) -> None:
+        """Reject a sampler that ignores its ``rank``, which would limit training to one shard."""
+        is_first_epoch = self._count == 0
+        if is_first_epoch and len(by_rank) > 1 and self._ignores_rank(by_rank):
             raise UnsupportedInRingMode(
                 f"{type(self._sampler).__name__} yields the same samples for every value of its "
                 "rank attribute. It selects its shard in the constructor, but a ring worker "
@@ -243,9 +260,13 @@ class SamplerOrder:
 
         Each rank's samples are a strided slice of the result.
         """
-        ranks, samples = sampler.num_replicas, len(sampler.dataset)  # type: ignore[arg-type]
-        sampler.num_replicas, sampler.rank, sampler.num_samples = 1, 0, sampler.total_size
         assert self._size is not None
+        ranks = sampler.num_replicas
+        samples = len(sampler.dataset)  # type: ignore[arg-type]
+
+        sampler.num_replicas = 1
+        sampler.rank = 0
+        sampler.num_samples = sampler.total_size
         padding = max(0, sampler.total_size - samples)
         return split_by_rank(
             list(sampler), ranks, self._size, padding=padding, drop_last=self._drop_last
@@ -271,21 +292,28 @@ def _sampler_order(
     return order, max(map(len, order.draw(0).batches))
 
 
-def _set_epoch(sampler: Any, epoch: int) -> Any:
-    for one in (
-        sampler,
-        getattr(sampler, "sampler", None),
-        getattr(sampler, "batch_sampler", None),
-    ):
-        if callable(getattr(one, "set_epoch", None)):
-            one.set_epoch(epoch)  # type: ignore[union-attr]
-    return sampler
+def _sample_keys(batches: list[Batch]) -> list[str]:
+    return [repr(key) for batch in batches for key in batch]
+
+
+def _has_set_epoch(sampler: Any) -> bool:
+    return callable(getattr(sampler, "set_epoch", None))
+
+
+def _set_epoch(sampler: Any, epoch: int) -> None:
+    """Set the epoch of a sampler and of the samplers that it wraps."""
+    wrapped: list[Any] = [getattr(sampler, name, None) for name in ("sampler", "batch_sampler")]
+    for candidate in (sampler, *wrapped):
+        if _has_set_epoch(candidate):
+            candidate.set_epoch(epoch)
 
 
 def _find_distributed(sampler: Any) -> Any:
-    return next(
-        (one for one in (sampler, getattr(sampler, "sampler", None)) if _has_ranks(one)), None
-    )
+    """Return the sampler or the one that it wraps, whichever has ranks, or else None."""
+    for candidate in (sampler, getattr(sampler, "sampler", None)):
+        if _has_ranks(candidate):
+            return candidate
+    return None
 
 
 def _has_length(sampler: Any) -> bool:
@@ -309,45 +337,54 @@ def _summarize_order(batches: list[Batch]) -> EpochOrder:
             ids = ids.astype(np.int64)
             # `np.unique` is much slower.
             distinct = 1 + int(np.count_nonzero(np.diff(np.sort(ids))))
-            return EpochOrder(
-                batches, xxhash.xxh3_64_intdigest(ids.tobytes() + sizes) or 1, len(flat), distinct
-            )
-    digest = content_digest.digest(flat)
+            digest = xxhash.xxh3_64_intdigest(ids.tobytes() + sizes) or 1
+            return EpochOrder(batches, digest, len(flat), distinct)
+
+    digest = xxhash.xxh3_64_intdigest(sizes, seed=content_digest.digest(flat)) or 1
     try:
         distinct = len(set(flat))
     except TypeError:
-        distinct = -1
-    return EpochOrder(
-        batches, xxhash.xxh3_64_intdigest(sizes, seed=digest) or 1, len(flat), distinct
-    )
+        distinct = _UNKNOWN_COUNT
+    return EpochOrder(batches, digest, len(flat), distinct)
 
 
-def _copy(sampler: Any) -> Any:
+def _copy_sampler(sampler: Any) -> Any:
     """Copy a sampler so that iterating over it leaves the original unchanged.
 
     The copy shares the dataset.
     """
     if type(sampler) is DistributedSampler:  # It holds only numbers and the dataset.
         return copy.copy(sampler)
-    memo: dict[int, Any] = {}
-    todo = [sampler]
-    looked = 0
-    while todo and looked < 16:  # Samplers can be nested, and each of them may hold a dataset.
-        one = todo.pop()
-        looked = looked + 1
-        for value in vars(one).values() if hasattr(one, "__dict__") else ():
-            if isinstance(value, torch.utils.data.Sampler) or callable(
-                getattr(value, "set_epoch", None)
-            ):
-                todo.append(value)
-            elif callable(getattr(value, "__getitem__", None)) and not isinstance(
-                value, (list, dict, tuple, np.ndarray, torch.Tensor)
-            ):
-                memo[id(value)] = value
+    memo = {id(dataset): dataset for dataset in _datasets_of(sampler)}
     try:
         return copy.deepcopy(sampler, memo)
-    except Exception:  # noqa: BLE001 - a sampler that holds an open file, for example, has no deep copy
+    except Exception:  # noqa: BLE001 - For example, an open file has no deep copy.
         return copy.copy(sampler)
+
+
+def _datasets_of(sampler: Any) -> Iterator[Any]:
+    """Yield the datasets that a sampler and its nested samplers hold."""
+    pending = [sampler]
+    for _ in range(_MAX_NESTED_SAMPLERS):
+        if not pending:
+            return
+        attributes = getattr(pending.pop(), "__dict__", {})
+        for value in attributes.values():
+            if isinstance(value, torch.utils.data.Sampler) or _has_set_epoch(value):
+                pending.append(value)
+            elif _is_dataset(value):
+                yield value
+
+
+def _is_dataset(value: Any) -> bool:
+    is_indexable = callable(getattr(value, "__getitem__", None))
+    return is_indexable and not isinstance(value, _COPIED_CONTAINERS)
+
+
+class _DrawnSamples(NamedTuple):
+    order: EpochOrder | None
+    position: tuple[int, int]  # The step and the slot.
+    ids: tuple[int, ...]
 
 
 class LoaderBatches(Batches):
@@ -365,14 +402,11 @@ class LoaderBatches(Batches):
         collate = custom_collate(loader)
         super().__init__(loader.dataset, schedule, collate)
         self.order = order
-        self.first_order = order.draw(0).digest if order is not None else 0
-        self._named: tuple[EpochOrder | None, tuple[int, int], tuple[int, ...]] = None, (-1, -1), ()
-        whole = loader.batch_sampler is None
+        if order is not None:
+            self.first_order = order.draw(0).digest
+        self._last_drawn: _DrawnSamples | None = None
         self._load = LoaderFetch(
-            loader,
-            _Fetch(loader.dataset, loader.collate_fn, collate, whole),
-            self._wanted,
-            self._ahead,
+            loader, _SeededFetch(loader), self._make_request, self._upcoming_keys
         )
 
     def close(self) -> None:
@@ -383,14 +417,17 @@ class LoaderBatches(Batches):
         """Return the number of samples in the global batch of ``step``."""
         if self.order is None:
             return super().count(step)
-        return sum(map(len, self._drawn(step).batches[slice(*self.schedule.span(step))]))
+        first, end = self.schedule.span(step)
+        return sum(len(batch) for batch in self._drawn(step).batches[first:end])
 
     def drawn(self, step: int, /) -> EpochOrder | None:
         """Return the sample order of the step's epoch, if a sampler has already produced it.
 
         Thread-safe.
         """
-        return None if self.order is None else self.order.known(self.schedule.epoch_of(step))
+        if self.order is None:
+            return None
+        return self.order.cached(self.schedule.epoch_of(step))
 
     def samples(self, step: int, slot: int) -> tuple[int, ...]:
         """Return the dataset indices of the samples in micro-batch ``slot`` of ``step``.
@@ -400,13 +437,16 @@ class LoaderBatches(Batches):
         """
         if self.order is None:
             return super().samples(step, slot)
-        drawn = self.drawn(step)
-        known = self._named
-        if known[0] is not drawn or known[1] != (step, slot):
-            known = self._named = drawn, (step, slot), self._names(drawn, step, slot)
-        return known[2]
 
-    def _names(self, drawn: EpochOrder | None, step: int, slot: int) -> tuple[int, ...]:
+        drawn = self.drawn(step)
+        cached = self._last_drawn
+        if cached is not None and cached.order is drawn and cached.position == (step, slot):
+            return cached.ids
+        ids = self._sample_ids(drawn, step, slot)
+        self._last_drawn = _DrawnSamples(drawn, (step, slot), ids)
+        return ids
+
+    def _sample_ids(self, drawn: EpochOrder | None, step: int, slot: int) -> tuple[int, ...]:
         first, end = self.schedule.span(step)
         if drawn is None or not first <= first + slot < end:
             return ()
@@ -417,13 +457,13 @@ class LoaderBatches(Batches):
         return tuple(range(start, start + len(batch)))
 
     def fetch(self, step: int, slot: int) -> Any:
-        """Load micro-batch ``slot`` of ``step``, and seed the random number generators for its forward pass."""
-        self._last_fetch = self._load((self.schedule.epoch_of(step), step, slot))
-        self.seed_all(slot_seed(self.schedule.seed, step, slot) ^ 1)
+        """Load micro-batch ``slot`` of ``step``, and seed the RNGs for its forward pass."""
+        self._last_fetch = self._load(BatchKey(self.schedule.epoch_of(step), step, slot))
+        self._seed_forward_pass(step, slot)
         return self._last_fetch.batch
 
     def begin(self, step: int) -> None:
-        """Run the sampler if ``step`` starts a new epoch, and seed the random number generators for the step."""
+        """Run the sampler if ``step`` starts a new epoch, and seed the RNGs for the step."""
         if self.order is not None:
             self._drawn(step)
         super().begin(step)
@@ -432,47 +472,47 @@ class LoaderBatches(Batches):
         assert self.order is not None
         return self.order.draw(self.schedule.epoch_of(step))
 
-    def _wanted(self, key: Key) -> BatchRequest:
+    def _make_request(self, key: BatchKey) -> BatchRequest:
         _, step, slot = key
         seed = slot_seed(self.schedule.seed, step, slot)
         if self.order is None:
             return BatchRequest(key, seed, self.schedule.slot_samples(step, slot).tolist())
-        return BatchRequest(
-            key, seed, self._drawn(step).batches[self.schedule.span(step)[0] + slot]
-        )
+        first, _ = self.schedule.span(step)
+        return BatchRequest(key, seed, self._drawn(step).batches[first + slot])
 
-    def _ahead(self, key: Key) -> Iterator[Key]:
+    def _upcoming_keys(self, key: BatchKey) -> Iterator[BatchKey]:
         """Yield the keys of the micro-batches that this worker should prefetch after ``key``.
 
         Prefetching stops at the end of the epoch, because a script may change its dataset between
         epochs.
         """
-        epoch, now, _ = key
-        for step in range(now, min(now + AHEAD, (epoch + 1) * self.schedule.steps_per_epoch)):
-            yield from (one for slot in self.owned(step) if (one := (epoch, step, slot)) > key)
+        end_of_epoch = (key.epoch + 1) * self.schedule.steps_per_epoch
+        yield from keys_after(key, end_of_epoch, self.owned)
 
 
-class _Fetch:
-    """Loads one micro-batch with its own random seed, in the training process or in a data loader process."""
+class _SeededFetch:
+    """Loads a micro-batch with its own seed, in the training process or in a loader process."""
 
-    def __init__(self, dataset: Any, convert: Any, collate: Any, whole: bool) -> None:
-        self._dataset = dataset
-        self._convert = convert
-        self._fetch = None if whole else Fetch(dataset, collate)
-        self._own = ReachableGenerators(dataset=dataset, collate=convert)
-        self._fetched = False
+    def __init__(self, loader: DataLoader[Any]) -> None:
+        self._dataset = loader.dataset
+        self._convert = loader.collate_fn
+        self._fetch: Fetch | None = None
+        if loader.batch_sampler is not None:
+            self._fetch = Fetch(loader.dataset, custom_collate(loader))
+        self._generators = ReachableGenerators(dataset=loader.dataset, collate=loader.collate_fn)
+        self._has_fetched = False
 
-    def __call__(self, wanted: BatchRequest) -> Fetched:
-        seed_all(wanted.seed)
-        self._own.seed(wanted.seed)
+    def __call__(self, request: BatchRequest) -> Fetched:
+        seed_all(request.seed)
+        self._generators.seed(request.seed)
         if self._fetch is None:  # Each item of the dataset is a whole batch.
-            found = Fetched(self._convert(self._dataset[wanted.items[0]]), 1)
+            fetched = Fetched(self._convert(self._dataset[request.items[0]]), 1)
         else:
-            found = self._fetch(wanted.items)
-        if not self._fetched:
-            self._fetched = True
-            self._own.refresh()
-        return found
+            fetched = self._fetch(request.items)
+        if not self._has_fetched:
+            self._has_fetched = True
+            self._generators.refresh()
+        return fetched
 
 
 def batches_of_loader(
@@ -488,33 +528,34 @@ def batches_of_loader(
     samples = length_of(loader.dataset)
     generator = loader.generator or getattr(loader.sampler, "generator", None)
     if not seed and isinstance(generator, torch.Generator):
-        seed = generator.initial_seed() & 0x7FFFFFFFFFFFFFFF
-    stock = (
-        type(loader.batch_sampler) is BatchSampler
-        and loader.batch_sampler.sampler is loader.sampler
-    )
+        seed = generator.initial_seed() & SEED_MASK
+
     size = loader.batch_size
     sampler = loader.sampler
-    # This order can be computed without storing a list of indices.
-    if stock and size is not None and _is_permutation(sampler, samples):
+    drawn = None
+    if size is not None and _has_default_batching(loader) and _is_permutation(sampler, samples):
+        # This order can be computed without storing a list of indices.
         order: Order = "shuffled" if type(sampler) is RandomSampler else "in order"
         left_out = samples % size if loader.drop_last else 0
         schedule = SampleSchedule(
             samples, size, slots, epochs, seed, order=order, left_out=left_out
         )
-        return LoaderBatches(loader, schedule if steps is None else schedule.of_steps(steps), None)
-    drawn, size = _sampler_order(
-        loader.batch_sampler, sampler, samples, seed=seed, seed_all=seed_all
-    )
-    if drawn.endless and steps is None:
-        raise UsageError(
-            f"{type(sampler).__name__} is infinite",
-            hint="specify the length of the run: ring.steps(loader, steps=…)",
+    else:
+        drawn, size = _sampler_order(
+            loader.batch_sampler, sampler, samples, seed=seed, seed_all=seed_all
         )
-    schedule = SampleSchedule(
-        samples, size, slots, epochs, seed, order="drawn", batches=drawn.count
-    )
-    return LoaderBatches(loader, schedule if steps is None else schedule.of_steps(steps), drawn)
+        if drawn.is_infinite and steps is None:
+            raise UsageError(
+                f"{type(sampler).__name__} is infinite",
+                hint="specify the length of the run: ring.steps(loader, steps=…)",
+            )
+        schedule = SampleSchedule(
+            samples, size, slots, epochs, seed, order="drawn", batches=drawn.count
+        )
+
+    if steps is not None:
+        schedule = schedule.of_steps(steps)
+    return LoaderBatches(loader, schedule, drawn)
 
 
 def custom_collate(loader: DataLoader[Any]) -> Collate | None:
@@ -522,10 +563,12 @@ def custom_collate(loader: DataLoader[Any]) -> Collate | None:
     return None if loader.collate_fn is default_collate else loader.collate_fn
 
 
+def _has_default_batching(loader: DataLoader[Any]) -> bool:
+    batch_sampler = loader.batch_sampler
+    return type(batch_sampler) is BatchSampler and batch_sampler.sampler is loader.sampler
+
+
 def _is_permutation(sampler: Any, samples: int) -> bool:
-    kinds = (SequentialSampler, RandomSampler)
-    return (
-        type(sampler) in kinds
-        and len(sampler) == samples
-        and not getattr(sampler, "replacement", False)
-    )
+    if type(sampler) not in (SequentialSampler, RandomSampler):
+        return False
+    return len(sampler) == samples and not getattr(sampler, "replacement", False)

@@ -1,4 +1,4 @@
-"""Prefetches the micro-batches that this worker is expected to compute, using a ``DataLoader``'s worker processes.
+"""Prefetches this worker's expected micro-batches with a ``DataLoader``'s worker processes.
 
 An internal ``DataLoader`` loads the micro-batches that are assigned to this worker. If the
 assignment changes, micro-batches that are no longer needed are discarded, and the newly assigned
@@ -18,7 +18,7 @@ import signal
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import FunctionType, MethodType, ModuleType
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 import numpy as np
@@ -35,14 +35,14 @@ from reknit.worker.process.object_walker import walk
 from .batches import Fetched
 
 _log = log.get("loader")
-AHEAD = 64
+_MAX_STEPS_AHEAD = 64
 """Maximum number of steps for which micro-batches are prefetched."""
 _WARN_AFTER_CHANGES = 5
 # Size in bytes up to which a tensor is sent by value: half of a pipe's buffer.
-_BY_VALUE = 32 << 10
+_MAX_BY_VALUE_BYTES = 32 << 10
 _MAX_DEPTH = 3
 _MAX_OBJECTS = 500
-_SMALL = 1 << 16
+_MAX_HASHED_BYTES = 1 << 16
 """Maximum size in bytes of an array that is hashed.
 
 In-place changes to larger arrays are not detected.
@@ -61,33 +61,51 @@ _OPAQUE = (
     functools.partial,
 )
 _original_iter: Callable[[DataLoader[Any]], Iterator[Any]] = inspect.unwrap(DataLoader.__iter__)
-"""The original ``DataLoader.__iter__``, without the wrapper that observes the script's own
-loaders.
-"""
-Key = tuple[int, int, int]
-"""Identifies a micro-batch as (epoch, step, slot)."""
-_NOTHING = (-1, -1, -1)
+"""``DataLoader.__iter__`` without the wrapper that observes the script's own loaders."""
+
+
+class BatchKey(NamedTuple):
+    """Identifies a micro-batch."""
+
+    epoch: int
+    step: int
+    slot: int
+
+
+_PLACEHOLDER = BatchKey(-1, -1, -1)
+"""The key of a request that only uses up the turn of a loader process."""
+
+
+def keys_after(
+    key: BatchKey, end_step: int, slots_of: Callable[[int], Iterable[int]]
+) -> Iterator[BatchKey]:
+    """Yield the keys of this worker's micro-batches after ``key`` and before ``end_step``."""
+    for step in range(key.step, min(key.step + _MAX_STEPS_AHEAD, end_step)):
+        for slot in slots_of(step):
+            candidate = BatchKey(key.epoch, step, slot)
+            if candidate > key:
+                yield candidate
 
 
 class BatchRequest(msgspec.Struct, frozen=True):
     """A request to fetch one micro-batch."""
 
-    key: Key
+    key: BatchKey
     seed: int = 0
     items: Any = None  # The indices from the sampler, or a position in a stream.
 
 
 class LoaderFetch:
-    """Prefetches micro-batches with the ``num_workers``, ``prefetch_factor`` and ``pin_memory`` of a ``DataLoader``.
+    """Prefetches micro-batches with the settings of the script's ``DataLoader``.
 
-    This class is not thread-safe.
+    It uses ``num_workers``, ``prefetch_factor`` and ``pin_memory``. This class is not thread-safe.
 
     Args:
         loader: The script's data loader.
         fetch: Loads the micro-batch for a request.
-        wanted: Builds the request for a key.
-        ahead: Yields the keys that this worker is expected to need after a given key.
-        home: Returns the index of the loader process that must fetch a key, modulo the number of
+        make_request: Builds the request for a key.
+        upcoming_keys: Yields the keys that this worker is expected to need after a given key.
+        process_of: Returns the loader process that must fetch a key, modulo the number of
             processes. By default, any process may fetch it.
     """
 
@@ -95,36 +113,37 @@ class LoaderFetch:
         self,
         loader: DataLoader[Any],
         fetch: Callable[[BatchRequest], Fetched],
-        wanted: Callable[[Key], BatchRequest],
-        ahead: Callable[[Key], Iterable[Key]],
-        home: Callable[[Key], int] | None = None,
+        make_request: Callable[[BatchKey], BatchRequest],
+        upcoming_keys: Callable[[BatchKey], Iterable[BatchKey]],
+        process_of: Callable[[BatchKey], int] | None = None,
     ) -> None:
         self._fetch = fetch
-        self._wanted = wanted
-        self._ahead = ahead
-        self._home = home
+        self._make_request = make_request
+        self._upcoming_keys = upcoming_keys
+        self._process_of = process_of
         self._sent = 0
         self._roots = {"dataset": loader.dataset, "collate": loader.collate_fn}
-        self._renews = loader.num_workers > 0 and not loader.persistent_workers
-        self._at: Key = (0, 0, 0)
-        self._urgent: list[Key] = []
-        self._requested: set[Key] = set()
-        self._prefetched: dict[Key, Any] = {}  # Each value is a `Fetched` or a wrapped exception.
+        self._restarts_each_epoch = loader.num_workers > 0 and not loader.persistent_workers
+        self._current = BatchKey(0, 0, 0)
+        self._urgent: list[BatchKey] = []
+        self._requested: set[BatchKey] = set()
+        # Each value is a `Fetched` or a wrapped exception.
+        self._prefetched: dict[BatchKey, Any] = {}
         self._iterator: Iterator[Any] | None = None
-        self._marks: object = None
-        self._epoch = -1
+        self._signature: object = None
+        self._epoch: int | None = None
         self._changes = 0
+
         processes: dict[str, Any] = {}
         if loader.num_workers > 0:
+            # For a stream, `worker_init_fn` is called separately for each partition.
+            script_init = loader.worker_init_fn if process_of is None else None
             processes = {
                 "num_workers": loader.num_workers,
                 "prefetch_factor": loader.prefetch_factor,
                 "persistent_workers": True,
                 "timeout": loader.timeout,
-                # For a stream, `worker_init_fn` is called separately for each partition.
-                "worker_init_fn": ProcessInit(
-                    os.getpid(), loader, None if home is not None else loader.worker_init_fn
-                ),
+                "worker_init_fn": ProcessInit(os.getpid(), loader, script_init),
                 "multiprocessing_context": _start_method(loader),
             }
         self._loader = DataLoader(
@@ -138,36 +157,47 @@ class LoaderFetch:
             **processes,
         )
 
-    def __call__(self, key: Key) -> Fetched:
-        """Return the micro-batch identified by ``key``, or re-raise the exception that occurred while loading it."""
+    def __call__(self, key: BatchKey) -> Fetched:
+        """Return a micro-batch, or re-raise the exception that occurred while loading it."""
         if not self._loader.num_workers and not self._loader.pin_memory:
-            return self._fetch(self._wanted(key))  # A DataLoader would only add overhead here.
-        self._restart_if_changed(key[0])
-        self._at = key
-        self._prefetched = {
-            k: v for k, v in self._prefetched.items() if k[0] == key[0] and k[1] >= key[1]
-        }
+            return self._fetch(
+                self._make_request(key)
+            )  # A DataLoader would only add overhead here.
+
+        self._restart_if_changed(key.epoch)
+        self._current = key
+        for earlier in list(self._prefetched):
+            if earlier.epoch != key.epoch or earlier.step < key.step:
+                del self._prefetched[earlier]
         while key not in self._prefetched:
-            if key not in self._requested and key not in self._urgent:
-                self._urgent.append(key)
-            if self._iterator is None:
-                self._iterator = self._start_iterator()
-            try:
-                number, *found = next(self._iterator)
-            except StopIteration:  # No request was in flight.
-                self._iterator = self._start_iterator()
-                continue
-            except Exception:
-                self._requested.discard(key)
-                raise
-            self._requested.discard(tuple(number))
-            failed = isinstance(found[0], torch_internals.exception_wrapper())
-            self._prefetched[tuple(number)] = found[0] if failed else Fetched(*found)
+            self._receive_next(key)
+
         fetched = self._prefetched.pop(key)
         if isinstance(fetched, Fetched):
             return fetched
         fetched.reraise()
         raise AssertionError("reraise() must not return")
+
+    def _receive_next(self, needed: BatchKey) -> None:
+        """Request ``needed`` if necessary, and store the next micro-batch that arrives."""
+        if needed not in self._requested and needed not in self._urgent:
+            self._urgent.append(needed)
+        if self._iterator is None:
+            self._iterator = self._start_iterator()
+        try:
+            key, payload, *details = next(self._iterator)
+        except StopIteration:  # No request was in flight.
+            self._iterator = self._start_iterator()
+            return
+        except Exception:
+            self._requested.discard(needed)
+            raise
+
+        self._requested.discard(key)
+        if isinstance(payload, torch_internals.exception_wrapper()):
+            self._prefetched[key] = payload
+        else:
+            self._prefetched[key] = Fetched(payload, *details)
 
     def _start_iterator(self) -> Iterator[Any]:
         self._sent = 0
@@ -183,58 +213,68 @@ class LoaderFetch:
         self._prefetched.clear()
 
     def _restart_if_changed(self, epoch: int) -> None:
-        """Restart the loader processes if the script has changed its dataset, because they hold their own copies."""
+        """Restart the loader processes if their copies of the dataset are outdated."""
         if not self._loader.num_workers:
             return
-        now = _dataset_signature(self._roots)
-        if now != self._marks and self._marks is not None:
+
+        signature = _dataset_signature(self._roots)
+        has_changed = signature != self._signature
+        if has_changed and self._signature is not None:
             self._changes += 1
             if self._changes == _WARN_AFTER_CHANGES:
                 _log.warning(
                     "the script changes its dataset frequently, and each change restarts the "
                     "data loader processes"
                 )
-        if now != self._marks or (self._renews and epoch != self._epoch):
+
+        has_expired = self._restarts_each_epoch and epoch != self._epoch
+        if has_changed or has_expired:
             self.close()
-        self._marks = now
+        self._signature = signature
         self._epoch = epoch
 
-    def next_wanted(self) -> BatchRequest:
+    def next_request(self) -> BatchRequest:
         """Return the next micro-batch request to send to a data loader process.
 
         Raises:
             StopIteration: If there is currently no micro-batch to prefetch.
         """
-        processes = self._loader.num_workers
-        # The DataLoader distributes requests to its processes round-robin.
         turn = self._sent
-        self._sent = self._sent + 1
-        ahead = (key for key in self._ahead(self._at) if processes)
-        others = False
-        for key in itertools.chain(self._urgent, ahead):
+        self._sent += 1
+        expected = self._upcoming_keys(self._current) if self._loader.num_workers else ()
+
+        has_pending = False
+        for key in itertools.chain(self._urgent, expected):
             if key in self._requested or key in self._prefetched:
                 continue
-            if self._home is None or not processes or (self._home(key) - turn) % processes == 0:
-                self._urgent = [one for one in self._urgent if one != key]
+            if self._may_send(key, turn):
+                self._urgent = [urgent for urgent in self._urgent if urgent != key]
                 self._requested.add(key)
-                return self._wanted(key)
-            others = True
-        if others:
-            return BatchRequest(_NOTHING)  # The pending requests belong to other processes.
+                return self._make_request(key)
+            has_pending = True
+
+        if has_pending:
+            return BatchRequest(_PLACEHOLDER)  # The pending requests belong to other processes.
         raise StopIteration
+
+    def _may_send(self, key: BatchKey, turn: int) -> bool:
+        """Return whether the process that receives request number ``turn`` may fetch ``key``."""
+        processes = self._loader.num_workers
+        if self._process_of is None or not processes:
+            return True
+        # The DataLoader distributes requests to its processes round-robin.
+        return self._process_of(key) % processes == turn % processes
 
 
 def _start_method(loader: DataLoader[Any]) -> Any:
-    """Return the start method that the script has chosen for loader processes, or else ``fork`` in any Python version.
+    """Return the script's start method for loader processes, or else ``fork``.
 
     Only forked processes run the worker's copy of the source code, and survive a SIGTERM to all
     processes of a node.
     """
-    return (
-        loader.multiprocessing_context
-        or multiprocessing.get_start_method(allow_none=True)
-        or "fork"
-    )
+    if loader.multiprocessing_context is not None:
+        return loader.multiprocessing_context
+    return multiprocessing.get_start_method(allow_none=True) or "fork"
 
 
 class _Requests:
@@ -250,7 +290,7 @@ class _Requests:
         return self
 
     def __next__(self) -> BatchRequest:
-        return self._fetch.next_wanted()
+        return self._fetch.next_request()
 
 
 class _MicroBatchDataset(Dataset[Any]):
@@ -262,19 +302,19 @@ class _MicroBatchDataset(Dataset[Any]):
     def __init__(self, fetch: Callable[[BatchRequest], Fetched]) -> None:
         self._fetch = fetch
 
-    def __getitem__(self, wanted: BatchRequest) -> tuple[Any, ...]:
+    def __getitem__(self, request: BatchRequest) -> tuple[Any, ...]:
         info = get_worker_info()
-        if wanted.key == _NOTHING:
-            return _NOTHING, None, 0
+        if request.key == _PLACEHOLDER:
+            return _PLACEHOLDER, None, 0
         try:
-            found = self._fetch(wanted)
+            fetched = self._fetch(request)
         except Exception:
             if info is None:
                 raise
-            return wanted.key, torch_internals.exception_wrapper()(
-                where=f"in loader process {info.id}"
-            )
-        return wanted.key, found.batch, found.size, found.size_warning, found.about
+            wrapper = torch_internals.exception_wrapper()
+            return request.key, wrapper(where=f"in loader process {info.id}")
+        # `pin_memory` looks inside a tuple, but not inside a `Fetched`.
+        return request.key, fetched.batch, fetched.size, fetched.size_warning, fetched.metadata
 
 
 class ProcessInit:
@@ -285,28 +325,29 @@ class ProcessInit:
     """
 
     def __init__(
-        self, worker: int, loader: DataLoader[Any], own: Callable[[int], None] | None
+        self, worker: int, loader: DataLoader[Any], script_init: Callable[[int], None] | None
     ) -> None:
-        self._worker = worker
+        self._worker_pid = worker
         self._dataset = loader.dataset
-        self._own = own
+        self._script_init = script_init
 
     def __call__(self, number: int) -> None:
-        """Initialize a data loader process, and then call the script's own ``worker_init_fn``, if any."""
-        if os.getppid() == self._worker:
-            die_with_parent(self._worker)
+        """Initialize a loader process, and then call the script's ``worker_init_fn``, if any."""
+        if os.getppid() == self._worker_pid:
+            die_with_parent(self._worker_pid)
             # A scheduler may send SIGTERM to all processes, but the worker needs micro-batches
             # until it has left.
             signal.signal(signal.SIGTERM, signal.SIG_IGN)
         else:
             # The parent is a forkserver, which keeps running as long as any of its children does.
             threading.Thread(target=_exit_with_worker, name="exit-with-worker", daemon=True).start()
+
         info = get_worker_info()
         if info is not None:
             stdlib_internals.register_reducer(torch.UntypedStorage, _reduce_storage)
             object.__setattr__(info, "dataset", self._dataset)  # WorkerInfo is frozen.
-        if self._own is not None:
-            self._own(number)
+        if self._script_init is not None:
+            self._script_init(number)
 
 
 def _exit_with_worker() -> None:
@@ -318,8 +359,8 @@ def _exit_with_worker() -> None:
 
 
 def _reduce_storage(storage: torch.UntypedStorage) -> Any:
-    """Pickle small CPU storages by value, because torch opens a connection for each tensor in shared memory."""
-    if storage.device.type != "cpu" or not 0 < storage.nbytes() <= _BY_VALUE:
+    """Pickle small CPU storages by value, because each shared one needs its own connection."""
+    if storage.device.type != "cpu" or not 0 < storage.nbytes() <= _MAX_BY_VALUE_BYTES:
         return reduce_storage(storage)
     return _rebuild_storage, (ctypes.string_at(storage.data_ptr(), storage.nbytes()),)
 
@@ -335,7 +376,7 @@ def _identity(value: Any) -> Any:
 
 
 class _ByIdentity:
-    """A wrapper that compares an object by identity, and keeps it alive so that its address cannot be reused."""
+    """Compares an object by identity, and keeps it alive so that its address is not reused."""
 
     def __init__(self, value: object) -> None:
         self._value = value
@@ -347,28 +388,32 @@ class _ByIdentity:
 
 
 def _dataset_signature(roots: Mapping[str, Any]) -> tuple[object, ...]:
-    """Return a summary of the objects reachable from ``roots`` that changes when one of them is modified.
+    """Return a summary that changes when an object reachable from ``roots`` is modified.
 
     Numbers and strings are recorded by value, tensors by version counter, and other objects by
     identity.
     """
-    found: list[object] = []
-    for _, _, value in walk(
-        roots, _MAX_DEPTH, lambda one: not isinstance(one, _OPAQUE), _MAX_OBJECTS
-    ):
-        if isinstance(value, _PLAIN):
-            found.append(value if isinstance(value, (str, bytes)) else (type(value), repr(value)))
-            continue
-        found.append(_ByIdentity(value))
-        match value:
-            case torch.Tensor():
-                found.append(torch_internals.tensor_version(value))
-            case np.ndarray():
-                found.append(
-                    value.size
-                    if value.nbytes > _SMALL
-                    else xxhash.xxh3_64_intdigest(value.tobytes())
-                )
-            case dict() | list() | tuple() | set():
-                found.append(len(value))
-    return tuple(found)
+    signature: list[object] = []
+    reachable = walk(roots, _MAX_DEPTH, lambda value: not isinstance(value, _OPAQUE), _MAX_OBJECTS)
+    for _, _, value in reachable:
+        if isinstance(value, (str, bytes)):
+            signature.append(value)
+        elif isinstance(value, _PLAIN):
+            signature.append((type(value), repr(value)))
+        else:
+            signature += [_ByIdentity(value), _content_version(value)]
+    return tuple(signature)
+
+
+def _content_version(value: object) -> int | None:
+    """Return a number that is cheap to compute and reflects changes to a container's content."""
+    match value:
+        case torch.Tensor():
+            return torch_internals.tensor_version(value)
+        case np.ndarray() if value.nbytes > _MAX_HASHED_BYTES:
+            return value.size
+        case np.ndarray():
+            return xxhash.xxh3_64_intdigest(value.tobytes())
+        case dict() | list() | tuple() | set():
+            return len(value)
+    return None

@@ -1,4 +1,4 @@
-"""Seeds random number generators, so that results do not depend on which worker computes a micro-batch.
+"""Seeds random number generators, so that a micro-batch has the same result on every worker.
 
 The global generators of torch, NumPy and ``random`` are always reseeded. Any other generator is
 reseeded only if it is referenced by the dataset, the sampler or the collate function, is an
@@ -18,6 +18,8 @@ import xxhash
 
 from reknit.worker.process.object_walker import walk
 
+SEED_MASK = (1 << 63) - 1
+_RANDOM_STATE_SEED_MASK = (1 << 32) - 1
 _MAX_DEPTH = 4
 _KINDS = {
     np.random.Generator: "numpy.random.Generator",
@@ -28,27 +30,27 @@ _KINDS = {
 
 
 class ReachableGenerators:
-    """Finds and seeds the random number generators that objects such as a dataset or collate function refer to."""
+    """Finds and seeds the generators that objects such as a dataset or a sampler refer to."""
 
     def __init__(self, **roots: Any) -> None:
         self._roots = roots
-        self._found: list[Any] | None = None
+        self._generators: list[Any] | None = None
 
     @property
     def generators(self) -> list[Any]:
-        """The random number generators that were found in the given objects, in a deterministic order."""
-        if self._found is None:
-            self._found = find(self._roots)
-        return self._found
+        """The generators that the objects refer to, in a deterministic order."""
+        if self._generators is None:
+            self._generators = find(self._roots)
+        return self._generators
 
     def seed(self, seed: int) -> None:
         """Give each random number generator a different seed that is derived from ``seed``."""
         for offset, generator in enumerate(self.generators):
-            _seed(generator, (seed + offset) & 0x7FFFFFFFFFFFFFFF)
+            _seed(generator, (seed + offset) & SEED_MASK)
 
     def refresh(self) -> None:
-        """Clear the cached list of random number generators, because a dataset may create one on its first access."""
-        self._found = None
+        """Search again on next use, because a dataset may create a generator on first access."""
+        self._generators = None
 
 
 def find_declared(
@@ -56,7 +58,7 @@ def find_declared(
     modules: Mapping[str, torch.nn.Module],
     stateful: Mapping[str, Any],
 ) -> list[tuple[str, Any]]:
-    """Return the generators that a script has declared in its ``State``, each with the key for its seed.
+    """Return the generators in a script's ``State``, each with the key for its seed.
 
     Args:
         generators: The generators that were tracked directly, by name.
@@ -65,42 +67,40 @@ def find_declared(
         stateful: The other tracked objects. They save their own generators, so those are excluded.
     """
     saved = {id(generator) for generator in find(stateful)}
-    attributes = {
-        f"{name}.{attribute}": value
-        for name, module in modules.items()
-        for attribute, value in vars(module).items()
-        if is_seedable(value) and id(value) not in saved
-    }
+    declared = {}
+    for name, module in modules.items():
+        for attribute, value in vars(module).items():
+            if is_seedable(value) and id(value) not in saved:
+                declared[f"{name}.{attribute}"] = value
+    declared.update(generators)
+
     # The seeds depend on the format of the key, so it must not change.
-    return [
-        (f"script's {name} ({kind_of(value)})", value)
-        for name, value in {**attributes, **generators}.items()
-    ]
+    return [(f"script's {name} ({kind_of(value)})", value) for name, value in declared.items()]
 
 
 def seed_each(generators: Iterable[tuple[str, Any]], seed: int) -> None:
-    """Seed each random number generator with a value derived from ``seed`` and the generator's name."""
+    """Seed each generator with a value that is derived from ``seed`` and the generator's key."""
     for key, generator in generators:
         _seed(generator, xxhash.xxh3_64_intdigest(key.encode(), seed=seed) >> 1)
 
 
 def find(roots: Mapping[str, Any]) -> list[Any]:
-    """Return the random number generators that are nested at most four levels deep in the objects in ``roots``."""
-    return [
-        value
-        for _, _, value in walk(roots, _MAX_DEPTH, lambda one: not kind_of(one))
-        if is_seedable(value)
-    ]
+    """Return the generators that are nested at most ``_MAX_DEPTH`` levels deep in ``roots``."""
+    reachable = walk(roots, _MAX_DEPTH, lambda value: kind_of(value) is None)
+    return [value for _, _, value in reachable if is_seedable(value)]
 
 
-def kind_of(value: Any) -> str:
-    """Return the type name of a random number generator, or an empty string for any other value."""
-    return next((name for kind, name in _KINDS.items() if isinstance(value, kind)), "")
+def kind_of(value: Any) -> str | None:
+    """Return the type name of a random number generator, or None for any other value."""
+    for kind, name in _KINDS.items():
+        if isinstance(value, kind):
+            return name
+    return None
 
 
 def is_seedable(value: Any) -> bool:
-    """Return whether ``value`` is a random number generator whose output is determined by a seed."""
-    return bool(kind_of(value)) and not isinstance(value, random.SystemRandom)
+    """Return whether ``value`` is a generator whose output is determined by a seed."""
+    return kind_of(value) is not None and not isinstance(value, random.SystemRandom)
 
 
 def _seed(generator: Any, seed: int) -> None:
@@ -108,7 +108,7 @@ def _seed(generator: Any, seed: int) -> None:
         case np.random.Generator():
             generator.bit_generator.state = type(generator.bit_generator)(seed).state
         case np.random.RandomState():
-            generator.seed(seed & 0xFFFFFFFF)
+            generator.seed(seed & _RANDOM_STATE_SEED_MASK)
         case torch.Generator():
             generator.manual_seed(seed)
         case random.Random():

@@ -1,4 +1,4 @@
-"""Gradient accumulation, in which an optimizer step consists of several *rounds*, each with one all-reduce.
+"""Gradient accumulation: an optimizer step consists of several *rounds* of one all-reduce each.
 
 The ring protocol treats each round as an ordinary step, so accumulation does not affect the
 micro-batch assignment, the sample order or the sample ledger. The optimizer runs only after the
@@ -31,7 +31,7 @@ Larger chunks miss the cache and are slower.
 
 
 class GradientSum:
-    """Accumulates the all-reduced gradients over the gradient accumulation rounds of one optimizer step.
+    """Accumulates the all-reduced gradients over the rounds of one optimizer step.
 
     Attributes:
         is_last_round: Whether the next round to be added completes its step.
@@ -75,13 +75,14 @@ class GradientSum:
         if not self._loss_stats:
             if self.is_last_round:
                 return values, counts, loss_stats
-            self._names, self._values = names, [value.clone() for value in values]
+            self._names = names
+            self._values = [value.clone() for value in values]
             self._counts = counts
             self._loss_stats = loss_stats
         elif names != self._names:
+            differing = ", ".join(sorted(set(names) ^ set(self._names)))
             raise UnsupportedInRingMode(
-                "the accumulation rounds of a step train different parameters: "
-                f"{', '.join(sorted({*names} ^ {*self._names}))[:200]}",
+                f"the accumulation rounds of a step train different parameters: {differing[:200]}",
                 hint=(
                     "freeze and unfreeze parameters after the loop over the micro-batches, not "
                     "inside it"
@@ -98,7 +99,7 @@ class GradientSum:
         return self._values, self._counts, self._loss_stats
 
     def record_norm(self, means: Iterable[torch.Tensor]) -> None:
-        """Record the squared norm of a complete step's mean gradient, if the gradient noise is being measured."""
+        """Record the squared norm of a complete step's mean gradient, if it is being measured."""
         if self._measures_norm and self.is_last_round:
             self.squared_norm = squared_norm(means)
 
@@ -107,7 +108,7 @@ class GradientSum:
         return [self._names, self._values, self._counts, self._loss_stats]
 
     def load(self, exported: Sequence[Any]) -> None:
-        """Restore the accumulated gradients, counts and loss statistics that :meth:`export` returned."""
+        """Restore the values that :meth:`export` returned."""
         self._names, self._values, self._counts, self._loss_stats = exported
 
 
@@ -128,10 +129,12 @@ The sample ledger stores it.
 """
 LrRule: TypeAlias = Literal["linear", "sqrt"]
 _RULES: dict[str, Callable[[float], float]] = {"linear": float, "sqrt": math.sqrt}
+_ADAPTIVE = -1
+"""The key in ``Terms.accumulate`` whose value is ``GradientNoise.largest``."""
 
 
 class AccumulatedStep(msgspec.Struct, frozen=True):
-    """The sample count, metrics and other totals of an optimizer step over all of its accumulation rounds."""
+    """The totals of an optimizer step over all of its accumulation rounds."""
 
     rounds: int
     samples: int
@@ -141,7 +144,7 @@ class AccumulatedStep(msgspec.Struct, frozen=True):
 
 
 class Accumulation:
-    """Implements gradient accumulation, in which an optimizer step consists of several all-reduces (rounds).
+    """Counts the rounds of each optimizer step, sums their results, and scales the learning rate.
 
     Args:
         slots: The number of slots per round.
@@ -169,18 +172,21 @@ class Accumulation:
                 "GradientNoise compares the micro-batches of a step, but the step has only one",
                 hint="call ring.steps with slots=2 or more",
             )
+
         self._slots = slots
-        self._adaptive = accumulate if isinstance(accumulate, GradientNoise) else None
-        # This has the format of `Terms.accumulate`, and is empty without accumulation.
-        self.schedule = (
-            {-1: accumulate.largest}
-            if isinstance(accumulate, GradientNoise)
-            else accumulation_schedule.parse_schedule(accumulate)
-        )
+        self._adaptive: GradientNoise | None = None
+        # The schedule has the format of `Terms.accumulate`, and is empty without accumulation.
+        if isinstance(accumulate, GradientNoise):
+            self._adaptive = accumulate
+            self.schedule = {_ADAPTIVE: accumulate.largest}
+        else:
+            self.schedule = accumulation_schedule.parse_schedule(accumulate)
+
         self.rounds_done = 0  # The number of committed rounds of the current step.
         self.gradients = GradientSum(measures_norm=self.measures_noise)
         self.noise = NoiseEstimate()
-        self._factor, self._rule = 1.0, _RULES.get(lr_rule or "")
+        self._factor = 1.0
+        self._rule = None if lr_rule is None else _RULES[lr_rule]
         # For each running call of `step()`, outermost first: the groups that it has scaled, with
         # their unscaled rates.
         self._scaled: list[list[tuple[dict[str, Any], Any]]] = []
@@ -188,46 +194,47 @@ class Accumulation:
         self._clear()
 
     def _clear(self) -> None:
-        self.rounds_done = self.samples = 0
+        self.rounds_done = 0
+        self.samples = 0
         self.metrics: dict[str, tuple[float, float]] = {}  # The mean and the total weight, by name.
         self.nonfinite: tuple[tuple[int, tuple[int, ...]], ...] = ()
         self.gradients.clear()
 
     @property
     def measures_noise(self) -> bool:
-        """Whether the gradient noise is measured, which requires the squared gradient norm of each micro-batch."""
+        """Whether the gradient noise is measured, which needs each micro-batch's gradient norm."""
         return self._adaptive is not None
 
     def continues_after(self, step: int) -> bool:
-        """Return whether the optimizer step needs another accumulation round after the round with index ``step``."""
+        """Return whether the optimizer step needs a further round after the round ``step``."""
         if not self.schedule:
             return False
-        rounds = (
-            self.noise.rounds
-            if self._adaptive
-            else accumulation_schedule.rounds_at(self.schedule, step - self.rounds_done)
-        )
+        if self._adaptive:
+            rounds = self.noise.rounds
+        else:
+            rounds = accumulation_schedule.rounds_at(self.schedule, step - self.rounds_done)
         return self.rounds_done + 1 < rounds
 
     def add(self, decision: StepDecision, samples: int) -> None:
-        """Add the metrics and the sample count of one gradient accumulation round to the step's totals."""
+        """Add the metrics and the sample count of one round to the step's totals."""
         for (name, mean), weight in zip(
             decision.metrics.items(), decision.weights_of_metrics, strict=True
         ):
-            before, total_weight = self.metrics.get(name, (mean, 0.0))
-            if total_weight and weight:
-                self.metrics[name] = (
-                    (before * total_weight + mean * weight) / (total_weight + weight),
-                    total_weight + weight,
-                )
-            else:  # The mean of a single round is not recomputed, because that could round it.
-                self.metrics[name] = (before, total_weight) if total_weight else (mean, weight)
-        if decision.nonfinite:
-            self.nonfinite += tuple(
-                (slot + self.rounds_done * self._slots, ids) for slot, ids in decision.nonfinite
-            )
+            self._add_metric(name, mean, weight)
+        first_slot = self.rounds_done * self._slots
+        self.nonfinite += tuple((first_slot + slot, ids) for slot, ids in decision.nonfinite)
         self.samples += samples
         self.rounds_done += 1
+
+    def _add_metric(self, name: str, mean: float, weight: float) -> None:
+        earlier_mean, earlier_weight = self.metrics.get(name, (0.0, 0.0))
+        # The mean of a single round is not recomputed, because that could round it.
+        if not earlier_weight:
+            self.metrics[name] = (mean, weight)
+        elif weight:
+            total = earlier_mean * earlier_weight + mean * weight
+            total_weight = earlier_weight + weight
+            self.metrics[name] = (total / total_weight, total_weight)
 
     def end(self) -> AccumulatedStep:
         """Return the totals of the completed optimizer step, and reset them for the next step."""
@@ -241,7 +248,9 @@ class Accumulation:
                 slots=self._slots,
                 largest=self._adaptive.largest,
             )
-        self._factor = self._rule(self.rounds_done) if self._rule else 1.0
+        if self._rule is not None:
+            self._factor = self._rule(self.rounds_done)
+
         metrics = {name: mean for name, (mean, _) in sorted(self.metrics.items())}
         noise = self.noise.scale * self.samples / count if count else 0.0
         result = AccumulatedStep(self.rounds_done, self.samples, metrics, self.nonfinite, noise)
@@ -256,11 +265,13 @@ class Accumulation:
         Raises:
             UsageError: If an optimizer has no numeric learning rate.
         """
-        for optimizer in {id(one): one for one in optimizers}.values() if self._rule else ():
-            if any(
-                not isinstance(group.get("lr"), float | int | torch.Tensor)
-                for group in optimizer.param_groups
-            ):
+        if self._rule is None:
+            return
+
+        distinct = {id(optimizer): optimizer for optimizer in optimizers}
+        for optimizer in distinct.values():
+            rates = [group.get("lr") for group in optimizer.param_groups]
+            if not all(isinstance(rate, float | int | torch.Tensor) for rate in rates):
                 raise UsageError(
                     f"lr_rule cannot be used with {type(optimizer).__name__}, which chooses its "
                     "own learning rate",
@@ -282,14 +293,13 @@ class Accumulation:
                     "compute the gradient first and call step() without a closure, or omit lr_rule"
                 ),
             )
+
         # Calls are nested if an optimizer calls its base class, or shares its groups with an
         # optimizer inside it.
         scaled = {id(group) for call in self._scaled for group, _ in call}
-        groups = [
-            group
-            for group in optimizer.param_groups
-            if id(group) not in scaled and self._factor != 1.0
-        ]
+        groups = []
+        if self._factor != 1.0:
+            groups = [group for group in optimizer.param_groups if id(group) not in scaled]
         self._scaled.append([(group, group["lr"]) for group in groups])
         for group in groups:
             group["lr"] = group["lr"] * self._factor
@@ -299,7 +309,7 @@ class Accumulation:
             group["lr"] = lr
 
     def check_learning_rates(self) -> None:
-        """Raise ``UsageError`` if a learning rate is still scaled, because ``optimizer.step()`` raised an exception."""
+        """Raise ``UsageError`` if a failed ``optimizer.step()`` has left a learning rate scaled."""
         if any(self._scaled):
             raise UsageError(
                 "optimizer.step() raised an exception that the script caught, so lr_rule could "
@@ -316,7 +326,7 @@ class Accumulation:
             self._hooks.pop().remove()
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the gradients and metrics accumulated so far in this step, and the gradient noise estimate."""
+        """Return this step's accumulated gradients and metrics, and the gradient noise estimate."""
         return {
             "done": self.rounds_done,
             "samples": self.samples,

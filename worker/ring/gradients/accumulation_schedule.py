@@ -1,4 +1,4 @@
-"""Pure functions that choose the number of gradient accumulation rounds, by a schedule or the gradient noise.
+"""Chooses the number of gradient accumulation rounds, from a schedule or the gradient noise.
 
 The gradient noise scale (McCandlish et al., "An Empirical Model of Large-Batch Training", 2018) is
 the batch size at which the noise in a gradient is as large as the true gradient. With smaller
@@ -25,7 +25,7 @@ MIN_STEPS_BETWEEN_CHANGES = 20
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class GradientNoise:
-    """Adapts the number of gradient accumulation rounds per step to the gradient noise scale, in powers of two.
+    """Adapts the accumulation rounds per step to the gradient noise scale, in powers of two.
 
     Args:
         largest: The maximum number of rounds per step. It must be a power of two and at least 2.
@@ -44,7 +44,8 @@ class GradientNoise:
     largest: int
 
     def __post_init__(self) -> None:
-        if self.largest < 2 or self.largest & (self.largest - 1):
+        is_power_of_two = self.largest & (self.largest - 1) == 0
+        if self.largest < 2 or not is_power_of_two:
             raise UsageError(
                 f"largest must be a power of two of at least 2, got {self.largest}",
                 hint="use 2, 4, 8, …",
@@ -71,11 +72,13 @@ class NoiseEstimate:
         """
         if self.variance <= 0:
             return 0.0
-        return self.variance / self.signal if self.signal > 0 else math.inf
+        if self.signal > 0:
+            return self.variance / self.signal
+        return math.inf
 
 
 def parse_schedule(accumulate: Any) -> dict[int, int]:
-    """Convert the ``accumulate`` argument to a map from a starting index to the accumulation rounds per step.
+    """Convert the ``accumulate`` argument to a map from a starting index to the rounds per step.
 
     The map is empty if the optimizer steps after every round.
 
@@ -85,34 +88,44 @@ def parse_schedule(accumulate: Any) -> dict[int, int]:
     if not isinstance(accumulate, int | Mapping):
         raise UsageError(
             f"invalid value for accumulate: {accumulate!r}",
-            hint="pass a number such as 4, a schedule such as {0: 1, 1000: 4}, or reknit.GradientNoise(largest=8)",
+            hint="pass a number such as 4, a schedule such as {0: 1, 1000: 4}, or "
+            "reknit.GradientNoise(largest=8)",
         )
+
     schedule = {0: accumulate} if isinstance(accumulate, int) else dict(accumulate)
     for first, rounds in schedule.items():
-        if isinstance(first, bool) or not isinstance(first, int) or first < 0:
+        if not _is_integer(first) or first < 0:
             raise UsageError(
                 f"invalid step {first!r} in the accumulate schedule",
-                hint="use non-negative integers as keys; for example, {0: 1, 1000: 4} accumulates 4 rounds from step "
-                "1000 on",
+                hint="use non-negative integers as keys; for example, {0: 1, 1000: 4} accumulates "
+                "4 rounds from step 1000 on",
             )
-        if isinstance(rounds, bool) or not isinstance(rounds, int) or rounds < 1:
+        if not _is_integer(rounds) or rounds < 1:
             raise UsageError(
                 f"accumulate must be an integer of at least 1, got {rounds!r} for step {first}"
             )
-    return dict(sorted(schedule.items())) if schedule != {0: 1} else {}
+
+    if schedule == {0: 1}:
+        return {}
+    return dict(sorted(schedule.items()))
+
+
+def _is_integer(value: object) -> bool:
+    return isinstance(value, int) and not isinstance(value, bool)
 
 
 def rounds_at(schedule: Mapping[int, int], first: int) -> int:
-    """Return the number of gradient accumulation rounds of the optimizer step that starts at index ``first``."""
-    return next(
-        (rounds for start, rounds in sorted(schedule.items(), reverse=True) if start <= first), 1
-    )
+    """Return the number of rounds of the optimizer step that starts at index ``first``."""
+    for start in sorted(schedule, reverse=True):
+        if start <= first:
+            return schedule[start]
+    return 1
 
 
 def observe(
     noise: NoiseEstimate, *, each: float, mean: float, count: float, slots: int, largest: int
 ) -> NoiseEstimate:
-    """Update the gradient noise estimate after a step, and choose the next number of accumulation rounds.
+    """Update the gradient noise estimate after a step, and choose the next number of rounds.
 
     The number doubles when the noise scale reaches the doubled size, and halves when the scale
     falls below half of the current size. A constant noise scale therefore gives a constant size.
@@ -125,8 +138,9 @@ def observe(
         slots: The number of micro-batches per round.
         largest: The maximum number of rounds per step.
     """
-    if count < 2 or not (math.isfinite(each) and math.isfinite(mean)):
+    if count < 2 or not math.isfinite(each) or not math.isfinite(mean):
         return noise  # The variance is undefined.
+
     variance = (each - mean) * count / (count - 1)
     updated = dataclasses.replace(
         noise,
@@ -134,11 +148,12 @@ def observe(
         signal=noise.signal + SMOOTHING * (mean - variance / count - noise.signal),
         steps=noise.steps + 1,
     )
-    rounds = noise.rounds
-    wanted = updated.scale / slots
     if updated.steps < MIN_STEPS_BETWEEN_CHANGES:
         return updated
-    if wanted >= 2 * rounds <= largest:
+
+    rounds = noise.rounds
+    wanted = updated.scale / slots
+    if wanted >= 2 * rounds and 2 * rounds <= largest:
         return dataclasses.replace(updated, rounds=2 * rounds, steps=0)
     if wanted < rounds / 2 and rounds > 1:
         return dataclasses.replace(updated, rounds=rounds // 2, steps=0)

@@ -1,4 +1,4 @@
-"""Packs the gradients, module buffers and loss of a micro-batch slot into one flat buffer for the all-reduce.
+"""Packs a micro-batch's gradients, module buffers and loss into one buffer for the all-reduce.
 
 A flat buffer starts with the gradients, which are stored on the model's device until a transport
 needs them:
@@ -24,8 +24,8 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Callable, Iterator, Sequence
-from typing import NamedTuple
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Literal, NamedTuple
 
 import msgspec
 import numpy as np
@@ -53,44 +53,52 @@ _CREATED_LATE_HINT = (
 # A worker with one sum alternates between that sum, the new result and the previous result.
 _CACHED_BUFFERS = 3
 _DTYPES = {"f4": torch.float32, "f8": torch.float64}
+_ALIGNMENT = 8
 _LOSS_STATS_BYTES = 24
 """The size of the three loss statistics at the end of the trailer's ``f8`` section."""
 
 
 class _Trailer:
-    """Memory for the trailer of a flat buffer, with views of the module buffers and statistics in it."""
+    """The memory of a flat buffer's trailer, with views of its module buffers and statistics."""
 
     def __init__(self, buffers: ModuleBuffers, parameters: int, offset: int) -> None:
         cells = [cell for entry in buffers.entries for cell in entry.cells]
-        f4, f8 = (sum(n for kind, n in cells if kind == wanted) for wanted in ("f4", "f8"))
-        counts = parameters + len(buffers.entries)
-        end4 = _aligned(4 * f4)
-        end8 = end4 + 8 * (f8 + counts) + _LOSS_STATS_BYTES
-        end = end8 + sum(_aligned(n) for kind, n in cells if kind == "raw")
+        f4_length = sum(_lengths(cells, "f4"))
+        f8_length = sum(_lengths(cells, "f8"))
+
+        # Byte offsets within the trailer.
+        f8_start = _aligned(4 * f4_length)
+        counts_start = f8_start + 8 * f8_length
+        stats_start = counts_start + 8 * (parameters + len(buffers.entries))
+        raw_start = stats_start + _LOSS_STATS_BYTES
+        end = raw_start + sum(_aligned(length) for length in _lengths(cells, "raw"))
+
         self.sections = [
-            Section("f4", offset, offset + end4),
-            Section("f8", offset + end4, offset + end8),
-            Section("raw", offset + end8, offset + end),
+            Section("f4", offset, offset + f8_start),
+            Section("f8", offset + f8_start, offset + raw_start),
+            Section("raw", offset + raw_start, offset + end),
         ]
         self.memory: Buffer = np.zeros(end, np.uint8)
-        self.counts = self.memory[end4 + 8 * f8 : end8 - _LOSS_STATS_BYTES].view(np.float64)
-        self.loss_stats = self.memory[end8 - _LOSS_STATS_BYTES : end8].view(np.float64)
+        self.counts = self.memory[counts_start:stats_start].view(np.float64)
+        self.loss_stats = self.memory[stats_start:raw_start].view(np.float64)
+
         flat = torch.from_numpy(self.memory)
         parts = {
-            "f4": flat[:end4].view(torch.float32),
-            "f8": flat[end4:end8].view(torch.float64),
-            "raw": flat[end8:],
+            "f4": flat[:f8_start].view(torch.float32),
+            "f8": flat[f8_start:raw_start].view(torch.float64),
+            "raw": flat[raw_start:],
         }
-        self.summed = [values for values in (parts["f4"][:f4], parts["f8"][:f8]) if len(values)]
-        at = dict.fromkeys(parts, 0)
+        summed = (parts["f4"][:f4_length], parts["f8"][:f8_length])
+        self.summed = [values for values in summed if len(values)]
+        used = dict.fromkeys(parts, 0)
 
-        def part(kind: str, n: int) -> torch.Tensor:
-            first = at[kind]
-            at[kind] += _aligned(n) if kind == "raw" else n
-            return parts[kind][first : first + n]
+        def allocate(cell: Cell) -> torch.Tensor:
+            start = used[cell.section]
+            used[cell.section] += _aligned(cell.length) if cell.section == "raw" else cell.length
+            return parts[cell.section][start : start + cell.length]
 
         self.buffers = [
-            entry.view([part(*cell) for cell in entry.cells]) for entry in buffers.entries
+            entry.view([allocate(cell) for cell in entry.cells]) for entry in buffers.entries
         ]
 
 
@@ -154,54 +162,53 @@ class FlatLayout:
             if id(parameter) not in kept:
                 # Otherwise an optimizer would apply the stale gradient again.
                 parameter.grad = None
+
         self._trained = trained
         # By the ID of the buffer, which the views keep alive.
         self._host_views: dict[int, HostViews] = {}
-        self._is_trained = [
-            parameter in kept for parameter in map(id, (p for _, p in self._trainable))
-        ]
+        self._is_trained = [id(parameter) in kept for _, parameter in self._trainable]
         self._buffers_version = self.buffers.version
         self.parameters = [parameter for _, parameter in trained]
         # Backward reaches the last layers first, so in this order the first chunks are complete
         # early.
-        self.layout = self._parameters = self.parameters[::-1]
-        self.device = accelerator.common_device(self._parameters)
-        self._cells = [_gradient_cell(p.dtype, p.numel()) for p in self._parameters]
-        self._real_shapes = [_real_shape(p) for p in self._parameters]
-        self._sizes = {
-            wanted: [n for kind, n in self._cells if kind == wanted] for wanted in ("f4", "f8")
-        }
-        # Without its padding.
+        self.layout = self.parameters[::-1]
+        self.device = accelerator.common_device(self.layout)
+        self._cells = [_gradient_cell(p.dtype, p.numel()) for p in self.layout]
+        self._real_shapes = [_real_shape(p) for p in self.layout]
+        self._sizes = {section: _lengths(self._cells, section) for section in _DTYPES}
+
+        # The size of the first section without its padding.
         self._first_bytes = self._first_dtype.itemsize * sum(self._sizes["f4"])
-        self._end4 = _aligned(self._first_bytes)
-        end = self._end4 + 8 * sum(self._sizes["f8"])
-        self._trailer = _Trailer(self.buffers, len(self._parameters), end)
+        self._f8_start = _aligned(self._first_bytes)
+        end = self._f8_start + 8 * sum(self._sizes["f8"])
+        self._trailer = _Trailer(self.buffers, len(self.layout), end)
+        first_section: Literal["bf16", "f4"] = "f4"
+        if self._first_dtype == torch.bfloat16:
+            first_section = "bf16"
         sections = [
-            Section(
-                "bf16" if self._first_dtype == torch.bfloat16 else "f4",
-                0,
-                self._end4,
-                gradients=True,
-            ),
-            Section("f8", self._end4, end, gradients=True),
+            Section(first_section, 0, self._f8_start, gradients=True),
+            Section("f8", self._f8_start, end, gradients=True),
             *self._trailer.sections,
         ]
         items = [
             TensorSpec(name, dtype_name(p.dtype), tuple(p.shape)) for name, p in reversed(trained)
         ]
-        schema = flat_layout.pack_schema([*items, *(entry.item for entry in self.buffers.entries)])
-        self.shape = Shape(tuple(s for s in sections if s.end > s.start), schema)
+        items += [entry.item for entry in self.buffers.entries]
+        nonempty = tuple(section for section in sections if section.end > section.start)
+        self.shape = Shape(nonempty, flat_layout.pack_schema(items))
 
     def update_layout(self) -> bool:
-        """Update the flat buffer layout after a micro-batch's backward pass, and return whether it has changed.
+        """Update the layout after a micro-batch's backward pass, and return whether it changed.
 
         A parameter counts as trained if it requires a gradient after the slot, or if it received
         one during the slot.
         """
         structure = self._tracked.structure()
         if structure != self._structure:
-            self._structure, self._trainable = structure, self._tracked.trainable()
+            self._structure = structure
+            self._trainable = self._tracked.trainable()
             self._is_trained = []
+
         has_gradient = [p.grad is not None for _, p in self._trainable]
         # Without any gradient, the script has skipped this micro-batch.
         if any(has_gradient) or len(has_gradient) != len(self._had_gradient):
@@ -214,48 +221,35 @@ class FlatLayout:
             self.buffers.rebuild(in_step=True)
         if flags == self._is_trained and self.buffers.version == self._buffers_version:
             return False
+
         before = self.shape
-        self._build_layout(
-            [pair for pair, is_trained in zip(self._trainable, flags, strict=True) if is_trained]
-        )
+        self._build_layout(list(itertools.compress(self._trainable, flags)))
         return not self.shape.matches(before)
 
     @property
     def is_current(self) -> bool:
-        """Whether the flat buffer layout contains exactly the parameters that currently require a gradient."""
+        """Whether the layout contains exactly the parameters that currently require a gradient."""
         return [p.requires_grad for _, p in self._trainable] == self._is_trained
 
     def adopt_layout(self, shape: Shape) -> bool:
-        """Switch to the flat buffer layout of an all-reduce result, and return whether the layout has changed.
+        """Switch to the layout of an all-reduce result, and return whether the layout changed.
 
         Raises:
             StateError: If the result contains a tensor that this worker does not have.
         """
         if shape.schema == self.shape.schema:
             return False
+
         items = flat_layout.unpack_schema(shape.schema)
         by_name = dict(self._tracked.parameters())
-        trained = []
-        for item in items:
-            if item.role != flat_layout.GRADIENT:
-                continue
-            parameter = by_name.get(item.name)
-            if parameter is None or (dtype_name(parameter.dtype), tuple(parameter.shape)) != (
-                item.dtype,
-                item.shape,
-            ):
-                what = (
-                    "which this worker does not have"
-                    if parameter is None
-                    else f"but on this worker it is {_describe(parameter)}"
-                )
-                raise StateError(
-                    f"the run trains the parameter {item.name}, {item.description}, {what}",
-                    hint=_CREATED_LATE_HINT,
-                )
-            trained.append((item.name, parameter))
+        trained = [
+            (item.name, _find_parameter(by_name, item))
+            for item in items
+            if item.role == flat_layout.GRADIENT
+        ]
         self.buffers.adopt([item for item in items if item.role != flat_layout.GRADIENT])
-        self._structure, self._trainable = self._tracked.structure(), self._tracked.trainable()
+        self._structure = self._tracked.structure()
+        self._trainable = self._tracked.trainable()
         self._build_layout(trained[::-1])
         if shape.schema != self.shape.schema:
             raise StateError(
@@ -266,28 +260,29 @@ class FlatLayout:
         return True
 
     def begin_slot(self) -> None:
-        """Clear the gradients, and reset the module buffers to their values at the start of the step."""
+        """Clear the gradients, and reset the module buffers to the start of the step."""
         self.drop_gradients()
-        self._versions = [
-            torch_internals.tensor_version(parameter) for _, parameter in self._trainable
-        ]
+        self._versions = self._parameter_versions()
         self.restore_buffers()
+
+    def _parameter_versions(self) -> list[int]:
+        return [torch_internals.tensor_version(parameter) for _, parameter in self._trainable]
 
     def drop_gradients(self) -> None:
         """Set the gradients of all trained parameters to None."""
-        for parameter in self._parameters:
+        for parameter in self.layout:
             parameter.grad = None
 
     def check_unchanged(self) -> None:
         """Raise a ``UsageError`` if a parameter was modified in place since :meth:`begin_slot`."""
-        now = [torch_internals.tensor_version(parameter) for _, parameter in self._trainable]
-        if now != self._versions:
-            first = next(
-                i for i, (a, b) in enumerate(zip(now, self._versions, strict=True)) if a != b
-            )
+        versions = self._parameter_versions()
+        if versions == self._versions:
+            return
+        for (name, _), old, new in zip(self._trainable, self._versions, versions, strict=True):
+            if old == new:
+                continue
             raise UsageError(
-                "parameters were changed inside the loop over the micro-batches: "
-                f"{self._trainable[first][0]}",
+                f"parameters were changed inside the loop over the micro-batches: {name}",
                 hint=(
                     "call optimizer.step() and make any other change to the weights after that "
                     "loop, once per step"
@@ -295,7 +290,7 @@ class FlatLayout:
             )
 
     def restore_buffers(self) -> None:
-        """Reset the module buffers to their values at the start of the step, which every micro-batch starts from."""
+        """Reset the module buffers to their values at the start of the step."""
         self.buffers.restore()
 
     def name_of(self, position: int) -> str:
@@ -306,33 +301,35 @@ class FlatLayout:
         """Return the values in the bytes of each gradient section, omitting an empty section."""
         bounds = (
             (0, self._first_bytes, self._first_dtype),
-            (self._end4, gradients.numel(), torch.float64),
+            (self._f8_start, gradients.numel(), torch.float64),
         )
         return [gradients[start:end].view(dtype) for start, end, dtype in bounds if end > start]
 
     def views(self, gradients: torch.Tensor) -> list[torch.Tensor]:
-        """Return a real-valued view of each gradient in the bytes of the gradient sections, in layout order."""
+        """Split the bytes of the gradient sections into real-valued views, in layout order."""
         self.clear_padding(gradients)
         return self._split(self.sections(gradients))
 
     def clear_padding(self, gradients: torch.Tensor) -> None:
-        """Zero the bytes between the gradient sections, which are part of the hash of the result."""
-        if self._first_bytes < self._end4:
-            gradients[self._first_bytes : self._end4].zero_()
+        """Zero the bytes between the gradient sections, because the result's hash covers them."""
+        if self._first_bytes < self._f8_start:
+            gradients[self._first_bytes : self._f8_start].zero_()
 
     def host_views(self, buffer: Buffer) -> HostViews:
         """Return views of a flat buffer in host memory.
 
         They are cached, because each one takes microseconds.
         """
-        if (views := self._host_views.get(id(buffer))) is None:
-            if len(self._host_views) == _CACHED_BUFFERS:
-                del self._host_views[next(iter(self._host_views))]
-            gradients = torch.from_numpy(buffer[: self.shape.gradient_bytes])
-            sections = self.sections(gradients)
-            views = self._host_views[id(buffer)] = HostViews(
-                buffer, gradients, sections, self._split(sections)
-            )
+        if id(buffer) in self._host_views:
+            return self._host_views[id(buffer)]
+
+        if len(self._host_views) == _CACHED_BUFFERS:
+            oldest = next(iter(self._host_views))
+            del self._host_views[oldest]
+        gradients = torch.from_numpy(buffer[: self.shape.gradient_bytes])
+        sections = self.sections(gradients)
+        views = HostViews(buffer, gradients, sections, self._split(sections))
+        self._host_views[id(buffer)] = views
         return views
 
     def _split(self, sections: Sequence[torch.Tensor]) -> list[torch.Tensor]:
@@ -342,35 +339,34 @@ class FlatLayout:
             kind: iter(values.split(self._sizes[kind]))
             for kind, values in zip(kinds, sections, strict=True)
         }
-        return [
-            next(parts[kind]).view(shape)
-            if kind in parts
-            else torch.empty(shape, device=self.device)
-            for (kind, _), shape in zip(self._cells, self._real_shapes, strict=True)
-        ]
+        views = []
+        for cell, shape in zip(self._cells, self._real_shapes, strict=True):
+            if cell.section in parts:
+                views.append(next(parts[cell.section]).view(shape))
+            else:  # No parameter of that section has any elements.
+                views.append(torch.empty(shape, device=self.device))
+        return views
 
     def gradient_offsets(self) -> list[int]:
-        """Return, for n = 0, 1, ..., how many leading bytes of a flat buffer the first n gradients fill."""
-        size = self._first_dtype.itemsize
-        return list(
-            itertools.accumulate(
-                (size * n if kind == "f4" else 0 for kind, n in self._cells), initial=0
-            )
-        )
+        """Return, for n = 0, 1, ..., how many leading bytes the first n gradients fill."""
+        filled = 0
+        offsets = [filled]
+        for cell in self._cells:
+            if cell.section == "f4":
+                filled += self._first_dtype.itemsize * cell.length
+            offsets.append(filled)
+        return offsets
 
     # The following methods read the gradients of the current micro-batch from `.grad`.
 
     def _current_gradients(self) -> list[torch.Tensor | None]:
-        return [
-            None if (grad := parameter.grad) is None else _dense(grad)
-            for parameter in self._parameters
-        ]
+        return [_dense_gradient(parameter) for parameter in self.layout]
 
     def scaled_gradients(self, scale: float) -> Iterator[torch.Tensor]:
-        """Yield the gradients that exist, one at a time, in fp32 or fp64 and multiplied by ``scale``."""
-        for (kind, _), grad in zip(self._cells, self._current_gradients(), strict=True):
+        """Yield each existing gradient in fp32 or fp64, multiplied by ``scale``."""
+        for cell, grad in zip(self._cells, self._current_gradients(), strict=True):
             if grad is not None:
-                yield _scaled(grad, _DTYPES[kind], scale)
+                yield _scaled(grad, _DTYPES[cell.section], scale)
 
     def gradient_digest(self, scale: float) -> int:
         """Return a nonzero digest of the gradients.
@@ -378,16 +374,17 @@ class FlatLayout:
         It waits for the device, which only sends their checksums.
         """
         missing = torch.tensor(
-            [p.grad is None for p in self._parameters], dtype=torch.uint8, device=HOST
+            [p.grad is None for p in self.layout], dtype=torch.uint8, device=HOST
         )
-        parts = (
-            grad.contiguous().view(-1).view(torch.uint8) for grad in self.scaled_gradients(scale)
-        )
-        total_bytes = sum(_DTYPES[kind].itemsize * count for kind, count in self._cells)
-        summaries = (
-            part if part.device == HOST else row_sums(part, total_bytes=total_bytes)
-            for part in parts
-        )
+        total_bytes = sum(_DTYPES[cell.section].itemsize * cell.length for cell in self._cells)
+
+        def summarize(grad: torch.Tensor) -> torch.Tensor:
+            data = grad.contiguous().view(-1).view(torch.uint8)
+            if data.device == HOST:
+                return data
+            return row_sums(data, total_bytes=total_bytes)
+
+        summaries = map(summarize, self.scaled_gradients(scale))
         return accelerator.hash_bytes(itertools.chain([missing], summaries))
 
     def check_finite(self, sums: torch.Tensor, downloads: Downloads) -> Callable[[], bool]:
@@ -400,6 +397,7 @@ class FlatLayout:
         """
         if sums.is_cpu and all(math.isfinite(values.sum()) for values in self.sections(sums)):
             return lambda: True
+
         gradients = [
             grad for grad in self._current_gradients() if grad is not None and grad.numel()
         ]
@@ -415,13 +413,13 @@ class FlatLayout:
     ) -> None:
         """Write the gradients, multiplied by ``scale``, to the views of a flat buffer.
 
-        ``copied`` tells for each gradient whether it is in its view already, without the factor.
+        ``copied`` marks the gradients that are already in their views, without the factor.
         """
+        if not copied:
+            copied = [False] * len(views)
         targets = []
         sources = []
-        for view, grad, is_copied in zip(
-            views, self._current_gradients(), copied or [False] * len(views), strict=True
-        ):
+        for view, grad, is_copied in zip(views, self._current_gradients(), copied, strict=True):
             if is_copied:
                 continue
             if grad is None:
@@ -431,19 +429,23 @@ class FlatLayout:
                 sources.append(grad)
         if targets:
             torch_internals.copy_all(targets, sources)
-        for view in views if scale != 1.0 else ():
-            view.mul_(scale)
+
+        if scale != 1.0:
+            for view in views:
+                view.mul_(scale)
 
     def add_gradients(self, views: Sequence[torch.Tensor], scale: float) -> None:
         """Add what :meth:`copy_gradients` would write to the views of a flat buffer."""
         for view, grad in zip(views, self._current_gradients(), strict=True):
-            # Adding 0 is not redundant, because it turns -0 into 0. `alpha` would not round the
-            # product first.
-            view.add_(0.0 if grad is None else _scaled(grad, view.dtype, scale).to(view.device))
+            if grad is None:
+                view.add_(0.0)  # This is not redundant, because it turns -0 into 0.
+            else:
+                # `alpha` would not round the product first.
+                view.add_(_scaled(grad, view.dtype, scale).to(view.device))
 
     def has_gradients(self) -> list[bool]:
         """Return whether each parameter has a gradient, in the order of the layout."""
-        return [parameter.grad is not None for parameter in self._parameters]
+        return [parameter.grad is not None for parameter in self.layout]
 
     def make_trailer(
         self,
@@ -468,13 +470,17 @@ class FlatLayout:
         """
         trailer = self._trailer
         trailer.counts[:] = [*has_gradients, *self.buffers.write(values, trailer.buffers)]
-        for summed in trailer.summed if weight != 1.0 else ():
-            summed.mul_(weight)
+        if weight != 1.0:
+            for summed in trailer.summed:
+                summed.mul_(weight)
         self.buffers.write_merged(values, trailer.buffers, slot)
-        trailer.loss_stats[:] = (
-            counts if loss is not None or any(has_gradients) else 0.0,
-            *((0.0, 0.0) if loss is None else (loss * counts, counts)),
-        )
+
+        if loss is not None:
+            trailer.loss_stats[:] = (counts, loss * counts, counts)
+        elif any(has_gradients):
+            trailer.loss_stats[:] = (counts, 0.0, 0.0)
+        else:
+            trailer.loss_stats[:] = 0.0
         return trailer.memory.copy()
 
     def apply(
@@ -487,7 +493,7 @@ class FlatLayout:
         used: int,
         rounds: GradientSum | None = None,
     ) -> StepSummary:
-        """Set ``.grad`` to the mean gradient in a reduced flat buffer, and update the module buffers.
+        """Set ``.grad`` to the mean gradient in a reduced buffer, and update the module buffers.
 
         The mean excludes micro-batches without a backward pass. A parameter that received no
         gradient in any slot gets ``.grad = None``. Every other parameter gets a new tensor.
@@ -503,53 +509,55 @@ class FlatLayout:
         """
         self.drop_gradients()
         trailer = self._trailer
-        end = self.shape.gradient_bytes
-        trailer.memory[:] = result[end:]
-        totals = None
-        if (
-            on_device is None
-            and self.device == HOST
-            and rounds is None
-            and self._first_dtype == torch.float32
-        ):
-            _, _, gradients, totals = self.host_views(result)
-        else:
-            source = (
-                torch.from_numpy(result[:end]).to(self.device) if on_device is None else on_device
-            )
-            gradients = [
-                part.float() if part.dtype == torch.bfloat16 else part
-                for part in self.sections(source)
-            ]
+        trailer.memory[:] = result[self.shape.gradient_bytes :]
         counts = trailer.counts.tolist()
-        present = counts[: len(self._parameters)]
+        gradient_counts = counts[: len(self.layout)]
+        buffer_counts = counts[len(self.layout) :]
         loss_stats = trailer.loss_stats.tolist()
-        if rounds is not None:
-            gradients, present, loss_stats = rounds.add(
-                [name for name, _ in self._trained], gradients, present, loss_stats
-            )
+
+        is_on_host = on_device is None and self.device == HOST
+        if is_on_host and rounds is None and self._first_dtype == torch.float32:
+            views = self.host_views(result)
+            sections = views.sections
+            totals = views.parameters
+        else:
+            sections = self._sections_on_device(result, on_device)
+            if rounds is not None:
+                names = [name for name, _ in self._trained]
+                sections, gradient_counts, loss_stats = rounds.add(
+                    names, sections, gradient_counts, loss_stats
+                )
+            totals = self._split(sections)
+
+        summary = _summary(loss_stats)
+        weight = summary.weight or samples
         # CUDA divides by a Python number by multiplying with its reciprocal, which rounds
         # differently.
-        divisors = {
-            values.dtype: values.new_full((), (loss_stats[0] or samples) / micro_batch)
-            for values in gradients
-        }
+        divisors = {values.dtype: values.new_full((), weight / micro_batch) for values in sections}
         if rounds is not None:
-            rounds.record_norm(values / divisors[values.dtype] for values in gradients)
-        for parameter, total, count in zip(
-            self._parameters, totals or self._split(gradients), present, strict=True
-        ):
+            rounds.record_norm(values / divisors[values.dtype] for values in sections)
+        for parameter, total, count in zip(self.layout, totals, gradient_counts, strict=True):
             if count:
                 parameter.grad = _mean(parameter, total, divisors.get(total.dtype))
-        self.buffers.apply(
-            trailer.buffers, counts[len(self._parameters) :], used, samples / micro_batch
-        )
+
+        self.buffers.apply(trailer.buffers, buffer_counts, used, samples / micro_batch)
         if self.buffers.version != self._buffers_version:
             self._build_layout(self._trained)
-        return _summary(loss_stats)
+        return summary
+
+    def _sections_on_device(
+        self, result: Buffer, on_device: torch.Tensor | None
+    ) -> list[torch.Tensor]:
+        """Return the gradient sections of a result on the model's device, in at least fp32."""
+        if on_device is None:
+            on_device = torch.from_numpy(result[: self.shape.gradient_bytes]).to(self.device)
+        sections = self.sections(on_device)
+        if sections and sections[0].dtype == torch.bfloat16:
+            sections[0] = sections[0].float()
+        return sections
 
     def commit_buffers(self) -> None:
-        """Save the current values of the module buffers as the values that every micro-batch starts from."""
+        """Make the module buffers' current values those that every micro-batch starts from."""
         self._tracked.structure()
         self.buffers.commit()
         if self.buffers.version != self._buffers_version:
@@ -559,8 +567,7 @@ class FlatLayout:
         self, gradients: Sequence[tuple[torch.nn.Parameter, torch.Tensor | None]]
     ) -> None:
         """Set the given gradients, and clear those of all other trained parameters."""
-        for parameter in self.parameters:
-            parameter.grad = None
+        self.drop_gradients()
         for parameter, gradient in gradients:
             parameter.grad = gradient
 
@@ -577,30 +584,53 @@ def read_summary(shape: Shape, result: Buffer) -> StepSummary:
 
 
 def _summary(loss_stats: Sequence[float]) -> StepSummary:
-    weight, total, counted = loss_stats
-    return StepSummary(total / counted if counted else None, weight)
+    weight, loss_sum, loss_weight = loss_stats
+    loss = loss_sum / loss_weight if loss_weight else None
+    return StepSummary(loss, weight)
 
 
-def _describe(parameter: torch.Tensor) -> str:
-    return f"{dtype_name(parameter.dtype)} {tuple(parameter.shape)}"
-
-
-def _gradient_cell(dtype: torch.dtype, numel: int) -> Cell:
-    """Return the name of the dtype in which a gradient is stored in the flat buffer, and the gradient's length."""
-    return (
-        "f8" if dtype.to_real() == torch.float64 else "f4",
-        2 * numel if dtype.is_complex else numel,
+def _find_parameter(by_name: dict[str, torch.nn.Parameter], spec: TensorSpec) -> torch.nn.Parameter:
+    """Return the parameter that matches ``spec``, or raise ``StateError``."""
+    parameter = by_name.get(spec.name)
+    if parameter is None:
+        problem = "which this worker does not have"
+    else:
+        dtype = dtype_name(parameter.dtype)
+        shape = tuple(parameter.shape)
+        if dtype == spec.dtype and shape == spec.shape:
+            return parameter
+        problem = f"but on this worker it is {dtype} {shape}"
+    raise StateError(
+        f"the run trains the parameter {spec.name}, {spec.description}, {problem}",
+        hint=_CREATED_LATE_HINT,
     )
 
 
+def _gradient_cell(dtype: torch.dtype, numel: int) -> Cell:
+    """Return the slice of the flat buffer that a gradient needs."""
+    section = "f8" if dtype.to_real() == torch.float64 else "f4"
+    length = 2 * numel if dtype.is_complex else numel
+    return Cell(section, length)
+
+
+def _lengths(cells: Iterable[Cell], section: str) -> list[int]:
+    return [cell.length for cell in cells if cell.section == section]
+
+
 def _aligned(size: int) -> int:
-    return -(-size // 8) * 8
+    return math.ceil(size / _ALIGNMENT) * _ALIGNMENT
 
 
-def _dense(grad: torch.Tensor) -> torch.Tensor:
-    """Return a gradient as a real, strided tensor that does not require a gradient."""
-    grad = grad.detach() if grad.requires_grad else grad
-    return as_real(grad.to_dense() if grad.layout is not torch.strided else grad)
+def _dense_gradient(parameter: torch.Tensor) -> torch.Tensor | None:
+    """Return a parameter's gradient, if any, as a real, strided and detached tensor."""
+    grad = parameter.grad
+    if grad is None:
+        return None
+    if grad.requires_grad:
+        grad = grad.detach()
+    if grad.layout is not torch.strided:
+        grad = grad.to_dense()
+    return as_real(grad)
 
 
 def _scaled(grad: torch.Tensor, dtype: torch.dtype, scale: float) -> torch.Tensor:
@@ -618,10 +648,13 @@ def _mean(
     # Fused optimizers pair elements by memory offset, so the gradient needs the parameter's memory
     # format.
     grad = torch.empty_like(parameter)
+    if divisor is None:
+        return grad
+
     target = torch.view_as_real(grad) if grad.is_complex() else grad
-    if divisor is not None and target.device == total.device:
+    if target.device == total.device:
         torch.div(total, divisor, out=target)
-    elif divisor is not None:
+    else:
         target.copy_(total / divisor)
     return grad
 

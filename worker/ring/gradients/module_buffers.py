@@ -24,6 +24,7 @@ import contextlib
 import dataclasses
 import math
 from collections.abc import Iterator, Sequence
+from typing import NamedTuple
 
 import torch
 
@@ -48,39 +49,54 @@ CHANGED_FORM = 4096.0
 It exceeds any real count.
 """
 
-Cell = tuple[str, int]
-"""A slice of the flat buffer, as the name of its dtype and its length (in elements, or in bytes for
-``raw``).
-"""
-Form = tuple[torch.dtype, tuple[int, ...]]
+
+class Cell(NamedTuple):
+    """A slice of the flat buffer."""
+
+    section: str  # "f4", "f8" or "raw".
+    length: int  # In elements, or in bytes for "raw".
+
+
+class Form(NamedTuple):
+    """The dtype and shape of a tensor."""
+
+    dtype: torch.dtype
+    shape: tuple[int, ...]
+
+
 BufferValues = list[tuple[torch.Tensor | None, torch.Tensor | None]]
 """The values of each module buffer before and after a micro-batch, in host memory.
 
-None is a different form.
+A value is None if its form differs from that in the layout.
 """
-_HINT = (
-    "if the buffer is a cache, register it with persistent=False; otherwise declare how to combine its values: "
-    'ring.merge("{}", "last"), '
-    'or "sum", "min", "max", or a function; see docs/how-to/ring-recipes.md'
+_MERGE_HINT = (
+    "if the buffer is a cache, register it with persistent=False; otherwise declare how to combine "
+    'its values: ring.merge("{}", "last"), or "sum", "min", "max", or a function; see '
+    "docs/how-to/ring-recipes.md"
+)
+_RESIZED_HINT = (
+    "if only the first forward pass resizes the buffer, as in quantization observers, run one "
+    "forward pass before ring.steps, with the same input on every worker; if the buffer is a "
+    "cache, register it with persistent=False; otherwise allocate its final size at the start"
 )
 
 
 class UndeclaredBufferError(UnsupportedInRingMode):
-    """A micro-batch changed a buffer, and the script has not declared how to combine the micro-batches' values."""
+    """A micro-batch changed a buffer whose values the script has not declared how to combine."""
 
     def __init__(self, name: str) -> None:
         super().__init__(
             f"the buffer {name} changes in the forward pass, and the script has not declared how "
             "to combine the values of a step's micro-batches",
-            hint=f'call ring.merge("{name}", "mean") for a running statistic or a memory bank, or pass a function '
-            "for a queue (see docs/how-to/ring-recipes.md)",
+            hint=f'call ring.merge("{name}", "mean") for a running statistic or a memory bank, or '
+            "pass a function for a queue (see docs/how-to/ring-recipes.md)",
         )
         self.name = name
 
 
 @dataclasses.dataclass(slots=True)
 class BufferEntry:
-    """Describes a module buffer, where it is stored in the flat all-reduce buffer, and how its values are combined."""
+    """A module buffer, its slices of the flat buffer, and the strategy that combines its values."""
 
     name: str
     module: torch.nn.Module
@@ -89,7 +105,7 @@ class BufferEntry:
     form: Form  # The dtype and shape after a micro-batch.
     # The value from which every slot starts, or None if the forward pass creates it.
     committed: torch.Tensor | None
-    how: str
+    strategy: str
     merge: Merge | None
     cells: list[Cell]  # The parts of the flat buffer that hold it.
     units: int  # The number of elements or rows whose writers the `placed` strategy counts.
@@ -97,46 +113,48 @@ class BufferEntry:
 
     @property
     def current(self) -> torch.Tensor | None:
-        """The tensor that the module currently holds for this buffer, which the forward pass may have replaced."""
+        """The tensor that the module currently holds. The forward pass can replace it."""
         tensor = torch_internals.own_buffers(self.module).get(self.attribute)
-        return (
-            tensor.detach()
-            if tensor is not None and (tensor.requires_grad or tensor.is_inference())
-            else tensor
-        )
+        if tensor is None:
+            return None
+        if tensor.requires_grad or tensor.is_inference():
+            return tensor.detach()
+        return tensor
+
+    def if_fitting(self, tensor: torch.Tensor | None) -> torch.Tensor | None:
+        """Return ``tensor`` if it has this entry's dtype and shape, and None otherwise."""
+        if tensor is None or (tensor.dtype, tensor.shape) != self.form:
+            return None
+        return tensor
 
     def restore(self) -> None:
         """Reset this module buffer to the value that it had at the start of the step."""
         current = self.current
         previous = self.committed
-        if (
-            current is not None
-            and previous is not None
-            and current.dtype is previous.dtype
-            and current.is_same_size(previous)
-        ):
+        if current is not None and previous is not None and _has_same_form(current, previous):
             current.copy_(previous)
         elif not self.transient:
-            torch_internals.own_buffers(self.module)[self.attribute] = (
-                None if previous is None else previous.clone()
-            )
+            replacement = None if previous is None else previous.clone()
+            torch_internals.own_buffers(self.module)[self.attribute] = replacement
 
     def view(self, cells: list[torch.Tensor]) -> list[torch.Tensor]:
-        """Return views of this module buffer's slices of the flat all-reduce buffer, reshaped for the buffer."""
+        """Reshape this module buffer's slices of the flat buffer for its strategy."""
         dtype, shape = self.form
         first, *rest = cells
-        if self.how == "first":
+        if self.strategy == "first":
             first = first.view(dtype).view(shape)
-        elif self.how == "merged":
+        elif self.strategy == "merged":
             first = first.view(-1, *shape)
+        elif dtype.is_complex:
+            first = first.view(*shape, 2)
         else:
-            first = first.view(*shape, 2) if dtype.is_complex else first.view(shape)
+            first = first.view(shape)
         return [first, *rest]
 
     @property
     def item(self) -> TensorSpec:
-        """The name, dtype, shape and reduction strategy of this module buffer, which must match on all workers."""
-        return TensorSpec(self.name, dtype_name(self.form[0]), self.form[1], self.how)
+        """The name, dtype, shape and strategy of this buffer, which must match on all workers."""
+        return TensorSpec(self.name, dtype_name(self.form.dtype), self.form.shape, self.strategy)
 
 
 class ModuleBuffers:
@@ -173,37 +191,26 @@ class ModuleBuffers:
         self.entries = []
         for place in self._tracked.places():
             tensor = place.tensor
-            if (
-                place.kind == "parameter"
-                or tensor is None
-                or id(tensor) in seen
-                or place.name in self._tracked.caches
-            ):
+            if place.kind == "parameter" or tensor is None:
+                continue
+            if id(tensor) in seen or place.name in self._tracked.caches:
                 continue
             seen.add(id(tensor))
+
             transient = place.kind == "transient"
-            committed = before.get(place.name) if in_step else tensor.detach().clone()
-            previous = before.get(place.name)
-            if transient and previous is not None and _form(previous) != _form(tensor):
-                # It may have grown on this worker only. The next slot reports that to all workers.
-                committed = previous
             if transient and not first and place.name not in before:
                 # The forward pass created it and can create it again.
                 self._tracked.caches.add(place.name)
                 continue
-            form = _form(tensor if committed is None or not transient else committed)
-            if committed is not None and committed.numel() and form[1] != tuple(committed.shape):
-                raise UnsupportedInRingMode(
-                    f"{place.name} changes its shape in the forward pass from "
-                    f"{tuple(committed.shape)} to {form[1]}, so its values from different "
-                    "micro-batches cannot be combined",
-                    hint=(
-                        "if only the first forward pass resizes the buffer, as in quantization "
-                        "observers, run one forward pass before ring.steps, with the same input "
-                        "on every worker; if the buffer is a cache, register it with "
-                        "persistent=False; otherwise allocate its final size at the start"
-                    ),
-                )
+
+            previous = before.get(place.name)
+            committed = previous if in_step else tensor.detach().clone()
+            form = _form(tensor)
+            if transient and previous is not None and _form(previous) != form:
+                # It may have grown on this worker only. The next slot reports that to all workers.
+                committed = previous
+                form = _form(previous)
+            _check_shape_is_unchanged(place.name, committed, form)
             self.entries.append(
                 self._make_entry(place.name, place.module, place.attribute, form, committed)
             )
@@ -224,7 +231,7 @@ class ModuleBuffers:
         self._tracked.structure()
         for item in items:
             module, attribute = self._tracked.owner(item.name)
-            form = parse_dtype(item.dtype), item.shape
+            form = Form(parse_dtype(item.dtype), item.shape)
             self.entries.append(
                 self._make_entry(item.name, module, attribute, form, before.get(item.name))
             )
@@ -240,57 +247,48 @@ class ModuleBuffers:
     ) -> BufferEntry:
         transient = not torch_internals.is_persistent(module, attribute)
         merge = self._tracked.merge_of(name)
-        how = _strategy(module, form, transient=transient, merge=merge)
-        cells, units = _compute_slice_sizes(form, how, self._slots)
-        needs_declaration = (
-            self._slots > 1
-            and math.prod(form[1]) > 1
-            and not _is_torch_layer(module)
-            and not self._tracked.declares(name)
-        )
+        strategy = _choose_strategy(module, form, transient=transient, merge=merge)
+        cells, units = _compute_slice_sizes(form, strategy, self._slots)
+        is_ambiguous = self._slots > 1 and math.prod(form.shape) > 1
+        is_declared = _is_torch_layer(module) or self._tracked.declares(name)
         return BufferEntry(
-            name,
-            module,
-            attribute,
-            transient,
-            form,
-            committed,
-            how,
-            merge,
-            cells,
-            units,
-            needs_declaration,
+            name=name,
+            module=module,
+            attribute=attribute,
+            transient=transient,
+            form=form,
+            committed=committed,
+            strategy=strategy,
+            merge=merge,
+            cells=cells,
+            units=units,
+            needs_declaration=is_ambiguous and not is_declared,
         )
 
     @property
     def committed(self) -> list[tuple[str, torch.Tensor]]:
-        """The name of each module buffer and its value at the start of the step, which every micro-batch sees."""
+        """The name of each module buffer and its value at the start of the step."""
         return [
             (entry.name, entry.committed) for entry in self.entries if entry.committed is not None
         ]
 
     @property
     def outdated(self) -> bool:
-        """Whether module buffers were added or removed, or changed their shape or dtype, since the last rebuild."""
-        return self._buffer_counts != self._count() or any(
-            not entry.transient
-            and ((current := entry.current) is None or _form(current) != entry.form)
-            for entry in self.entries
-        )
+        """Whether buffers were added or removed, or changed their form, since the last rebuild."""
+        if self._buffer_counts != self._count():
+            return True
+        persistent = (entry for entry in self.entries if not entry.transient)
+        return any(entry.if_fitting(entry.current) is None for entry in persistent)
 
     def commit(self) -> None:
-        """Save the current values of the module buffers as the values that every micro-batch starts from."""
-        fitting = [
-            current
-            if (current := entry.current) is not None and _form(current) == entry.form
-            else None
-            for entry in self.entries
-        ]
-        if (
-            self._buffer_counts != self._count() or any(current is None for current in fitting)
-        ) and self.outdated:
+        """Make the module buffers' current values those that every micro-batch starts from."""
+        fitting = [entry.if_fitting(entry.current) for entry in self.entries]
+        has_misfit = any(current is None for current in fitting)
+        may_be_outdated = has_misfit or self._buffer_counts != self._count()
+        if may_be_outdated and self.outdated:
             self.rebuild()
             return
+
         for entry, current in zip(self.entries, fitting, strict=True):
             if current is not None:
                 entry.committed = current.clone()
@@ -305,18 +303,20 @@ class ModuleBuffers:
 
         See :meth:`Downloads.snapshot`.
         """
-        fitting = [
-            (_if_form(e.committed, e.form), _if_form(e.current, e.form)) for e in self.entries
-        ]
-        previous = [None if before is None else downloads.start(before) for before, _ in fitting]
-        copies = iter(downloads.snapshot([after for _, after in fitting if after is not None]))
-        return [
-            (old, None if after is None else next(copies))
-            for old, (_, after) in zip(previous, fitting, strict=True)
-        ]
+        before = [entry.if_fitting(entry.committed) for entry in self.entries]
+        for number, tensor in enumerate(before):
+            if tensor is not None:
+                before[number] = downloads.start(tensor)
+
+        after = [entry.if_fitting(entry.current) for entry in self.entries]
+        copies = iter(downloads.snapshot([tensor for tensor in after if tensor is not None]))
+        for number, tensor in enumerate(after):
+            if tensor is not None:
+                after[number] = next(copies)
+        return list(zip(before, after, strict=True))
 
     def write(self, values: BufferValues, views: Sequence[Sequence[torch.Tensor]]) -> list[float]:
-        """Copy the module buffers into the flat all-reduce buffer after a micro-batch, without weighting them.
+        """Copy the module buffers into the flat buffer after a micro-batch, without weighting them.
 
         Args:
             values: The result of :meth:`download`.
@@ -333,22 +333,23 @@ class ModuleBuffers:
                 for cell in cells:
                     cell.zero_()
                 continue
+
             changed = previous is None or not torch.equal(current, previous)
             counts.append(float(changed))
-            if entry.how == "placed":
+            if entry.strategy == "placed":
                 if changed and entry.needs_declaration:
                     raise UndeclaredBufferError(entry.name)
                 _write_placed(entry, previous, current, cells, changed=changed)
-            elif entry.how != "merged":
+            elif entry.strategy != "merged":
                 cells[0].copy_(as_real(current))
         return counts
 
     def write_merged(
         self, values: BufferValues, views: Sequence[Sequence[torch.Tensor]], slot: int
     ) -> None:
-        """Copy the module buffers that have a ``ring.merge`` function into this micro-batch's all-reduce buffer."""
+        """Copy the module buffers that have a ``ring.merge`` function into the flat buffer."""
         for entry, (_, current), cells in zip(self.entries, values, views, strict=True):
-            if entry.how == "merged" and current is not None:
+            if entry.strategy == "merged" and current is not None:
                 cells[0].zero_()
                 cells[0][slot].copy_(as_real(current))
 
@@ -359,7 +360,7 @@ class ModuleBuffers:
         used: int,
         weight: float,
     ) -> None:
-        """Set the module buffers to their combined values after the all-reduce, for use in the next step.
+        """Set the module buffers to their combined values after the all-reduce.
 
         Args:
             views: For each module buffer, its slices of the all-reduce result, in pageable memory.
@@ -369,20 +370,15 @@ class ModuleBuffers:
             weight: The total weight of the micro-batches.
         """
         for entry, cells, count in zip(self.entries, views, counts, strict=True):
-            if not 0 < count < CHANGED_FORM:
-                entry.restore()
             if count >= CHANGED_FORM:
+                entry.restore()
                 self._tracked.caches.add(entry.name)
             elif count:
+                _assign(entry, _combine(entry, cells, used, weight))
+            else:
                 # An unchanged buffer is not averaged, because the mean of equal values can round.
-                value = _combine(entry, cells, used, weight)
-                current = entry.current
-                if current is None or _form(current) != entry.form:
-                    device = next((p.device for p in entry.module.parameters()), value.device)
-                    current = torch.empty(entry.form[1], dtype=entry.form[0], device=device)
-                    torch_internals.own_buffers(entry.module)[entry.attribute] = current
-                # Pageable memory is read before this returns.
-                as_real(current).copy_(value, non_blocking=value.is_cpu)
+                entry.restore()
+
         if any(entry.name in self._tracked.caches for entry in self.entries):
             self.rebuild()
         else:
@@ -401,7 +397,9 @@ def as_real(tensor: torch.Tensor) -> torch.Tensor:
 def preserve_buffers_and_rng(tracked: Tracked) -> Iterator[None]:
     """Restore the module buffers and the global random generators at the end of the block."""
     places = [
-        (p, p.tensor) for p in tracked.places() if p.kind != "parameter" and p.tensor is not None
+        (place, place.tensor)
+        for place in tracked.places()
+        if place.kind != "parameter" and place.tensor is not None
     ]
     values = {id(tensor): tensor.detach().clone() for _, tensor in places}
     try:
@@ -416,46 +414,88 @@ def preserve_buffers_and_rng(tracked: Tracked) -> Iterator[None]:
 
 
 def _is_torch_layer(module: torch.nn.Module) -> bool:
-    """Return whether the module is one of torch's own layers, such as spectral norm, and not just a container."""
+    """Return whether the module is a layer of torch, such as spectral norm, and no container."""
     origin = type(module).__module__
-    return origin.startswith("torch.") and origin not in {
-        torch.nn.Module.__module__,
-        torch.nn.Sequential.__module__,
-    }
+    containers = {torch.nn.Module.__module__, torch.nn.Sequential.__module__}
+    return origin.startswith("torch.") and origin not in containers
 
 
 def _form(tensor: torch.Tensor) -> Form:
-    return tensor.dtype, tuple(tensor.shape)
+    return Form(tensor.dtype, tuple(tensor.shape))
 
 
-def _if_form(tensor: torch.Tensor | None, form: Form) -> torch.Tensor | None:
-    return tensor if tensor is not None and _form(tensor) == form else None
+def _has_same_form(left: torch.Tensor, right: torch.Tensor) -> bool:
+    return left.dtype is right.dtype and left.is_same_size(right)
 
 
-def _strategy(module: torch.nn.Module, form: Form, *, transient: bool, merge: Merge | None) -> str:
+def _check_shape_is_unchanged(name: str, committed: torch.Tensor | None, form: Form) -> None:
+    if committed is None or not committed.numel():
+        return
+    if form.shape != tuple(committed.shape):
+        raise UnsupportedInRingMode(
+            f"{name} changes its shape in the forward pass from {tuple(committed.shape)} to "
+            f"{form.shape}, so its values from different micro-batches cannot be combined",
+            hint=_RESIZED_HINT,
+        )
+
+
+def _assign(entry: BufferEntry, value: torch.Tensor) -> None:
+    """Copy a value into a module buffer, which is allocated first if necessary."""
+    current = entry.if_fitting(entry.current)
+    if current is None:
+        device = next(entry.module.parameters(), value).device
+        current = torch.empty(entry.form.shape, dtype=entry.form.dtype, device=device)
+        torch_internals.own_buffers(entry.module)[entry.attribute] = current
+    # Pageable memory is read before this returns.
+    as_real(current).copy_(value, non_blocking=value.is_cpu)
+
+
+def _choose_strategy(
+    module: torch.nn.Module, form: Form, *, transient: bool, merge: Merge | None
+) -> str:
     dtype, shape = form
     if merge is not None:
         return "merged"
+    if dtype.is_complex:
+        return "mean"
     if dtype not in (*_FLOATS, *_DOUBLES, *_SMALL):
-        return "mean" if dtype.is_complex else "first"
+        return "first"
     if torch_internals.is_norm_layer(module) or transient:
         return "mean" if dtype.is_floating_point else "first"
-    return "first" if dtype in _SMALL and math.prod(shape) > _ROW_WISE_THRESHOLD else "placed"
+    if dtype in _SMALL and math.prod(shape) > _ROW_WISE_THRESHOLD:
+        return "first"
+    return "placed"
 
 
-def _compute_slice_sizes(form: Form, how: str, slots: int) -> tuple[list[Cell], int]:
-    """Return the sizes of a module buffer's slices in the flat buffer, and how many update counters it needs."""
+def _compute_slice_sizes(form: Form, strategy: str, slots: int) -> tuple[list[Cell], int]:
+    """Return a module buffer's slices of the flat buffer, and its number of update counters."""
     dtype, shape = form
     count = math.prod(shape)
-    if how == "first":
-        return [("raw", count * dtype.itemsize)], 0
-    section = "f8" if dtype in _DOUBLES or dtype == torch.complex128 else "f4"
-    if how == "merged":
-        return [(section, slots * count)], 0
-    if how == "mean":
-        return [(section, 2 * count if dtype.is_complex else count)], 0
+    if strategy == "first":
+        return [Cell("raw", count * dtype.itemsize)], 0
+
+    section = "f8" if dtype in (*_DOUBLES, torch.complex128) else "f4"
+    if strategy == "merged":
+        return [Cell(section, slots * count)], 0
+    if strategy == "mean":
+        length = 2 * count if dtype.is_complex else count
+        return [Cell(section, length)], 0
     units = shape[0] if count > _ROW_WISE_THRESHOLD else count
-    return [(section, count), (section, units)], units
+    return [Cell(section, count), Cell(section, units)], units
+
+
+def _unit_shape(entry: BufferEntry) -> tuple[int, ...]:
+    """Return the shape in which a buffer's update counters broadcast against its values."""
+    shape = entry.form.shape
+    if entry.units == math.prod(shape):
+        return shape
+    return (entry.units,) + (1,) * (len(shape) - 1)
+
+
+def _has_inexact_integers(tensor: torch.Tensor) -> bool:
+    if tensor.dtype != torch.int64 or not tensor.numel():
+        return False
+    return int(tensor.abs().max()) > _MAX_EXACT_INTEGER
 
 
 def _write_placed(
@@ -471,17 +511,13 @@ def _write_placed(
         total.zero_()
         writers.zero_()
         return
-    if (
-        not current.is_floating_point()
-        and current.numel()
-        and current.dtype == torch.int64
-        and int(current.abs().max()) > _MAX_EXACT_INTEGER
-    ):
+    if _has_inexact_integers(current):
         raise UnsupportedInRingMode(
             f"{entry.name} contains integers of more than 50 bits, which cannot be averaged over "
             "the micro-batches",
-            hint=_HINT.format(entry.name),
+            hint=_MERGE_HINT.format(entry.name),
         )
+
     written = torch.ones_like(current, dtype=torch.bool)
     if previous is not None:
         written = current != previous
@@ -489,58 +525,49 @@ def _write_placed(
             # Every nonzero element changed, so this is a statistic with some zeros.
             written = torch.ones_like(written)
     if entry.units != current.numel():
-        written = written.reshape(entry.units, -1).any(1)
-        current = torch.where(
-            written.view(entry.units, *([1] * (current.dim() - 1))),
-            current,
-            torch.zeros_like(current),
-        )
-    else:
-        current = torch.where(written, current, torch.zeros_like(current))
-    total.copy_(current)
+        written = written.reshape(entry.units, -1).any(1).view(_unit_shape(entry))
+    total.copy_(torch.where(written, current, torch.zeros_like(current)))
     writers.copy_(written.reshape(-1))
 
 
 def _combine(
     entry: BufferEntry, cells: Sequence[torch.Tensor], used: int, weight: float
 ) -> torch.Tensor:
-    """Return a module buffer's new value, which combines its values from all micro-batches of the step."""
-    if entry.how == "mean":
+    """Return a module buffer's new value, combined from all micro-batches of the step."""
+    if entry.strategy == "mean":
         return cells[0] / weight
-    if entry.how == "first":
+    if entry.strategy == "first":
         return cells[0]
-    dtype, shape = entry.form
-    previous = _if_form(entry.committed, entry.form)
-    if entry.how == "merged":
-        assert entry.merge is not None
-        return _call_merge(
-            entry, previous, [value.to(dtype, copy=True) for value in cells[0][:used]]
-        )
+
+    dtype = entry.form.dtype
+    previous = entry.if_fitting(entry.committed)
+    if previous is not None:
+        previous = previous.to("cpu")
+    if entry.strategy == "merged":
+        values = [value.to(dtype, copy=True) for value in cells[0][:used]]
+        return _call_merge(entry, previous, values)
+
     total, writers = cells
-    divisors = writers.view(
-        shape if entry.units == total.numel() else (entry.units, *([1] * (len(shape) - 1)))
-    )
+    divisors = writers.view(_unit_shape(entry))
     combined = total / divisors.clamp(min=1e-30)
     if not dtype.is_floating_point:
         combined = combined.round()
-    return (
-        combined
-        if previous is None
-        else torch.where(divisors > 0, combined.to(dtype), previous.to("cpu"))
-    )
+    if previous is None:
+        return combined
+    return torch.where(divisors > 0, combined.to(dtype), previous)
 
 
 def _call_merge(
     entry: BufferEntry, previous: torch.Tensor | None, values: list[torch.Tensor]
 ) -> torch.Tensor:
     assert entry.merge is not None
-    value = entry.merge(None if previous is None else previous.to("cpu"), values)
-    if tuple(getattr(value, "shape", (-1,))) != entry.form[1]:
+    value = entry.merge(previous, values)
+    if not hasattr(value, "shape") or tuple(value.shape) != entry.form.shape:
         raise UsageError(
             f"the function passed to ring.merge for {entry.name} returned an invalid value",
             hint=(
                 "the function receives the previous value and a list of the micro-batches' "
-                f"values, and must return a tensor of shape {entry.form[1]}"
+                f"values, and must return a tensor of shape {entry.form.shape}"
             ),
         )
     return value

@@ -1,4 +1,4 @@
-"""Overlaps the all-reduce with the backward pass by copying each gradient as soon as autograd has finished it.
+"""Overlaps the all-reduce with the backward pass, by copying each gradient once it is computed.
 
 A gradient can still change after its hook has run: through a second backward pass, clipping or
 unscaling in place, a hook of the script, or ``p.grad.data.mul_``, which no version counter detects.
@@ -30,10 +30,11 @@ from .slot_sums import GradientBuffer, SlotSums
 
 DRY_RUNS = 3
 STABLE_SLOTS = 3
+_BITS = {torch.bfloat16: torch.int16, torch.float32: torch.int32, torch.float64: torch.int64}
 
 
 class BackwardOverlap:
-    """Overlaps the all-reduce with the backward pass, by copying each gradient to the flat buffer when it is ready.
+    """Copies each gradient to the flat buffer when it is ready, and releases it to the all-reduce.
 
     Args:
         flat: The layout of the flat buffer.
@@ -55,21 +56,22 @@ class BackwardOverlap:
         self._flat = flat
         self._sums = sums
         self._driver = driver
-        self._early = driver.partial_slot
+        self._partial_slot = driver.partial_slot
         self._warn = warn
         # The number of slots that released chunks before their backward pass ended.
         self.overlapped_slots = 0
         self._enabled = enabled
-        self._prefix = 0
+        self._prefix = 0  # The number of leading gradients that have been copied.
         self._released = 0  # The number of bytes that the all-reduce may read.
         self._views: list[torch.Tensor] = []
         self._buffer: GradientBuffer | None = None
-        self._sending = self._full = False
+        self._sending = False
+        self._full = False
         self._hooks: list[torch.utils.hooks.RemovableHandle] = []
         self._reset()
 
     def _reset(self) -> None:
-        """Restart the warm-up that checks whether overlap is safe, for the current flat buffer layout."""
+        """Restart the warm-up that checks whether overlap is safe with the current layout."""
         flat = self._flat
         self._releasable = _round_down_to_chunks(flat.gradient_offsets(), flat.shape.chunks())
         self._dry_runs = 0
@@ -80,7 +82,7 @@ class BackwardOverlap:
 
     @property
     def enabled(self) -> bool:
-        """False if overlap is disabled, or is known to be incompatible with this model or script."""
+        """False if overlap is disabled, or has proved incompatible with this model or script."""
         return self._enabled
 
     def begin(self, step: int, slot: int, *, full: bool, last: bool) -> None:
@@ -98,22 +100,29 @@ class BackwardOverlap:
             self._register_hooks()
         self._full = full
         self._calls = [0] * len(self._calls)
+
         if not last or self._stable_slots < STABLE_SLOTS or not self._flat.is_current:
             return
         verified = self._dry_runs >= DRY_RUNS
         if verified and not full:
             return
+
         self._buffer = self._sums.allocate(self._driver.state.slot_shape)
-        self._sending = verified and self._early.begin(
-            step, self._sums.as_slot_sum(range(slot, slot + 1), self._buffer)
-        )
-        if verified and not self._sending:
-            self._sums.release(self._buffer)  # A recovery has changed this worker's slots.
-            self._buffer = None
-            return
-        self._views = self._buffer.views
+        self._sending = False
+        if verified:
+            slot_sum = self._sums.as_slot_sum(range(slot, slot + 1), self._buffer)
+            self._sending = self._partial_slot.begin(step, slot_sum)
+            if not self._sending:  # A recovery has changed this worker's slots.
+                self._sums.release(self._buffer)
+                self._buffer = None
+                return
+        self._start_copying(self._buffer)
+
+    def _start_copying(self, buffer: GradientBuffer) -> None:
+        self._views = buffer.views
         self._copied = [False] * len(self._copied)
-        self._prefix = self._released = 0
+        self._prefix = 0
+        self._released = 0
         for position, times in enumerate(self._expected_calls):
             if not times:  # This parameter received no gradient in the previous slots.
                 self._views[position].zero_()
@@ -121,7 +130,7 @@ class BackwardOverlap:
         self._advance()
 
     def end(self, *, scaled: bool = False) -> tuple[GradientBuffer | None, list[bool]]:
-        """Check that the gradients copied during the backward pass of a micro-batch have not changed since.
+        """Check that the gradients that were copied during the backward pass are unchanged.
 
         Args:
             scaled: Whether the gradients still have to be multiplied by a weight, which invalidates
@@ -138,54 +147,61 @@ class BackwardOverlap:
         else:
             self._expected_calls = list(self._calls)
             self._stable_slots = 1
+
         buffer = self._buffer
         self._buffer = None
         if buffer is None:
             return None, []
         sending = self._sending
         self._sending = False
-        self.overlapped_slots += bool(sending and self._released)
-        if scaled and self._full:
-            reason = "the script passes a weight to step.backward"
-        else:
-            mismatch = self._first_mismatch()
-            if mismatch is None:
-                self._dry_runs += 1
-                return buffer, self._copied
-            reason = (
-                f"the gradient of {self._flat.name_of(mismatch)} changes after backward has "
-                "finished it"
-            )
-        self._enabled = False
-        self._remove_hooks()
+        if sending and self._released:
+            self.overlapped_slots += 1
+
+        reason = self._find_obstacle(scaled=scaled)
+        if reason is None:
+            self._dry_runs += 1
+            return buffer, self._copied
+
+        self.close()
         self._warn(f"{reason}, so --overlap is disabled for the rest of this run")
-        if sending and self._early.invalidate(
-            f"overlap: {reason}; repeating the all-reduce without overlap"
-        ):
+        message = f"overlap: {reason}; repeating the all-reduce without overlap"
+        if sending and self._partial_slot.invalidate(message):
             return None, []  # The ring thread may still be sending the buffer.
         return buffer, []
+
+    def _find_obstacle(self, *, scaled: bool) -> str | None:
+        """Return why the copies of this micro-batch's gradients are unusable, or None."""
+        if scaled and self._full:
+            return "the script passes a weight to step.backward"
+        mismatch = self._first_mismatch()
+        if mismatch is None:
+            return None
+        name = self._flat.name_of(mismatch)
+        return f"the gradient of {name} changes after backward has finished it"
 
     def cancel(self) -> None:
         """Stop overlapping the current micro-batch, because the script has abandoned it."""
         self._buffer = None
         self._sending = False
-        self._early.end()
+        self._partial_slot.end()
 
     def layout_changed(self) -> None:
-        """Restart the overlap warm-up after a layout change, and retract any gradient chunks that were already sent."""
+        """Restart the warm-up after a layout change, and retract any chunks that were sent."""
         buffer = self._buffer
         sending = self._sending
         self._sending = False
         self._remove_hooks()
         self._reset()
-        if buffer is not None and not (
-            sending and self._early.invalidate("overlap: the set of trained parameters has changed")
-        ):
-            self._sums.release(buffer)
+        if buffer is None:
+            return
+        message = "overlap: the set of trained parameters has changed"
+        if sending and self._partial_slot.invalidate(message):
+            return  # The ring thread may still be sending the buffer.
+        self._sums.release(buffer)
 
     def submitted(self) -> None:
         """Record that the complete gradient of the micro-batch was passed to the ring thread."""
-        self._early.end()
+        self._partial_slot.end()
 
     def close(self) -> None:
         """Disable overlap permanently, and remove the gradient hooks from the parameters."""
@@ -212,20 +228,20 @@ class BackwardOverlap:
             return on_gradient
 
         self._hooks = [
-            p.register_post_accumulate_grad_hook(hook(n)) for n, p in enumerate(self._flat.layout)
+            parameter.register_post_accumulate_grad_hook(hook(position))
+            for position, parameter in enumerate(self._flat.layout)
         ]
 
     def _on_gradient(self, position: int, parameter: torch.Tensor) -> None:
         self._calls[position] += 1
-        if (
-            self._buffer is None
-            or self._calls[position] != self._expected_calls[position]
-            or self._copied[position]
-        ):
+        if self._buffer is None or self._copied[position]:
+            return
+        if self._calls[position] != self._expected_calls[position]:
             return
         grad = parameter.grad
         if grad is None or grad.layout is not torch.strided:
             return
+
         self._views[position].copy_(as_real(grad.detach()))
         self._copied[position] = True
         if position == self._prefix:
@@ -237,24 +253,27 @@ class BackwardOverlap:
         released = self._releasable[self._prefix]
         if self._sending and released > self._released:
             self._released = released
-            self._early.advance(released)
+            self._partial_slot.advance(released)
 
     def _first_mismatch(self) -> int | None:
-        """Return the position of the first parameter whose gradient differs bitwise from its copy."""
+        """Return the position of the first gradient that differs bitwise from its copy."""
         positions = [position for position, copied in enumerate(self._copied) if copied]
+        if not positions:
+            return None
+
         differs = [
             _differs(self._flat.layout[position].grad, self._views[position])
             for position in positions
         ]
         # This waits for the device only once.
-        flags = torch.stack(differs).cpu().tolist() if differs else []
-        return next(
-            (position for position, flag in zip(positions, flags, strict=True) if flag), None
-        )
+        flags = torch.stack(differs).cpu().tolist()
+        if not any(flags):
+            return None
+        return positions[flags.index(True)]
 
 
 def _differs(grad: torch.Tensor | None, copy: torch.Tensor) -> torch.Tensor:
-    """Return whether a gradient differs bitwise from its copy, as a boolean tensor on the copy's device."""
+    """Return whether a gradient differs bitwise from its copy, as a tensor on the copy's device."""
     bits = copy.view(_BITS[copy.dtype])
     if grad is None:
         return bits.any()
@@ -267,10 +286,7 @@ def _differs(grad: torch.Tensor | None, copy: torch.Tensor) -> torch.Tensor:
     return (value.view(bits.dtype) != bits).any()
 
 
-_BITS = {torch.bfloat16: torch.int16, torch.float32: torch.int32, torch.float64: torch.int64}
-
-
 def _round_down_to_chunks(offsets: list[int], chunks: tuple[BufferChunk, ...]) -> list[int]:
-    """Round byte offsets down to chunk boundaries, so that the ring thread is not woken for every small gradient."""
+    """Round offsets down to chunk boundaries, so small gradients do not wake the ring thread."""
     boundaries = [0, *(chunk.end for chunk in chunks)]
     return [boundaries[bisect.bisect(boundaries, offset) - 1] for offset in offsets]

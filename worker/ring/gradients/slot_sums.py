@@ -1,4 +1,4 @@
-"""Adds the gradients of a worker's micro-batches as it computes them, as far as the canonical order allows.
+"""Adds up the gradients of a worker's micro-batches, as far as the canonical order allows.
 
 The gradients stay on the model's device. The rest of a flat buffer, its *trailer*, is small and is
 added on the host. No method waits for the device, so the sums are only complete after the caller
@@ -39,7 +39,7 @@ class _Sum:
 
 
 class SlotSums:
-    """The sums of the micro-batches that this worker has computed and not yet passed to the all-reduce.
+    """The sums of the micro-batches that this worker has not yet passed to the all-reduce.
 
     Args:
         flat: The layout of the flat buffers.
@@ -63,12 +63,13 @@ class SlotSums:
         return bool(self._sums)
 
     def allocate(self, shape: Shape) -> GradientBuffer:
-        """Return an uninitialized buffer with the current layout, of which ``shape`` is the transport's version."""
+        """Return an uninitialized buffer. ``shape`` is the transport's version of the layout."""
         device = self._flat.device
         if device == HOST and not self._keep_on_device:
             views = self._flat.host_views(self._pool.take(shape))
             self._flat.clear_padding(views.gradients)
             return GradientBuffer(views.buffer, views.gradients, views.parameters)
+
         host = self._pool.take(shape) if self._keep_on_device else None
         gradients = torch.empty(shape.gradient_bytes, dtype=torch.uint8, device=device)
         return GradientBuffer(host, gradients, self._flat.views(gradients))
@@ -88,7 +89,7 @@ class SlotSums:
         into: GradientBuffer | None = None,
         copied: Sequence[bool] = (),
     ) -> Callable[[], bool]:
-        """Move the parameters' gradients, multiplied by ``scale``, into the sums, and clear ``.grad``.
+        """Move the gradients, multiplied by ``scale``, into the sums, and clear ``.grad``.
 
         Args:
             slot: The micro-batch that produced the gradients. :meth:`set_trailer` must be called
@@ -103,34 +104,44 @@ class SlotSums:
         sums = self._sums
         slots = range(slot, slot + 1)
         # A recovery can add earlier slots.
-        place = bisect.bisect(sums, slot, key=lambda item: item.slots.start)
-        if into is None and place and blocks.can_merge(sums[place - 1].slots, slots):
-            place -= 1
-            self._flat.add_gradients(sums[place].buffer.views, scale)
-            sums[place].slots = range(sums[place].slots.start, slots.stop)
+        index = bisect.bisect(sums, slot, key=lambda item: item.slots.start)
+        may_merge = into is None  # Otherwise the all-reduce may already be reading the buffer.
+        if may_merge and self._continues_previous(index, slots, blocks):
+            index -= 1
+            target = sums[index]
+            self._flat.add_gradients(target.buffer.views, scale)
+            target.slots = range(target.slots.start, slots.stop)
         else:
             for item in sums:
                 if not blocks.can_grow(item.slots):
                     self._move_to_host(item, shape)
-            sums.insert(place, _Sum(slots, into or self.allocate(shape)))
-            self._flat.copy_gradients(sums[place].buffer.views, scale, copied)
-        is_finite = self._flat.check_finite(sums[place].buffer.gradients, self._downloads)
+            buffer = self.allocate(shape) if into is None else into
+            target = _Sum(slots, buffer)
+            sums.insert(index, target)
+            self._flat.copy_gradients(buffer.views, scale, copied)
+
+        is_finite = self._flat.check_finite(target.buffer.gradients, self._downloads)
         self._flat.drop_gradients()
-        if into is None and place and blocks.can_merge(sums[place - 1].slots, sums[place].slots):
-            total = sums[place - 1]
-            block = sums.pop(place)
-            sections = (
-                self._flat.sections(total.buffer.gradients),
-                self._flat.sections(block.buffer.gradients),
-            )
-            for left, right in zip(*sections, strict=True):
-                left.add_(right)
-            total.slots = range(total.slots.start, block.slots.stop)
-            self.release(block.buffer)
+        if may_merge and self._continues_previous(index, target.slots, blocks):
+            self._merge_into_previous(index)
         return is_finite
 
+    def _continues_previous(self, index: int, slots: range, blocks: Blocks) -> bool:
+        """Return whether ``slots`` may be added to the sum before position ``index``."""
+        return index > 0 and blocks.can_merge(self._sums[index - 1].slots, slots)
+
+    def _merge_into_previous(self, index: int) -> None:
+        total = self._sums[index - 1]
+        block = self._sums.pop(index)
+        targets = self._flat.sections(total.buffer.gradients)
+        sources = self._flat.sections(block.buffer.gradients)
+        for target, source in zip(targets, sources, strict=True):
+            target.add_(source)
+        total.slots = range(total.slots.start, block.slots.stop)
+        self.release(block.buffer)
+
     def _move_to_host(self, item: _Sum, shape: Shape) -> None:
-        """Start to download a complete sum and free its device memory, unless the all-reduce can read it in place."""
+        """Start to download a complete sum, unless the all-reduce can read it in place."""
         if item.buffer.host is None:
             host = self._pool.take(shape)
             gradients = torch.from_numpy(host[: shape.gradient_bytes])
@@ -148,20 +159,19 @@ class SlotSums:
         for item in sums:
             self._move_to_host(item, shape)
         self._downloads.wait()
+
         finished = [self.as_slot_sum(item.slots, item.buffer) for item in sums]
         for slot_sum in finished:
-            slot_sum.buffer[shape.gradient_bytes :] = self._sum_of_trailers(
-                slot_sum.slots, blocks, shape
-            )
+            trailer = self._sum_of_trailers(slot_sum.slots, blocks, shape)
+            slot_sum.buffer[shape.gradient_bytes :] = trailer
         return finished
 
     def _sum_of_trailers(self, slots: range, blocks: Blocks, shape: Shape) -> Buffer:
         def add(left: Buffer, right: Buffer, _target: Target) -> Buffer:
             return flat_layout.add_trailers(shape, left, right)
 
-        return blocks.sum(
-            [(range(slot, slot + 1), self._trailers.pop(slot)) for slot in slots], add
-        )
+        trailers = [(range(slot, slot + 1), self._trailers.pop(slot)) for slot in slots]
+        return blocks.sum(trailers, add)
 
     def as_slot_sum(self, slots: range, buffer: GradientBuffer) -> SlotSum:
         """Return the form of a buffer that the all-reduce reads.
@@ -169,9 +179,8 @@ class SlotSums:
         Its gradients must not need a download.
         """
         assert buffer.host is not None
-        return SlotSum(
-            slots.start, slots.stop, buffer.host, buffer.gradients if self._keep_on_device else None
-        )
+        on_device = buffer.gradients if self._keep_on_device else None
+        return SlotSum(slots.start, slots.stop, buffer.host, on_device)
 
     def zeros(self, slot: int, shape: Shape) -> SlotSum:
         """Return a sum that contains only zeros, for a micro-batch that is not computed."""

@@ -1,4 +1,4 @@
-"""In-memory snapshots of the training state, from which a run can resume if all of its workers are killed.
+"""In-memory snapshots of the training state, from which a run resumes if all workers are killed.
 
 All workers have the same state after each step, so snapshots are never sent over the network. On
 each node, one worker copies its state into memory owned by the node's agent (see
@@ -13,6 +13,7 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
+from typing import NamedTuple
 
 from reknit._utils import log
 from reknit._utils.errors import CheckpointError, StateError
@@ -32,14 +33,21 @@ from .snapshotter import Snapshotter
 from .tracked import Tracked
 
 _LOCK_RETRY_SECONDS = 0.1
-"""The interval at which a worker checks whether the worker that takes the node's snapshots has
-exited.
-"""
+"""The interval at which a worker checks whether the node's snapshot writer has exited."""
 _log = log.get("checkpoint")
+
+SnapshotCheck = Callable[[Snapshot], str | None]
+"""Returns why a snapshot is invalid, or None if it is valid."""
+
+
+class _UnsealedSnapshot(NamedTuple):
+    step: int
+    copy: Future[Snapshot]
+    script: bytes
 
 
 def host_copies(context: WorkerContext) -> int:
-    """Return the number of copies of the state that must fit into the node's budget for snapshots."""
+    """Return how many copies of the state must fit into the node's budget for snapshots."""
     if context.snapshot_memory:
         return COPIES
     # The default budget is most of the free memory, from which each worker takes a copy to join or
@@ -48,7 +56,7 @@ def host_copies(context: WorkerContext) -> int:
 
 
 class BackgroundSnapshots:
-    """Copies the training state into the node's snapshot files during a step, and loads it after a restart.
+    """Copies the state into the node's snapshot files during a step, and loads it after a restart.
 
     Args:
         context: This worker's configuration.
@@ -74,10 +82,12 @@ class BackgroundSnapshots:
         self._checked_size = 0  # The largest state that has fit into the budget.
         self._snapshotter = Snapshotter(tracked, allocate=self._allocate)
         self._preparing: threading.Thread | None = None
-        self._pending: tuple[int, Future[Snapshot], bytes] | None = None
+        self._pending: _UnsealedSnapshot | None = None
         self._lock = threading.Lock()  # Held while a snapshot is sealed or discarded.
         self._target: SnapshotFile | None = None
-        self._started_at = self._stall = self._next_at = 0.0
+        self._started_at = 0.0
+        self._next_at = 0.0
+        self._stall = 0.0  # The CPU time that the training thread spent on the latest snapshot.
 
     def begin(self, step: int, last: Committed) -> None:
         """Start a snapshot of the state before ``step`` if one is due.
@@ -87,36 +97,37 @@ class BackgroundSnapshots:
         is_due = self._pending is None and time.monotonic() >= self._next_at
         if not self._pair.files or not is_due or not self._is_prepared():
             return
-        self._started_at, cpu_start = time.monotonic(), time.thread_time()
+
+        self._started_at = time.monotonic()
+        cpu_start = time.thread_time()
         try:
             future = self._snapshotter.begin(step, chain=last.chain, generation=last.generation)
         except StateError:  # The state is not serializable, which `SerializabilityCheck` reports.
             self._pair = FilePair()
             return
-        self._pending = step, future, self._export_script()
+        self._pending = _UnsealedSnapshot(step, future, self._export_script())
         self._stall = time.thread_time() - cpu_start
 
     def wait(self) -> None:
-        """Wait until the training state is copied to the in-memory snapshot, so that the weights can be modified."""
+        """Wait until the state has been copied, so that the weights can be modified."""
         self._snapshotter.wait()
 
     def is_pending(self, step: int) -> bool:
-        """Return whether a snapshot of the state before ``step`` was started but is not yet marked as valid."""
-        copy = self._pending
-        return copy is not None and copy[0] == step
+        """Return whether a snapshot of the state before ``step`` is started but not yet valid."""
+        pending = self._pending
+        return pending is not None and pending.step == step
 
-    def committed(self, step: int, check: Callable[[Snapshot], str] = lambda _: "") -> None:
-        """Verify the snapshot taken before the committed ``step`` in the background, and mark it as valid.
+    def committed(self, step: int, check: SnapshotCheck = lambda _: None) -> None:
+        """Verify the snapshot from before ``step`` in the background, and mark it as valid.
 
         Args:
             step: The committed step.
-            check: Returns why the snapshot is invalid, or an empty string. It is called on a
-                background thread.
+            check: Verifies the snapshot. It is called on a background thread.
         """
-        if self._pending is not None and self._pending[0] == step:
-            arguments = *self._pending[1:], check
+        pending = self._pending
+        if pending is not None and pending.step == step:
             threading.Thread(
-                target=self._seal, args=arguments, name="snapshot-seal", daemon=True
+                target=self._seal, args=(pending, check), name="snapshot-seal", daemon=True
             ).start()
 
     def discard(self) -> None:
@@ -143,11 +154,8 @@ class BackgroundSnapshots:
             StateError: If the snapshot does not match the tracked objects.
         """
         is_writer = self._preparing is not None
-        with (
-            contextlib.nullcontext(True)
-            if is_writer
-            else self._pair.locked_for_reading() as is_locked
-        ):
+        lock = contextlib.nullcontext(True) if is_writer else self._pair.locked_for_reading()
+        with lock as is_locked:
             if not is_locked:
                 raise LookupError(
                     f"the snapshot of step {part.step} in the node's memory is being replaced"
@@ -158,6 +166,7 @@ class BackgroundSnapshots:
                 if (file := self._pair.find(part)) is not None:
                     file.invalidate()  # The next snapshot would otherwise overwrite the intact one.
                 raise LookupError(str(error)) from error
+
             try:
                 serialization.load(self._tracked, snapshot.layout, snapshot.memory)
             except StateError:  # The next worker then resumes from a checkpoint.
@@ -167,16 +176,18 @@ class BackgroundSnapshots:
 
     def _read(self, part: Part) -> tuple[Snapshot, bytes]:
         snapshot, ledger = snapshot_contents.read(self._pair, part)
-        if not weights_are_finite(
-            snapshot.layout, snapshot.memory, {name for name, _ in self._tracked.parameters()}
-        ):
+        parameters = {name for name, _ in self._tracked.parameters()}
+        if not weights_are_finite(snapshot.layout, snapshot.memory, parameters):
             raise CheckpointError(
                 f"the snapshot of step {part.step} in the node's memory contains NaN or Inf weights"
             )
         return snapshot, ledger
 
     def _is_prepared(self) -> bool:
-        """Return whether this worker takes the node's snapshots and has finished allocating their memory."""
+        """Return whether this worker takes the node's snapshots and has allocated their memory.
+
+        The first call that obtains the node's lock starts the allocation.
+        """
         if self._preparing is None:
             if not self._pair.lock_for_writing():
                 self._next_at = time.monotonic() + _LOCK_RETRY_SECONDS
@@ -202,9 +213,8 @@ class BackgroundSnapshots:
             return
         context = self._context
         needed = host_copies(context) * size
-        budget = memory_budget(
-            context.snapshot_memory, [file.descriptor for file in self._pair.files.values()]
-        )
+        descriptors = [file.descriptor for file in self._pair.files.values()]
+        budget = memory_budget(context.snapshot_memory, descriptors)
         if needed > budget:
             raise StateError(describe_shortage(context.node, needed, budget))
         self._checked_size = size
@@ -216,29 +226,25 @@ class BackgroundSnapshots:
         self._target.invalidate()
         return self._target.allocate(size, pin_for=self._pin_for).data
 
-    def _seal(
-        self, copying: Future[Snapshot], script: bytes, check: Callable[[Snapshot], str]
-    ) -> None:
+    def _seal(self, pending: _UnsealedSnapshot, check: SnapshotCheck) -> None:
         lower_thread_priority()
         try:
-            snapshot = copying.result()
+            snapshot = pending.copy.result()
             if problem := check(snapshot):
                 _log.debug("skipped an in-memory snapshot", step=snapshot.step, reason=problem)
-            snapshot.script = script
+            snapshot.script = pending.script
             ledger = self._export_ledger()
+
             with self._lock:
-                if (
-                    self._pending is not None
-                    and self._pending[1] is copying
-                    and self._target is not None
-                ):
-                    if not problem:
-                        snapshot_contents.seal(self._target, snapshot, ledger)
-                    # This thread handles only this snapshot. Its CPU time delays training if no CPU
-                    # is idle.
-                    cost = self._stall + snapshot.seconds + time.thread_time()
-                    self._next_at = self._started_at + snapshot_interval(cost)
-                    self._pending = None
+                if self._pending is not pending or self._target is None:
+                    return  # The snapshot was discarded in the meantime.
+                if not problem:
+                    snapshot_contents.seal(self._target, snapshot, ledger)
+                # This thread handles only this snapshot. Its CPU time delays training if no CPU is
+                # idle.
+                cost = self._stall + snapshot.seconds + time.thread_time()
+                self._next_at = self._started_at + snapshot_interval(cost)
+                self._pending = None
         except Exception as error:  # noqa: BLE001 - Training continues without snapshots.
             self._disable(error)
 

@@ -1,4 +1,4 @@
-"""Copies the training state at step boundaries for checkpoints, in-memory snapshots and joining workers.
+"""Copies the training state between steps, for checkpoints, snapshots and joining workers.
 
 A background thread copies the state from the start of a step while that step's forward and backward
 passes run. Checkpoint files are written immediately, but are reported as complete only after the
@@ -12,9 +12,10 @@ from __future__ import annotations
 import collections
 import contextlib
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future
 from functools import partial
+from typing import NamedTuple
 
 import msgspec
 import xxhash
@@ -52,7 +53,7 @@ from reknit.worker.state.checkpoints.writer import flat_files
 from reknit.worker.state.snapshots.buffers import Snapshot
 
 from .background_snapshots import BackgroundSnapshots
-from .digest import OptimizerDigest, Tensors, WeightsDigest
+from .digest import NO_DIGEST, Named, OptimizerDigest, Tensors, WeightsDigest
 from .final_checkpoint import FinalCheckpoint
 from .flat_state import views, weights_are_finite
 from .snapshotter import Snapshotter
@@ -60,12 +61,17 @@ from .tracked import Tracked
 
 # The number of checkpoints whose files a worker can still remove if their commit fails.
 _RECENT_CHECKPOINTS = 8
-_Versions = tuple[dict[int, int], dict[int, int]]
-"""The version counters of the parameters and of the buffers, by tensor ID."""
+
+
+class _Versions(NamedTuple):
+    """The version counters of the tracked tensors, by tensor ID."""
+
+    parameters: dict[int, int]
+    buffers: dict[int, int]
 
 
 class Checkpointer:
-    """Copies the training state at step boundaries for checkpoints, in-memory snapshots and joining workers.
+    """Starts the copies of the training state that are due, verifies them, and has them written.
 
     Args:
         driver: The interface to the ring protocol.
@@ -79,7 +85,7 @@ class Checkpointer:
         done: The number of completed steps in a state that the script has loaded itself.
 
     Attributes:
-        checkpoint_step: The step before which the latest checkpoint is taken, or -1.
+        checkpoint_step: The step before which the latest checkpoint is taken, if any.
         stall_seconds: The CPU time that the training thread has spent on that checkpoint.
         memory: The snapshots in the node's memory.
     """
@@ -98,7 +104,7 @@ class Checkpointer:
     ) -> None:
         context = driver.context
         self.memory = BackgroundSnapshots(context, tracked, export_ledger, export_script)
-        self.checkpoint_step = self._changed_at = self._torn_at = -1
+        self.checkpoint_step: int | None = None
         self.stall_seconds = 0.0
         self._digests = digests
         self._export_script = export_script
@@ -108,9 +114,15 @@ class Checkpointer:
         self._tracked = tracked
         self._snapshotter = snapshotter
         self._export_ledger = export_ledger
-        self._versions: _Versions = {}, {}
+
+        self._versions: _Versions | None = None  # From the start of the copy in progress.
+        # The latest step in which the script modified the state after a copy had started.
+        self._changed_at: int | None = None
+        # The step whose copy may be inconsistent, because the weights changed while it was taken.
+        self._torn_at: int | None = None
         # Whether the script modifies weights before its micro-batch loop.
         self._changes_weights_early = False
+
         self._is_enabled = bool(context.checkpoint_dir)
         self._committer = Committer(
             context.worker,
@@ -151,7 +163,7 @@ class Checkpointer:
         self._final.on_event(event)
 
     def schedule(self, committed: Committed) -> None:
-        """Apply the decision of a step: whether to take a checkpoint, and whether any is being written."""
+        """Apply a step's decision on whether to take a checkpoint, and whether any is in flight."""
         if committed.decision.saving.activity is not SaveActivity.WRITING:
             for pending in self._committer.unfinished:
                 if pending.step < committed.step:
@@ -167,7 +179,9 @@ class Checkpointer:
         unfinished = self._committer.unfinished
         if any(pending.stage < Stage.REPORTED for pending in unfinished):
             return SaveActivity.WRITING
-        return SaveActivity.COMMITTING if unfinished else SaveActivity.IDLE
+        if unfinished:
+            return SaveActivity.COMMITTING
+        return SaveActivity.IDLE
 
     def _announce(self, event: CheckpointCommitted | CheckpointFailed) -> None:
         self._driver.sink.post(event)
@@ -180,43 +194,46 @@ class Checkpointer:
             print_notice(notice)
 
     def begin_step(self, step: int, last: Committed | None) -> None:
-        """Start a checkpoint or an in-memory snapshot of the state before ``step``, if either is due.
+        """Start a checkpoint or a snapshot of the state before ``step``, if either is due.
 
         ``last`` is the preceding step. Pass None to skip the in-memory snapshot.
         """
         self.start_checkpoint(step)
         if last is not None and step != self.checkpoint_step:
             self.memory.begin(step, last)
-        copying = self._is_copying(step)
-        if copying and self._changes_weights_early:
-            self.wait()
-        self._versions = self._tensor_versions() if copying else ({}, {})
+
+        self._versions = None
+        if self._is_copying(step):
+            if self._changes_weights_early:
+                self.wait()
+            self._versions = self._tensor_versions()
 
     def before_micro_batches(self, step: int) -> None:
-        """Check whether the script has modified the training state while it is being copied in the background.
+        """Check whether the script has modified the state while it is being copied.
 
         Such a copy cannot be compared with the step's digests. If the script modified weights
         without waiting for the copy, the copy may be inconsistent and is discarded.
         """
-        if (
-            self._is_copying(step)
-            and self._versions[0]
-            and self._versions != (current := self._tensor_versions())
-        ):
-            self._changed_at = step
-            before = self._versions[0]
-            if not self._changes_weights_early and any(
-                before.get(key, new) != new for key, new in current[0].items()
-            ):
-                self._changes_weights_early = True
-                self._torn_at = step
+        before = self._versions
+        if before is None or not before.parameters or not self._is_copying(step):
+            return
+        current = self._tensor_versions()
+        if current == before:
+            return
+
+        self._changed_at = step
+        common = before.parameters.keys() & current.parameters.keys()
+        weights_changed = any(before.parameters[key] != current.parameters[key] for key in common)
+        if weights_changed and not self._changes_weights_early:
+            self._changes_weights_early = True
+            self._torn_at = step
 
     def record_evaluation(self, step: int, value: float) -> None:
         """Record the metric of ``--keep-best`` for the state before ``step``."""
         self._evaluations = {step: {metric_of(self._driver.context.keep_best): value}}
 
     def save_evaluated(self, committed: Committed, *, next_step_started: bool) -> None:
-        """Take a checkpoint of the state that was just evaluated, because it may be the best so far."""
+        """Take a checkpoint of the state that was just evaluated, which may be the best so far."""
         step = committed.step + 1
         if self._is_enabled and self.checkpoint_step != step:
             self._schedule(committed)
@@ -245,6 +262,7 @@ class Checkpointer:
             return None
         if last is None:
             return "the workers that were writing it did not confirm it"
+
         # The script has left its loop before the step that would have verified this copy.
         while self._unverified:
             pending, _ = self._unverified.popitem()
@@ -252,7 +270,8 @@ class Checkpointer:
         # Only the earlier copies are invalid, because the script is blocked now.
         if self._torn_at == state.total:
             self.memory.discard()
-            self._torn_at = -1
+            self._torn_at = None
+
         try:
             return self._final.save(last, self._max_writers(size), partial(self._copy_final, last))
         except StateError as error:
@@ -277,17 +296,11 @@ class Checkpointer:
     def start_checkpoint(self, step: int) -> None:
         """Start to copy the state before ``step`` if a checkpoint is scheduled for it."""
         state = self._driver.state
-        if not self._warm and step > 0 and (self._is_enabled or state.generation > 0):
-            # The state has its final size after the first optimizer step. Touch the memory before
-            # it is needed.
-            self._warm = True
-            # `SerializabilityCheck` reports an unserializable state, and training continues.
-            with contextlib.suppress(StateError):
-                if self._is_enabled:
-                    expected = [owner.worker for owner in state.owners] or [self._worker]
-                    self._snapshotter.prepare(partial(self._assigned_bytes, expected))
-                else:
-                    self._snapshotter.measure()
+        needs_copies = self._is_enabled or state.generation > 0
+        # The state has its final size after the first optimizer step.
+        if needs_copies and step > 0 and not self._warm:
+            self._warm_up()
+
         committed = self._scheduled
         self._scheduled = None
         if committed is None or committed.step + 1 != step or step >= state.total:
@@ -296,6 +309,7 @@ class Checkpointer:
         # A replacement that is catching up has the name of an owner, but was not in that ring.
         if self._worker not in owners or state.generation < committed.generation:
             return
+
         checkpoint = checkpoint_id(self._driver.context.run, committed.generation, step)
         self._committer.cancel_superseded(
             [pending for pending in self._committer.unfinished if pending.shares]
@@ -314,6 +328,17 @@ class Checkpointer:
         self.stall_seconds = time.thread_time() - cpu_start
         future.add_done_callback(lambda done: self._write(done, committed, checkpoint, script))
 
+    def _warm_up(self) -> None:
+        """Measure the state, and fault in the memory for its copies before it is needed."""
+        self._warm = True
+        # `SerializabilityCheck` reports an unserializable state, and training continues.
+        with contextlib.suppress(StateError):
+            if self._is_enabled:
+                writers = [owner.worker for owner in self._driver.state.owners] or [self._worker]
+                self._snapshotter.prepare(partial(self._assigned_bytes, writers))
+            else:
+                self._snapshotter.measure()
+
     def copy_for_joining_workers(self, step: int, chain: int) -> None:
         """Copy the state before ``step`` for all joining workers that wait for it."""
         generation = self._driver.state.generation
@@ -330,7 +355,7 @@ class Checkpointer:
         future.add_done_callback(lambda done: self._serve_copy(done, ledger, script))
 
     def wait(self) -> None:
-        """Wait until all background copies of the training state are done, so that the weights can be modified."""
+        """Wait until all background copies are done, so that the weights can be modified."""
         self._snapshotter.wait()
         self.memory.wait()
 
@@ -362,10 +387,10 @@ class Checkpointer:
                 CheckpointFailed(checkpoint=checkpoint, reason=str(error), worker=self._worker)
             )
             return
+
         snapshot = done.result()
-        writers = [
-            owner.worker for owner in committed.owners[: self._max_writers(snapshot.layout.total)]
-        ]
+        max_writers = self._max_writers(snapshot.layout.total)
+        writers = [owner.worker for owner in committed.owners[:max_writers]]
         if self._worker in writers:
             pending = self._describe(snapshot, committed, checkpoint, writers, script)
             pending.is_verified = False
@@ -410,21 +435,23 @@ class Checkpointer:
         return self.checkpoint_step == step or self.memory.is_pending(step)
 
     def _tensor_versions(self) -> _Versions:
-        parameters, buffers = (
-            {id(tensor): torch_internals.tensor_version(tensor) for _, tensor in named}
-            for named in (self._tracked.parameters(), self._tracked.buffers())
+        return _Versions(
+            parameters=_versions_of(self._tracked.parameters()),
+            buffers=_versions_of(self._tracked.buffers()),
         )
-        return parameters, buffers
 
     def _is_finite(self, snapshot: Snapshot) -> bool:
         parameters = {name for name, _ in self._tracked.parameters()}
         return weights_are_finite(snapshot.layout, snapshot.memory, parameters, snapshot.first)
 
     def confirm(self, step: int, weights: int, state: int) -> None:
-        """Record the workers' agreed digests of the state before ``step``, and verify the snapshots against them."""
+        """Verify the copies of the state before ``step`` against the workers' agreed digests."""
         if step == self._changed_at:
-            weights = state = 0
-        for pending in [pending for pending in self._unverified if pending.step <= step]:
+            weights = NO_DIGEST
+            state = NO_DIGEST
+
+        due = [pending for pending in self._unverified if pending.step <= step]
+        for pending in due:
             problem = self._describe_mismatch(step, self._unverified.pop(pending), (weights, state))
             if pending.step < step:
                 problem = "it has missed the step that verifies its snapshot"
@@ -437,16 +464,18 @@ class Checkpointer:
             self._committer.mark_verified(pending)
         self.memory.committed(step, partial(self._check_memory_snapshot, weights))
 
-    def _check_memory_snapshot(self, weights: int, snapshot: Snapshot) -> str:
-        found = 0
-        if weights and self._digests is not None:
-            # The script has replaced layers since the copy was taken.
+    def _check_memory_snapshot(self, agreed: int, snapshot: Snapshot) -> str | None:
+        actual = NO_DIGEST
+        if agreed != NO_DIGEST and self._digests is not None:
+            weights, _ = self._digests
+            # The script may have replaced layers since the copy was taken.
             with contextlib.suppress(KeyError, ValueError):
-                found = self._digests[0].reader()(views(snapshot.layout, snapshot.memory))
-        return self._describe_mismatch(snapshot.step, (found,), (weights,))
+                digest_of = weights.reader()
+                actual = digest_of(views(snapshot.layout, snapshot.memory))
+        return self._describe_mismatch(snapshot.step, (actual,), (agreed,))
 
     def discard(self) -> None:
-        """Discard all pending snapshots and fail their checkpoints, because a peer's state was loaded."""
+        """Discard pending snapshots and fail their checkpoints, after loading a peer's state."""
         self.memory.discard()
         self._evaluations = {}
         while self._unverified:
@@ -455,42 +484,43 @@ class Checkpointer:
                 pending, f"the state of {self._worker} differed from that of its peers"
             )
 
-    def _describe_mismatch(self, step: int, found: Sequence[int], agreed: Sequence[int]) -> str:
-        """Return why the snapshot of ``step`` is invalid, or an empty string.
-
-        A digest of 0 is not compared.
-        """
+    def _describe_mismatch(
+        self, step: int, actual: Sequence[int], agreed: Sequence[int]
+    ) -> str | None:
+        """Return why the snapshot of ``step`` is invalid, or None if it is valid."""
         if step == self._torn_at:
             return (
                 "the script modified the weights during the snapshot; later snapshots will block "
                 "the script until they are complete"
             )
-        if any(own and other and own != other for own, other in zip(found, agreed, strict=True)):
+        comparable = [pair for pair in zip(actual, agreed, strict=True) if NO_DIGEST not in pair]
+        if any(digest != expected for digest, expected in comparable):
             return (
                 "its snapshot does not match the digest that the workers agreed on, which may "
                 "indicate faulty memory"
             )
-        return ""
+        return None
 
     def _max_writers(self, total: int) -> int:
-        """Return the number of writers beyond which the chunks no longer change, so that further ones have no file."""
+        """Return the number of writers beyond which further writers would have no file."""
         return chunk_count(total, self._committer.writer.min_chunk_bytes)
 
     def _assigned_files(self, writers: Sequence[str], total: int) -> Sequence[int]:
-        """Return the numbers of the files that this worker writes for a state of ``total`` bytes."""
+        """Return the numbers of this worker's files for a state of ``total`` bytes."""
         chunks = chunk_count(total, self._committer.writer.chunk_bytes(total, len(writers)))
         return assign(file_numbers(chunks), writers).get(self._worker, ())
 
     def _assigned_bytes(self, writers: Sequence[str], total: int) -> range:
-        """Return the byte range of this worker's files, which are consecutive, in a state of ``total`` bytes."""
-        chunks = (
-            number for number in self._assigned_files(writers, total) if number != INDEX_NUMBER
-        )
-        spans = [
-            chunk_span(total, self._committer.writer.chunk_bytes(total, len(writers)), chunk)
-            for chunk in chunks
-        ]
-        return range(spans[0][0], spans[-1][1]) if spans else range(0)
+        """Return the byte range that this worker's consecutive files cover."""
+        files = self._assigned_files(writers, total)
+        chunks = [number for number in files if number != INDEX_NUMBER]
+        if not chunks:
+            return range(0)
+
+        chunk_bytes = self._committer.writer.chunk_bytes(total, len(writers))
+        start, _ = chunk_span(total, chunk_bytes, chunks[0])
+        _, end = chunk_span(total, chunk_bytes, chunks[-1])
+        return range(start, end)
 
     def _serve_copy(self, done: Future[Snapshot], ledger: bytes, script: bytes) -> None:
         error = done.exception()
@@ -498,18 +528,13 @@ class Checkpointer:
             self._driver.send(ev.CopyFailed(f"the snapshot failed: {error}"))
             return
         snapshot = done.result()
-        self._driver.send(
-            ev.CopyFinished(
-                StateCopy(
-                    snapshot.step,
-                    snapshot.chain,
-                    snapshot.layout.encode(),
-                    snapshot.memory,
-                    ledger,
-                    script,
-                )
-            )
-        )
+        layout = snapshot.layout.encode()
+        copy = StateCopy(snapshot.step, snapshot.chain, layout, snapshot.memory, ledger, script)
+        self._driver.send(ev.CopyFinished(copy))
+
+
+def _versions_of(tensors: Iterable[Named]) -> dict[int, int]:
+    return {id(tensor): torch_internals.tensor_version(tensor) for _, tensor in tensors}
 
 
 def _digests_of(
@@ -518,16 +543,21 @@ def _digests_of(
     try:
         return weights(tensors), optimizers.of(tensors)
     except KeyError:  # The script has replaced layers, so the names differ.
-        return 0, 0
+        return NO_DIGEST, NO_DIGEST
 
 
 def verified_steps(
     step: int, terms: Terms | None, ledger: LedgerQueue, done: int, parent: Manifest | None
 ) -> int:
-    """Extend the verified steps of the previous checkpoint with the records of the sample ledger."""
-    first, verified = (
-        (parent.step, parent.verified_steps_for(terms)) if parent is not None else (0, 0)
-    )
+    """Extend the verified steps of the previous checkpoint with the sample ledger's records."""
+    first = 0
+    verified = 0
+    if parent is not None:
+        first = parent.step
+        verified = parent.verified_steps_for(terms)
+
     if done > first:
         return 0
-    return step if verified == first and ledger.covers(first, step) else min(verified, step)
+    if verified == first and ledger.covers(first, step):
+        return step
+    return min(verified, step)

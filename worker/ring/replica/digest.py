@@ -8,6 +8,7 @@ GIL. For a tensor on an accelerator, only its checksum is copied to the host and
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from typing import NamedTuple
 
 import torch
 import xxhash
@@ -24,32 +25,38 @@ Tensors = Mapping[str, torch.Tensor]
 
 Each may be a live tensor or a copy on the host.
 """
-_Known = tuple[torch.Tensor, int, memoryview]
-"""A cache entry for hashing a parameter: the parameter, its last known data pointer, and a view of
-its bytes.
-"""
 
-_FAST_PATH_DTYPES = frozenset({torch.float32, torch.int64, torch.bool})
+NO_DIGEST = 0
+"""Stands for a digest that was not computed. No real digest has this value."""
 SPOTS = 8
-_SPOT = 64
-"""Number of bytes that `WeightsDigest.sketch` samples at each position."""
+"""The number of positions that `WeightsDigest.sketch` samples."""
+_SPOT_BYTES = 64
+_FAST_PATH_DTYPES = frozenset({torch.float32, torch.int64, torch.bool})
+
+
+class _ParameterBytes(NamedTuple):
+    """The bytes that are hashed for a parameter, which are cached between steps."""
+
+    parameter: torch.Tensor
+    pointer: int | None  # The address that `data` is a view of, or None if `data` is a copy.
+    data: memoryview
 
 
 class WeightsDigest:
     """Computes digests of parameters and buffers.
 
     Args:
+        parameters: The (name, parameter) pairs, in the order of the serialized layout.
+        names: The names of the buffers, in the order in which ``buffers`` returns them.
+        buffers: Returns the buffers' values from before the step.
         find_changes: Returns the new (parameters, names) if the model's structure has changed, and
             None otherwise.
     """
 
     def __init__(
         self,
-        # (name, parameter) pairs in the order of the serialized layout.
         parameters: Sequence[Named],
-        # Names of the buffers, in the order in which `buffers` returns them.
         names: Sequence[str] = (),
-        # Returns the buffers' values from before the step.
         buffers: Callable[[], Sequence[torch.Tensor]] = tuple,
         find_changes: Callable[[], tuple[Sequence[Named], Sequence[str]] | None] = lambda: None,
     ) -> None:
@@ -64,23 +71,24 @@ class WeightsDigest:
 
         Call this from the training thread.
         """
-        found = self._find_changes()
-        if found is not None:
-            self._set_tensors(*found)
+        changes = self._find_changes()
+        if changes is not None:
+            self._set_tensors(*changes)
 
     def _set_tensors(self, parameters: Sequence[Named], names: Sequence[str]) -> None:
         self.parameters = [parameter for _, parameter in parameters]
-        self._names = [*(name for name, _ in parameters), *names]
-        self._known: list[_Known] = [
-            (parameter, 0, memoryview(b"")) for parameter in self.parameters
+        self._names = [name for name, _ in parameters] + list(names)
+        self._cache = [
+            _ParameterBytes(parameter, None, memoryview(b"")) for parameter in self.parameters
         ]
 
     def start(self, downloads: Downloads) -> None:
-        """Start to download the checksums of the tensors on accelerators, for the next call of `take`."""
+        """Start to download the checksums of the tensors on accelerators, for the next `take`."""
         tensors = [tensor for tensor in (*self.parameters, *self._buffers()) if not tensor.is_cpu]
         sums = download_row_sums([_flat(tensor) for tensor in tensors], downloads)
         self._checksums = {
-            id(tensor): one.view(torch.uint8) for tensor, one in zip(tensors, sums, strict=True)
+            id(tensor): checksum.view(torch.uint8)
+            for tensor, checksum in zip(tensors, sums, strict=True)
         }
 
     def take(self) -> int:
@@ -89,45 +97,49 @@ class WeightsDigest:
         No other thread may modify them during the call.
         """
         if self._checksums is None:
-            self.start(downloads := Downloads())
+            downloads = Downloads()
+            self.start(downloads)
             downloads.wait()
-        checksums = self._checksums or {}
+        checksums = self._checksums
+        assert checksums is not None
         self._checksums = None
+
         hasher = xxhash.xxh3_64()
-        known = self._known
-        for number, (parameter, at, _) in enumerate(known):
+        cache = self._cache
+        for number, (parameter, pointer, _) in enumerate(cache):
             if id(parameter) in checksums:
-                known[number] = parameter, 0, checksums[id(parameter)].numpy().data
-            elif at != parameter.data_ptr() or not at:
-                known[number] = _view(parameter)
-            hasher.update(known[number][2])
+                data = checksums[id(parameter)].numpy().data
+                cache[number] = _ParameterBytes(parameter, None, data)
+            elif pointer != parameter.data_ptr():
+                cache[number] = _view(parameter)
+            hasher.update(cache[number].data)
         for buffer in self._buffers():
             hasher.update(_raw(checksums.get(id(buffer), buffer)))
         return hasher.intdigest() or 1
 
     def sketch(self) -> int:
-        """Return an 8-byte fingerprint in which each byte hashes a small region of the trainable parameters.
+        """Return 8 bytes, each of which hashes a small region of the trained parameters.
 
         It distinguishes two causes of a mismatch between workers: a flipped bit changes at most one
         byte, while a different optimizer update changes nearly all of them. The result is never 0.
         Call this after `take`.
         """
-        trained = [
-            (parameter, raw)
-            for parameter, _, raw in self._known
-            if parameter.requires_grad and len(raw)
-        ]
-        found = bytearray(SPOTS)
-        for spot in range(SPOTS if trained else 0):
-            parameter, raw = trained[spot * len(trained) // SPOTS]
+        trained = [entry for entry in self._cache if entry.parameter.requires_grad and entry.data]
+        if not trained:
+            return 1
+
+        sketch = bytearray(SPOTS)
+        for spot in range(SPOTS):
+            parameter, _, data = trained[spot * len(trained) // SPOTS]
             # One row sum covers many elements.
-            size = _SPOT if parameter.is_cpu else torch.int64.itemsize
-            at = len(raw) // SPOTS * spot // size * size
-            found[spot] = xxhash.xxh3_64_intdigest(raw[at : at + size]) & 0xFF
-        return int.from_bytes(found) or 1
+            size = _SPOT_BYTES if parameter.is_cpu else torch.int64.itemsize
+            start = len(data) // SPOTS * spot
+            start -= start % size
+            sketch[spot] = xxhash.xxh3_64_intdigest(data[start : start + size]) & 0xFF
+        return int.from_bytes(sketch) or 1
 
     def reader(self) -> Callable[[Tensors], int]:
-        """Return a function that hashes the weights of a state, as `take` would after loading that state.
+        """Return a function that hashes a state's weights, as `take` would after loading them.
 
         The function uses the current list of tensors, and raises `KeyError` if the state lacks one
         of them.
@@ -140,28 +152,31 @@ def _digest_of(named: Sequence[Named], tensors: Tensors) -> int:
     total_bytes = sum(live.nbytes for _, live in named if not live.is_cpu)
 
     def summarize(tensor: torch.Tensor, live: torch.Tensor) -> torch.Tensor:
-        order = _order(live)
-        data = _flat((tensor if order is None else tensor.permute(order)).contiguous())
-        return data if live.is_cpu else row_sums(data, total_bytes=total_bytes)
+        order = _memory_order(live)
+        if order is not None:
+            tensor = tensor.permute(order)
+        data = _flat(tensor.contiguous())
+        if live.is_cpu:
+            return data
+        return row_sums(data, total_bytes=total_bytes)
 
     return hash_bytes(summarize(tensors[name].detach(), live) for name, live in named)
 
 
-def _view(parameter: torch.Tensor) -> _Known:
+def _view(parameter: torch.Tensor) -> _ParameterBytes:
     flat = _flat(parameter)
     # A view, unlike a copy, is valid while the data pointer is unchanged.
-    is_view = flat.numel() and flat.data_ptr() == parameter.data_ptr()
-    return parameter, parameter.data_ptr() if is_view else 0, flat.numpy().data
+    is_view = flat.numel() > 0 and flat.data_ptr() == parameter.data_ptr()
+    pointer = parameter.data_ptr() if is_view else None
+    return _ParameterBytes(parameter, pointer, flat.numpy().data)
 
 
 class OptimizerDigest:
-    """Computes the digest of all tracked optimizers' state tensors, either live or in a serialized state."""
+    """Computes the digest of the tracked optimizers' tensors, live or in a serialized state."""
 
     def __init__(self, tracked: Tracked) -> None:
         self._tracked = tracked
-        self._prefixes = tuple(
-            f"{n}." for n, o in tracked.others.items() if isinstance(o, torch.optim.Optimizer)
-        )
+        self._prefixes = tuple(f"{name}." for name in tracked.optimizers())
         self._uses_checksums = not all(parameter.is_cpu for _, parameter in tracked.parameters())
 
     def take(self) -> int:
@@ -177,14 +192,13 @@ class OptimizerDigest:
         return self.of(dict(zip(paths, captured.tensors, strict=True)))
 
     def of(self, tensors: Tensors) -> int:
-        """Return the hash of the optimizer tensors of a state, as `take` would after loading that state."""
+        """Return the hash of a state's optimizer tensors, as `take` would after loading them."""
         selected = [tensor for path, tensor in tensors.items() if path.startswith(self._prefixes)]
         total_bytes = sum(tensor.nbytes for tensor in selected)
         parts = (_flat(tensor.contiguous()) for tensor in selected)
-        return hash_bytes(
-            row_sums(part, total_bytes=total_bytes) if self._uses_checksums else part
-            for part in parts
-        )
+        if self._uses_checksums:
+            return hash_bytes(row_sums(part, total_bytes=total_bytes) for part in parts)
+        return hash_bytes(parts)
 
 
 def _raw(tensor: torch.Tensor) -> memoryview:
@@ -197,22 +211,20 @@ def _flat(tensor: torch.Tensor) -> torch.Tensor:
     """Return a tensor's bytes on its device, in memory order if the tensor is dense."""
     plain = tensor.detach()
     if plain.numel() == 0:
-        return _empty()
+        return torch.empty(0, dtype=torch.uint8, device=HOST)
     if plain.is_conj() or plain.is_neg():
         plain = plain.resolve_conj().resolve_neg()
-    order = _order(plain)
+    order = _memory_order(plain)
     plain = plain.contiguous() if order is None else plain.permute(order)
     return plain.view(-1).view(torch.uint8)
 
 
-def _empty() -> torch.Tensor:
-    return torch.empty(0, dtype=torch.uint8, device=HOST)
-
-
-def _order(tensor: torch.Tensor) -> list[int] | None:
-    """Return the dimensions by descending stride if the tensor is dense but not contiguous, and None otherwise."""
+def _memory_order(tensor: torch.Tensor) -> list[int] | None:
+    """Return the dimensions of a dense, non-contiguous tensor by descending stride, or None."""
     if tensor.is_contiguous():
         return None
     strides = tensor.stride()
-    order = sorted(range(tensor.dim()), key=lambda d: (-strides[d], tensor.shape[d] == 1, d))
+    order = sorted(
+        range(tensor.dim()), key=lambda dim: (-strides[dim], tensor.shape[dim] == 1, dim)
+    )
     return order if tensor.permute(order).is_contiguous() else None

@@ -61,11 +61,13 @@ class FinalCheckpoint:
             case AgentLeft() if state.step >= state.total:
                 members = state.surviving_members()
                 self._lost.update(
-                    (one.worker, one.incarnation) for one in members if one.node == event.node
+                    (member.worker, member.incarnation)
+                    for member in members
+                    if member.node == event.node
                 )
 
     def save(self, last: Committed, max_writers: int, copy_share: CopyShare) -> str | None:
-        """Save the state after the step ``last``, or return the reason for giving up."""
+        """Save the state after the step ``last``. Return the reason if that fails, or else None."""
         state = self._driver.state
         committer = self._committer
         deadlines = {earlier: self._deadline_of(earlier) for earlier in committer.unfinished}
@@ -74,26 +76,24 @@ class FinalCheckpoint:
         try:
             while True:
                 has_ended = pending.has_ended
-                if (
-                    (has_ended and pending.is_committed)
-                    or state.saved_step >= state.total
-                    or self._is_unshared
-                ):
+                if has_ended and pending.is_committed:
+                    return None
+                if state.saved_step >= state.total or self._is_unshared:
                     return None
                 if state.remaining_grace(time.monotonic()) <= 0:
                     return pending.error or "it was not committed within the grace period"
                 if committer.seconds_until_outage() <= 0:
-                    return (
-                        pending.error
-                        or f"timed out waiting for {self._driver.context.checkpoint_dir}"
-                    )
+                    directory = self._driver.context.checkpoint_dir
+                    return pending.error or f"timed out waiting for {directory}"
+
                 writers = self._writers(last)[:max_writers]
                 if writers == pending.writers and has_ended:
                     return pending.error or "it was not committed"
                 if has_ended:
                     pending = self._start(last, writers, copy_share)
                 elif writers != pending.writers:
-                    self._give_up(pending)
+                    self._abandon(pending)
+
                 self._cancel_overdue(deadlines)
                 self._check_shared(pending)
                 self._pause(pending)
@@ -101,14 +101,21 @@ class FinalCheckpoint:
             committer.cancel(pending)
 
     def _writers(self, last: Committed) -> list[str]:
-        """Return the remaining owners of the last step or, if all are lost, one other member, such as a spare."""
+        """Return the surviving owners of the last step, or else one member such as a spare."""
         with self._driver.lock:
             members = self._driver.state.surviving_members()
-        alive = [one.worker for one in members if (one.worker, one.incarnation) not in self._lost]
+        alive = [
+            member.worker
+            for member in members
+            if (member.worker, member.incarnation) not in self._lost
+        ]
         owners = {owner.worker for owner in last.owners}
-        return (
-            [worker for worker in alive if worker in owners] or alive[:1] or [self._driver.worker]
-        )
+        surviving_owners = [worker for worker in alive if worker in owners]
+        if surviving_owners:
+            return surviving_owners
+        if alive:
+            return alive[:1]
+        return [self._driver.worker]
 
     def _start(
         self, last: Committed, writers: list[str], copy_share: CopyShare
@@ -126,7 +133,7 @@ class FinalCheckpoint:
         self._committer.start(pending)
         return pending
 
-    def _give_up(self, pending: PendingCheckpoint) -> None:
+    def _abandon(self, pending: PendingCheckpoint) -> None:
         """End an attempt that has lost a writer.
 
         That writer may have exited because the attempt has succeeded.
@@ -140,30 +147,35 @@ class FinalCheckpoint:
         self._committer.wait_for(lambda: pending.has_ended, _POLL_INTERVAL)
 
     def _deadline_of(self, earlier: PendingCheckpoint) -> float:
-        """Return when a periodic checkpoint must be cancelled, so that the final one fits into the grace period."""
+        """Return when to cancel a periodic checkpoint, so the final one fits the grace period."""
         now = time.monotonic()
         remaining = self._driver.state.remaining_grace(now)
         timeout = pending_checkpoint_timeout(
             remaining, self._previous_seconds, now - earlier.start_time
         )
-        return math.inf if timeout is None or earlier.evaluation else now + timeout
+        if timeout is None or earlier.evaluation:
+            return math.inf
+        return now + timeout
 
     def _cancel_overdue(self, deadlines: dict[PendingCheckpoint, float]) -> None:
-        # Only their files may be affected.
+        # The stall may affect only the files of the earlier checkpoints.
         is_blocked = self._committer.seconds_until_outage() < OUTAGE_TIMEOUT / 2
         for earlier, deadline in deadlines.items():
-            if earlier.stage < Stage.REPORTED and (is_blocked or time.monotonic() >= deadline):
+            is_overdue = is_blocked or time.monotonic() >= deadline
+            if earlier.stage < Stage.REPORTED and is_overdue:
                 self._committer.cancel(earlier)
 
     def _check_shared(self, pending: PendingCheckpoint) -> None:
-        """End the wait on all workers if this node has its own checkpoint directory, as its launcher has warned."""
-        context = self._driver.context
-        waits_for_peers = (
-            pending.stage is Stage.REPORTED and bool(pending.files) and len(pending.writers) > 1
-        )
-        is_stalled = time.monotonic() - self._committer.progress_at >= STALL_TIMEOUT
-        if self._driver.state.saved_step or not (waits_for_peers and is_stalled):
+        """End the wait on all workers if this node does not share the checkpoint directory."""
+        if self._driver.state.saved_step:
+            return  # An earlier checkpoint was committed, so the directory is shared.
+        has_written = pending.stage is Stage.REPORTED and bool(pending.files)
+        if not has_written or len(pending.writers) <= 1:
+            return  # This worker is not waiting for its peers.
+        if time.monotonic() - self._committer.progress_at < STALL_TIMEOUT:
             return
+
+        context = self._driver.context
         if self._unshared_check is None:
             self._unshared_check = self._committer.check_unshared()
         if self._unshared_check.done() and self._unshared_check.result():

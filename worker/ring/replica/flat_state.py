@@ -1,4 +1,4 @@
-"""Copies the state of a ring worker, or a byte range of it, into one flat buffer, and inspects such a copy."""
+"""Copies a ring worker's state, or a byte range of it, into one flat buffer, and inspects it."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from reknit.worker.state.tensors import tensor_bytes
 from reknit.worker.state.tensors.checksums import row_sums
 
 from .serialization import Capture, Memory
+from .tracked import name_in_signature
 
 
 def write(captured: Capture, memory: Memory, part: range | None = None) -> None:
@@ -29,14 +30,17 @@ def write(captured: Capture, memory: Memory, part: range | None = None) -> None:
     Raises:
         StateError: If the memory is too small.
     """
-    part = range(captured.layout.total) if part is None else part
+    if part is None:
+        part = range(captured.layout.total)
     buffer = _as_buffer(memory)
     if len(buffer) < len(part):
         raise StateError(f"the buffer has {len(buffer)} bytes, but the state needs {len(part)}")
+
     pieces = _pieces(captured.layout, part)
     staging.copy(captured.tensors, pieces, buffer)
     for piece in pieces:
-        buffer[piece.offset + piece.size : min(len(part), aligned(piece.offset + piece.size))] = 0
+        end = piece.offset + piece.size
+        buffer[end : min(len(part), aligned(end))] = 0
 
 
 def views(layout: Layout, memory: Memory) -> dict[str, torch.Tensor]:
@@ -49,7 +53,7 @@ def views(layout: Layout, memory: Memory) -> dict[str, torch.Tensor]:
 
 
 def as_copied(captured: Capture, memory: Memory, part: range) -> dict[str, torch.Tensor]:
-    """Return the captured tensors by name, with those that `write` copied entirely replaced by views of their copies.
+    """Return the captured tensors by name, using the copy of each one that `write` fully copied.
 
     A digest of the result verifies a partial copy against the digest of the whole state. The range
     cuts through at most two tensors. They are not replaced, and their copied bytes are compared
@@ -89,13 +93,16 @@ def weights_are_finite(
         first: The offset of ``memory`` in the serialized state, if it holds only a part. Only that
             part is checked.
     """
-    modules = {line.rpartition(" (")[0].rpartition(" ")[0] for line in layout.signature}
+    module_tensors = {name_in_signature(line) for line in layout.signature}
     buffer = _as_buffer(memory)
-    return all(
-        staging.is_finite(buffer, piece, entry.dtype, allow_inf=entry.path not in parameters)
-        for piece in _pieces(layout, range(first, first + len(buffer)))
-        if (entry := layout.entries[piece.tensor]).path in modules
-    )
+    for piece in _pieces(layout, range(first, first + len(buffer))):
+        entry = layout.entries[piece.tensor]
+        if entry.path not in module_tensors:
+            continue
+        is_buffer = entry.path not in parameters
+        if not staging.is_finite(buffer, piece, entry.dtype, allow_inf=is_buffer):
+            return False
+    return True
 
 
 def _pieces(layout: Layout, part: range) -> list[Piece]:
@@ -113,8 +120,6 @@ def _as_buffer(memory: Memory) -> Buffer:
 
 def _as_tensor(data: torch.Tensor, entry: Entry) -> torch.Tensor:
     dtype = parse_dtype(entry.dtype)
-    return (
-        data.view(dtype).view(entry.shape)
-        if entry.size
-        else torch.empty(entry.shape, dtype=dtype, device="cpu")
-    )
+    if not entry.size:
+        return torch.empty(entry.shape, dtype=dtype, device="cpu")
+    return data.view(dtype).view(entry.shape)

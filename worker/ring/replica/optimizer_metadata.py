@@ -1,4 +1,7 @@
-"""Restores the parts of an optimizer's state that ``load_state_dict`` does not: its groups and their order."""
+"""Restores and checks an optimizer's parameter groups, which ``load_state_dict`` does not.
+
+Groups are lists of parameter names. A tensor that belongs to no module has an empty name.
+"""
 
 from __future__ import annotations
 
@@ -15,18 +18,17 @@ def regroup(
     """Change the optimizer's parameter groups to ``groups``, which lists the parameters' names."""
     if tracked.groups()[name] == groups:
         return
+
     parameters = {
         place.name: place.tensor for place in tracked.places() if place.kind == "parameter"
     }
-    missing = next(
-        (parameter for group in groups for parameter in group if parameter not in parameters), None
-    )
-    if missing is not None:
-        raise StateError(
-            f"in the saved state, {name} updates "
-            f"{missing or 'a tensor that is no longer in any module'}, which this worker does not "
-            "have"
-        )
+    for parameter in _flatten(groups):
+        if parameter not in parameters:
+            missing = parameter or "a tensor that is no longer in any module"
+            raise StateError(
+                f"in the saved state, {name} updates {missing}, which this worker does not have"
+            )
+
     del optimizer.param_groups[len(groups) :]
     for group in optimizer.param_groups:
         group["params"] = []
@@ -38,21 +40,30 @@ def regroup(
             optimizer.add_param_group({"params": tensors})
 
 
-def has_same_groups(one: list[list[str]], other: list[list[str]]) -> bool:
-    """Return whether two optimizers have the same parameter groups, ignoring the order within each group."""
-    return [sorted(group) for group in one] == [sorted(group) for group in other]
+def has_same_groups(left: list[list[str]], right: list[list[str]]) -> bool:
+    """Return whether two optimizers have the same groups, ignoring the order within each."""
+    return [sorted(group) for group in left] == [sorted(group) for group in right]
 
 
-def check_order(name: str, saved: list[list[str]], here: list[list[str]]) -> None:
-    """Raise `StateError` if an optimizer's parameters are in a different order than in the saved state."""
-    then, now = ([parameter for group in groups for parameter in group] for groups in (saved, here))
-    if then != now and len(then) == len(now):
-        first = next((a, b) for a, b in zip(then, now, strict=True) if a != b)
+def check_order(name: str, saved: list[list[str]], current: list[list[str]]) -> None:
+    """Raise `StateError` if an optimizer's parameters are not in their saved order."""
+    saved_names = _flatten(saved)
+    current_names = _flatten(current)
+    if len(saved_names) != len(current_names):
+        return  # Loading the state reports this mismatch.
+
+    for expected, actual in zip(saved_names, current_names, strict=True):
+        if expected == actual:
+            continue
         raise StateError(
             f"the parameters of {name} are in a different order than in the saved state: found "
-            f"{first[1] or 'a tensor'}, expected {first[0] or 'a tensor'}",
+            f"{actual or 'a tensor'}, expected {expected or 'a tensor'}",
             hint=(
                 "create the optimizer's parameter groups in the same order as the run that saved "
                 "the state"
             ),
         )
+
+
+def _flatten(groups: list[list[str]]) -> list[str]:
+    return [parameter for group in groups for parameter in group]

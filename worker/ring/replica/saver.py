@@ -1,4 +1,4 @@
-"""Writes a node's in-memory snapshot as a checkpoint when the node leaves and its workers cannot save."""
+"""Writes a leaving node's in-memory snapshot as a checkpoint if its workers cannot save."""
 
 from __future__ import annotations
 
@@ -39,6 +39,7 @@ from .checkpointing import verified_steps
 from .flat_state import weights_are_finite
 
 _CLAIM_POLL_INTERVAL = 0.5
+_SAVER_ID_BITS = 20
 _Announce = Callable[[CheckpointCommitted | CheckpointFailed], None]
 
 
@@ -49,31 +50,32 @@ def save(request: RingSave, announce: _Announce) -> None:
     """
     context = request.context
     pair = FilePair(request.memory)
-    if not (snapshots := _unsaved_snapshots(request, pair, None)):
+    snapshots = _unsaved_snapshots(request, pair, latest=None)
+    if not snapshots:
         return
+
     root = storage_path(context.checkpoint_dir)
     # Every node has the whole state, and the broker may be unavailable, so the storage elects the
     # writer. The name ensures that neither a lost node nor one with an outdated snapshot blocks the
     # other savers.
-    claim = (
-        root
-        / context.job
-        / saver_claim_name(context.run, snapshots[0].generation, request.generation)
-    )
-    if not _create(claim, context.node) and not _is_own(claim, context.node):
+    claim_name = saver_claim_name(context.run, snapshots[0].generation, request.generation)
+    claim = root / context.job / claim_name
+    if not _create_claim(claim, context.node) and not _owns_claim(claim, context.node):
         while claim.exists():  # A scheduler may kill all nodes as soon as one of them exits.
             time.sleep(_CLAIM_POLL_INTERVAL)
         return
+
     try:
         _save_if_newer(request, root, pair, announce)
     finally:
         claim.unlink(missing_ok=True)
 
 
-def _create(claim: StoragePath, node: str) -> bool:
-    """Create a file with the node's name unless it exists, and return whether this call has created it."""
+def _create_claim(claim: StoragePath, node: str) -> bool:
+    """Create a file that holds the node's name. Return False if the file already exists."""
     if isinstance(claim, ObjectPath):
         return claim.create(node.encode())
+
     assert isinstance(claim, Path)
     claim.parent.mkdir(parents=True, exist_ok=True)
     try:
@@ -85,7 +87,7 @@ def _create(claim: StoragePath, node: str) -> bool:
     return True
 
 
-def _is_own(claim: StoragePath, node: str) -> bool:
+def _owns_claim(claim: StoragePath, node: str) -> bool:
     """Return whether a failed attempt of this node has left the claim behind."""
     try:
         return claim.read_bytes() == node.encode()
@@ -94,7 +96,7 @@ def _is_own(claim: StoragePath, node: str) -> bool:
 
 
 def _unsaved_snapshots(request: RingSave, pair: FilePair, latest: Manifest | None) -> list[Part]:
-    """Return the snapshots that a restore would try, except for one whose step the checkpoint ``latest`` has."""
+    """Return the snapshots that a restore would try, except that of the step in ``latest``."""
     run = request.context.run
     saved = position_in(run, latest)
     order = restore_order(
@@ -119,35 +121,34 @@ def _save_if_newer(
     context = request.context
     listed = list_manifests(root, context.job)
     latest = next((item.manifest for item in candidates(listed, run=context.run)), None)
-    if not (snapshots := _unsaved_snapshots(request, pair, latest)):
+    snapshots = _unsaved_snapshots(request, pair, latest)
+    if not snapshots:
         return
+
     snapshot, records = _read_first_intact(pair, snapshots)
     ledger = LedgerQueue(context.run, request.terms.slots, EventSink())
     ledger.merge(records)
     committer = Committer(
         context.node, context, announce=announce, event_log=lambda: request.event_log
     )
+
     chunk_bytes = committer.writer.chunk_bytes(snapshot.layout.total)
-    files = flat_files(
-        snapshot, file_numbers(chunk_count(snapshot.layout.total, chunk_bytes)), chunk_bytes
-    )
+    chunks = chunk_count(snapshot.layout.total, chunk_bytes)
+    files = flat_files(snapshot, file_numbers(chunks), chunk_bytes)
+    is_finite = partial(weights_are_finite, snapshot.layout, snapshot.memory, parameters=())
+    saver_id = secrets.randbits(_SAVER_ID_BITS)
     pending = PendingCheckpoint(
-        checkpoint=checkpoint_id(
-            context.run, snapshot.generation, snapshot.step, saver=secrets.randbits(20)
-        ),
+        checkpoint=checkpoint_id(context.run, snapshot.generation, snapshot.step, saver=saver_id),
         step=snapshot.step,
         generation=snapshot.generation,
         writers=[context.node],
-        shares=[
-            Share(
-                files, partial(weights_are_finite, snapshot.layout, snapshot.memory, parameters=())
-            )
-        ],
+        shares=[Share(files, is_finite)],
         after_failure=request.after_failure,
         terms=request.terms,
         chain=snapshot.chain,
         verified_steps=partial(verified_steps, snapshot.step, request.terms, ledger, request.done),
     )
+
     committer.start(pending)
     committer.wait_for(lambda: pending.has_ended, None)
     if pending.error is not None:

@@ -1,4 +1,4 @@
-"""Checks during training that the tracked state can still be serialized for checkpoints and joining workers.
+"""Checks during training that the state can still be saved and sent to joining workers.
 
 A ``state_dict`` can gain new values after the initial check. For example, an optimizer creates its
 state in its first step. A value that cannot be serialized does not affect the running workers, so
@@ -24,12 +24,9 @@ from reknit.worker.state.declared.items import has_state_dict
 
 from .tracked import Tracked
 
-SHARE = 0.002
-"""Fraction of the training time that may be spent on checking that the tracked state is
-serializable.
-"""
-
-
+_TIME_BUDGET = 0.002
+"""The fraction of the training time that may be spent on the checks."""
+_SEARCH_DEPTH = 4
 _CONSEQUENCE = "so no checkpoint can be written, and no worker can join or be replaced"
 
 
@@ -49,47 +46,44 @@ class SerializabilityCheck:
         *,
         clock: Callable[[], float] = time.perf_counter,
     ) -> None:
-        # Maps an object's name to the reason why it cannot be serialized.
-        self.found: dict[str, str] = {}
+        self._reported: set[str] = set()  # The objects that currently cannot be serialized.
         self._tracked = tracked
         self._warn = warn
         self._clock = clock
-        self._sizes: list[int] = []
-        self._steps = self._first = 0
+        self._group_sizes: list[int] = []
+        self._steps = 0
+        self._first_optimizer_step = 0
         self._seen_optimizers: dict[int, torch.optim.Optimizer] = {}
         self._hook: RemovableHandle | None = None
-        self._due: dict[str, float] = {}
-        self._forms: dict[str, tuple[int, ...]] = {}
+        self._next_check_at: dict[str, float] = {}
+        self._state_sizes: dict[str, tuple[int, ...]] = {}
 
     def listen(self) -> None:
         """Start detecting untracked optimizers that update tracked parameters."""
-        self._hook = register_optimizer_step_post_hook(self._stepped)
+        self._hook = register_optimizer_step_post_hook(self._after_optimizer_step)
 
     def close(self) -> None:
         """Remove the global optimizer step hook that detects untracked optimizers."""
         if self._hook is not None:
             self._hook.remove()
 
-    def _stepped(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+    def _after_optimizer_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
         if id(optimizer) in self._seen_optimizers:
             return
         if not self._seen_optimizers:
-            self._first = self._steps
+            self._first_optimizer_step = self._steps
         self._seen_optimizers[id(optimizer)] = optimizer
-        here = {id(parameter): name for name, parameter in self._tracked.parameters()}
-        names = [here.get(id(p), "") for group in optimizer.param_groups for p in group["params"]]
-        name = next(filter(None, names), "")
-        late = self._steps > self._first
-        has_state = any(optimizer.state.values()) or any(
-            "initial_lr" in group for group in optimizer.param_groups
-        )
-        if (
-            not name
-            or not (late or has_state)
-            or is_tracked(optimizer, self._tracked.others.values())
-        ):
+
+        name = self._first_tracked_parameter(optimizer)
+        if name is None:
             return
-        if not late:
+        is_late = self._steps > self._first_optimizer_step
+        if not is_late and not _has_state(optimizer):
+            return  # Every worker creates an identical optimizer.
+        if is_tracked(optimizer, self._tracked.others.values()):
+            return
+
+        if not is_late:
             raise UsageError(
                 f"the {type(optimizer).__name__} that updates {name} is not tracked, so joining "
                 "workers and resumed runs would start with a different state",
@@ -104,8 +98,16 @@ class SerializabilityCheck:
             "later with add_param_group"
         )
 
+    def _first_tracked_parameter(self, optimizer: torch.optim.Optimizer) -> str | None:
+        names = {id(parameter): name for name, parameter in self._tracked.parameters()}
+        for group in optimizer.param_groups:
+            for parameter in group["params"]:
+                if id(parameter) in names:
+                    return names[id(parameter)]
+        return None
+
     def check(self) -> None:
-        """Between two steps, check that the tracked objects are still serializable, within a time budget.
+        """Between two steps, check the tracked objects as far as the time budget allows.
 
         Raises:
             StateError: If an optimizer updates an untracked tensor, which would differ between
@@ -113,65 +115,67 @@ class SerializabilityCheck:
         """
         self._steps += 1
         now = self._clock()
-        optimizers = [
-            o for o in self._tracked.others.values() if isinstance(o, torch.optim.Optimizer)
-        ]
+        optimizers = self._tracked.optimizers().values()
         sizes = [
             len(group["params"]) for optimizer in optimizers for group in optimizer.param_groups
         ]
-        if sizes != self._sizes:
-            self._sizes = sizes
+        if sizes != self._group_sizes:
+            self._group_sizes = sizes
             self._tracked.check()
-        checked = self._tracked.others | self._tracked.items.plain_values()
-        for name, other in checked.items():
-            form = _state_size(other)
-            if form == self._forms.get(name) and now < self._due.get(name, 0.0):
+
+        items = self._tracked.others | self._tracked.items.plain_values()
+        for name, item in items.items():
+            size = _state_size(item)
+            if size == self._state_sizes.get(name) and now < self._next_check_at.get(name, 0.0):
                 continue
-            self._forms[name] = form
+            self._state_sizes[name] = size
+
             started = self._clock()
-            problem = serialization_problem(name, other)
+            problem = serialization_problem(name, item)
             ended = self._clock()
-            self._due[name] = ended + (ended - started) * len(checked) / SHARE
-            if problem and name not in self.found:
+            self._next_check_at[name] = ended + (ended - started) * len(items) / _TIME_BUDGET
+
+            if problem is None:
+                self._reported.discard(name)
+            elif name not in self._reported:
                 self._warn(f"{problem}, {_CONSEQUENCE}")
-            if problem:
-                self.found[name] = problem
-            else:
-                self.found.pop(name, None)
+                self._reported.add(name)
 
 
-def is_tracked(one: object, others: Iterable[object]) -> bool:
-    """Return whether an object is tracked, or is held by a tracked object that is expected to save it."""
-    # A scheduler refers to its optimizer, but does not save it.
-    skipped = (
-        torch.Tensor,
-        torch.nn.Module,
-        *([LRScheduler] if isinstance(one, torch.optim.Optimizer) else []),
-    )
-    roots = {str(number): other for number, other in enumerate(others)}
-    return any(
-        value is one for _, _, value in walk(roots, 4, lambda held: not isinstance(held, skipped))
-    )
+def is_tracked(target: object, tracked_objects: Iterable[object]) -> bool:
+    """Return whether an object is tracked, or is held by a tracked object that should save it."""
+    skipped: tuple[type, ...] = (torch.Tensor, torch.nn.Module)
+    if isinstance(target, torch.optim.Optimizer):
+        skipped += (LRScheduler,)  # A scheduler refers to its optimizer, but does not save it.
+    roots = {str(number): root for number, root in enumerate(tracked_objects)}
+    reachable = walk(roots, _SEARCH_DEPTH, lambda value: not isinstance(value, skipped))
+    return any(value is target for _, _, value in reachable)
 
 
-def _state_size(other: Any) -> tuple[int, ...]:
-    """Return the number of an optimizer's state entries and groups, as a cheap way to detect that it has grown."""
-    if not isinstance(other, torch.optim.Optimizer):
+def _has_state(optimizer: torch.optim.Optimizer) -> bool:
+    has_scheduler = any("initial_lr" in group for group in optimizer.param_groups)
+    return has_scheduler or any(optimizer.state.values())
+
+
+def _state_size(item: Any) -> tuple[int, ...]:
+    """Count an optimizer's state entries and groups, to detect cheaply that it has grown."""
+    if not isinstance(item, torch.optim.Optimizer):
         return ()
-    return len(other.state), len(other.param_groups)
+    return len(item.state), len(item.param_groups)
 
 
-def serialization_problem(name: str, other: Any) -> str:
-    """Return the reason why an object's state or a plain value cannot be serialized, or an empty string if it can."""
+def serialization_problem(name: str, item: Any) -> str | None:
+    """Return why an object's state or a plain value cannot be serialized, or None if it can."""
 
     def take(tensor: torch.Tensor, path: str) -> int:
         check_tensor(tensor, path)
         return 0
 
     try:
-        Encoder(take).encode(other.state_dict() if has_state_dict(other) else other, name)
+        state = item.state_dict() if has_state_dict(item) else item
+        Encoder(take).encode(state, name)
     except StateError as error:
         return str(error)
-    except Exception as error:  # noqa: BLE001 - reknit made this call, so it must not fail the script
+    except Exception as error:  # noqa: BLE001 - reknit's own call must not fail the script.
         return f"{name}.state_dict() failed ({type(error).__name__}: {error})"
-    return ""
+    return None

@@ -1,8 +1,10 @@
 """Lays out a captured ``State`` in one flat buffer, and loads it from there.
 
-captured = capture(tracked)                     # On the training thread, between two steps.
-write(captured, memory)                         # On any thread, while the tensors do not change.
-load(tracked, captured.layout, memory)          # On a different worker, or after a restart.
+Example::
+
+    captured = capture(tracked)  # On the training thread, between two steps.
+    flat_state.write(captured, memory)  # On any thread, while the tensors do not change.
+    load(tracked, captured.layout, memory)  # On a different worker, or after a restart.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ from reknit.worker.state.declared.restore import Restorer
 from reknit.worker.state.tensors.tensor_bytes import raw
 
 from .optimizer_metadata import check_order, has_same_groups, regroup
-from .tracked import ROUNDS, Tracked, signature_line, signature_of
+from .tracked import ROUNDS, Tracked, name_in_signature, signature_line, signature_of
 
 Memory = memoryview | bytearray | bytes
 
@@ -59,31 +61,35 @@ def capture(tracked: Tracked) -> Capture:
     tracked.check()
     if tracked.obstacle:
         raise StateError(tracked.obstacle)
+
     tensors = tracked.tensors()
     signature = signature_of(tensors)
     ring = {
-        "initially_trained": tracked.built.trained,
-        "initial_groups": tracked.built.groups,
+        "initially_trained": tracked.initial_setup.trained,
+        "initial_groups": tracked.initial_setup.groups,
         "caches": sorted(tracked.caches),
     }
     captured = serializer.capture(tracked.items, tracked.saved() | {RING: ring}, gradients=False)
+
     # The digests find a module tensor by its location, which is not always its key in
     # `state_dict()`.
-    indices = (
-        (captured.indices.get(serializer.identity(tensor)), name)
-        for name, tensor in reversed(tensors)
-    )
-    names = {index: name for index, name in indices if index is not None}
+    names: dict[int, str] = {}
+    for name, tensor in tensors:
+        index = captured.indices.get(serializer.identity(tensor))
+        if index is not None:
+            names.setdefault(index, name)
+
+    layout = flat_layout(captured.description, names)
     steady = {*captured.description.parameters, *captured.optimizer_tensors}
     return Capture(
-        msgspec.structs.replace(flat_layout(captured.description, names), signature=signature),
-        tuple(captured.tensors),
-        tuple(index in steady for index in range(len(captured.tensors))),
+        layout=msgspec.structs.replace(layout, signature=signature),
+        tensors=tuple(captured.tensors),
+        steady=tuple(index in steady for index in range(len(captured.tensors))),
     )
 
 
 def load(tracked: Tracked, layout: Layout, data: Memory | ReadRange) -> None:
-    """Load a serialized state into the tracked objects, so that they are bitwise identical to the saved ones.
+    """Load a serialized state into the tracked objects, which become bitwise identical to it.
 
     Parameters are copied in place, and ``.grad`` is unchanged.
 
@@ -99,24 +105,21 @@ def load(tracked: Tracked, layout: Layout, data: Memory | ReadRange) -> None:
         )
     names = _names_to_load(tracked, skeleton)
     _check_parameters(tracked, layout)
+
     saved = FlatState(
         skeleton, layout, data, has_accelerator=tracked.items.accelerator() is not None
     )
     restorer = Restorer(tracked.items, saved)
-    ring = restorer.decode(skeleton.items[RING][1])
-    for name, optimizer in tracked.others.items():
-        if isinstance(optimizer, torch.optim.Optimizer) and name in skeleton.optimizers:
-            groups = skeleton.optimizers[name].groups
-            initial = ring["initial_groups"].get(name)
-            if initial is not None and has_same_groups(initial, tracked.built.groups.get(name, [])):
-                regroup(tracked, name, optimizer, groups)
-            check_order(name, groups, tracked.groups()[name])
+    _, encoded, *_ = skeleton.items[RING]
+    ring = restorer.decode(encoded)
+    _restore_groups(tracked, skeleton, ring["initial_groups"])
+
     # If the script now starts with other frozen parameters than the saved run did, its choice takes
     # precedence.
     chosen = [
         (parameter, parameter.requires_grad)
         for name, parameter in tracked.parameters()
-        if tracked.built.trained.get(name) != ring["initially_trained"].get(name)
+        if tracked.initial_setup.trained.get(name) != ring["initially_trained"].get(name)
     ]
     restorer.restore(names)
     for parameter, requires_grad in chosen:
@@ -124,42 +127,66 @@ def load(tracked: Tracked, layout: Layout, data: Memory | ReadRange) -> None:
     tracked.caches = set(ring["caches"])
 
 
+def _restore_groups(
+    tracked: Tracked, skeleton: Skeleton, initial_groups: Mapping[str, list[list[str]]]
+) -> None:
+    """Repeat the saved run's changes to the optimizers' groups, if both runs started alike."""
+    for name, optimizer in tracked.optimizers().items():
+        if name not in skeleton.optimizers:
+            continue
+        groups = skeleton.optimizers[name].groups
+        saved_initial = initial_groups.get(name)
+        own_initial = tracked.initial_setup.groups.get(name, [])
+        if saved_initial is not None and has_same_groups(saved_initial, own_initial):
+            regroup(tracked, name, optimizer, groups)
+        check_order(name, groups, tracked.groups()[name])
+
+
 def _names_to_load(tracked: Tracked, skeleton: Skeleton) -> set[str]:
     """Return the saved items that this script loads.
 
     Raise `StateError` if it declares other objects.
     """
-    here = set(tracked.saved())
-    values = set(tracked.items.plain_values())
+    declared = set(tracked.saved())
+    saved = set(skeleton.declared)
     # The accumulation schedule may be added or removed when a run is resumed.
-    held = set(skeleton.declared) - ({ROUNDS} - here)
-    objects = {name for name in held if skeleton.items[name][0] not in ("value", "declared value")}
-    if objects - {ROUNDS} != here - values - {ROUNDS}:
+    if ROUNDS not in declared:
+        saved.discard(ROUNDS)
+
+    declared_values = set(tracked.items.plain_values())
+    saved_values = {
+        name for name, (kind, *_) in skeleton.items.items() if kind in ("value", "declared value")
+    }
+    if saved - saved_values - {ROUNDS} != declared - declared_values - {ROUNDS}:
         raise StateError(
-            f"the saved state contains {sorted(held)}, but the script declares {sorted(here)}"
+            f"the saved state contains {sorted(saved)}, but the script declares {sorted(declared)}"
         )
-    for name in sorted(values - held):
+
+    for name in sorted(declared_values - saved):
         script_misuse.warn_once(
             f"absent {name}", f"the saved state does not contain {name}, which keeps its value"
         )
-    return held
+    return saved
 
 
 def _check_parameters(tracked: Tracked, layout: Layout) -> None:
-    """Reject parameters that differ from the saved ones, which ``load_state_dict`` would cast or overwrite twice."""
-    saved = {line.rpartition(" (")[0].rpartition(" ")[0]: line for line in layout.signature}
+    """Reject mismatched parameters, which ``load_state_dict`` would cast or overwrite twice."""
+    saved = {name_in_signature(line): line for line in layout.signature}
     parameters = dict(tracked.parameters())
     for name, parameter in parameters.items():
         check_tensor(parameter, name)
         if name not in saved:
             raise StateError(f"the saved state does not contain {name}", hint=_STRUCTURE_HINT)
-        if (line := signature_line(name, parameter)) != saved[name]:
-            here, there = (one.removeprefix(f"{name} ") for one in (line, saved[name]))
-            raise StateError(f"{name} is {here} in the model, but {there} in the saved state")
+        line = signature_line(name, parameter)
+        if line != saved[name]:
+            actual = line.removeprefix(f"{name} ")
+            expected = saved[name].removeprefix(f"{name} ")
+            raise StateError(f"{name} is {actual} in the model, but {expected} in the saved state")
+
     for place in tracked.places():
         if place.kind == "parameter" and place.name in saved and place.name not in parameters:
-            how = "None" if place.tensor is None else "tied to a different parameter"
-            raise StateError(f"{place.name} is {how} in the model, but not in the saved state")
+            status = "None" if place.tensor is None else "tied to a different parameter"
+            raise StateError(f"{place.name} is {status} in the model, but not in the saved state")
 
 
 def digest(tracked: Tracked, *, optimizers: bool = True) -> int:
@@ -181,9 +208,9 @@ def digest(tracked: Tracked, *, optimizers: bool = True) -> int:
         check_tensor(buffer, name)
         # A NumPy view would prevent the forward pass from resizing the buffer.
         take(buffer.detach().clone(), name)
-    for name, other in tracked.others.items():
-        if optimizers and isinstance(other, torch.optim.Optimizer):
-            Encoder(take).encode(other.state_dict(), name)
+    if optimizers:
+        for name, optimizer in tracked.optimizers().items():
+            Encoder(take).encode(optimizer.state_dict(), name)
             # Optimizer state is indexed by parameter order.
             hasher.update(repr(tracked.groups()[name]).encode())
     return hasher.intdigest()
@@ -195,17 +222,21 @@ def differences(tracked: Tracked, layout: Layout) -> list[str]:
     Each entry is a sentence such as `opt.param_groups.0.lr is 0.2 here and 0.1 there`.
     """
     items = read_skeleton(layout).items
-    states = {
-        name: other.state_dict() for name, other in tracked.others.items()
-    } | tracked.items.plain_values()
-    found = []
-    for name in filter(items.__contains__, states):
-        theirs = dict(_scalars(decode(items[name][1], lambda _: torch.empty(0)), name))
-        for path, mine in _scalars(states[name], name):
-            there = theirs.get(path, mine)
-            if type(there) is type(mine) and there != mine:
-                found.append(f"{path} is {mine} here and {there} there")
-    return found
+    states = {name: item.state_dict() for name, item in tracked.others.items()}
+    states |= tracked.items.plain_values()
+
+    descriptions = []
+    for name, state in states.items():
+        if name not in items:
+            continue
+        _, encoded, *_ = items[name]
+        saved_state = decode(encoded, lambda _: torch.empty(0))
+        saved_values = dict(_scalars(saved_state, name))
+        for path, value in _scalars(state, name):
+            saved = saved_values.get(path, value)
+            if type(saved) is type(value) and saved != value:
+                descriptions.append(f"{path} is {value} here and {saved} there")
+    return descriptions
 
 
 def _scalars(value: Any, path: str) -> Iterator[tuple[str, bool | int | float | str]]:

@@ -1,4 +1,4 @@
-"""The contents of a snapshot in ring mode: a single part, which holds the flat state followed by its description."""
+"""The format of a ring mode snapshot: one part, with the flat state and then its description."""
 
 from __future__ import annotations
 
@@ -33,14 +33,15 @@ def seal(file: SnapshotFile, snapshot: Snapshot, ledger: bytes) -> None:
     size = len(snapshot.memory)
     description = msgpack_codec.encode(
         _Description(
-            snapshot.layout.encode(),
-            snapshot.script,
-            ledger,
-            snapshot.chain,
-            _checksum(snapshot.memory),
+            layout=snapshot.layout.encode(),
+            script=snapshot.script,
+            ledger=ledger,
+            chain=snapshot.chain,
+            checksum=_checksum(snapshot.memory),
         )
     )
     os.pwrite(file.descriptor, description, DATA + size)
+
     part = Part(
         step=snapshot.step,
         rank=0,
@@ -62,23 +63,32 @@ def read(pair: FilePair, part: Part, *, copy: bool = False) -> tuple[Snapshot, b
     Raises:
         CheckpointError: If the snapshot has been overwritten or is damaged.
     """
-    if (file := pair.find(part)) is None:
+    file = pair.find(part)
+    if file is None:
         raise CheckpointError(f"the snapshot of step {part.step} has been overwritten")
+
     size = part.description_offset
     if copy:
         memory = np.fromfile(f"/proc/self/fd/{file.descriptor}", np.uint8, size, offset=DATA).data
     else:
         memory = file.allocate(size).data
+
     encoded = os.pread(file.descriptor, part.description_size, DATA + size)
     if _checksum(encoded) != part.description_digest:
         raise CheckpointError(f"the metadata of the snapshot of step {part.step} is damaged")
     description: _Description = msgpack_codec.decode(encoded, _Description)
     if _checksum(memory) != description.checksum:
         raise CheckpointError(f"the snapshot of step {part.step} is damaged")
-    layout = Layout.decode(description.layout)
-    return Snapshot(
-        part.step, description.chain, part.generation, layout, memory, description.script
-    ), description.ledger
+
+    snapshot = Snapshot(
+        step=part.step,
+        chain=description.chain,
+        generation=part.generation,
+        layout=Layout.decode(description.layout),
+        memory=memory,
+        script=description.script,
+    )
+    return snapshot, description.ledger
 
 
 def _checksum(data: bytes | memoryview) -> int:

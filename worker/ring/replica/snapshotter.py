@@ -1,9 +1,11 @@
-"""Copies the tracked state between two steps, in parallel with the next forward and backward passes.
+"""Copies the state between two steps, in parallel with the next forward and backward passes.
 
-    future = snapshotter.begin(step, chain=…, generation=…)    # On the training thread, after a step.
-    ...                                                        # Forward and backward.
-    snapshotter.wait()                                         # Before the optimizer step.
-    snapshot = future.result()                                 # On any thread.
+Example::
+
+    future = snapshotter.begin(step, chain=chain, generation=generation)  # After a step.
+    ...  # Forward and backward.
+    snapshotter.wait()  # Before the optimizer step.
+    snapshot = future.result()  # On any thread.
 
 Parameters and optimizer state are copied on a background thread. Buffers and user objects are
 copied immediately in `begin`, because the forward pass modifies them.
@@ -31,7 +33,7 @@ from reknit._utils.errors import StateError
 from reknit.worker.process.accelerator import side_streams
 from reknit.worker.state.snapshots.buffers import Snapshot, SnapshotMemory
 
-from .digest import Tensors
+from .digest import NO_DIGEST, Tensors
 from .flat_state import as_copied, write
 from .serialization import Capture, capture
 from .tracked import Tracked
@@ -97,7 +99,7 @@ class Snapshotter:
         self._preparing.start()
 
     def ready(self) -> object:
-        """Allocate memory for a joining worker's snapshot, which stays reserved while the result is referenced."""
+        """Reserve memory for a joining worker's snapshot while the result is referenced."""
         memory = SnapshotMemory(self._spill)
         try:
             memory.reserve(self._size)
@@ -145,10 +147,13 @@ class Snapshotter:
                 torch.accelerator.set_stream(stream)
                 # CUDA spins while it waits, so the step's kernels would count as CPU time.
                 stream.synchronize()
+
             started = time.thread_time()
             memory = self._reserve(len(span), for_joining_workers=for_joining_workers)
             write(captured, memory, span)
-            digests = digest(as_copied(captured, memory, span)) if digest is not None else (0, 0)
+            digests = (NO_DIGEST, NO_DIGEST)
+            if digest is not None:
+                digests = digest(as_copied(captured, memory, span))
             seconds = time.thread_time() - started
             return Snapshot(
                 step,
@@ -169,22 +174,29 @@ class Snapshotter:
         return future
 
     def wait(self) -> None:
-        """Wait until all background snapshot copies have finished, after which parameters may be modified."""
+        """Wait until all background copies have finished, so that parameters may be modified."""
         while self._running:
             self._running.pop().join()
 
     def _reserve(self, size: int, *, for_joining_workers: bool) -> memoryview:
         if self._allocate is not None:
             return self._allocate(size)
-        if not for_joining_workers and self._preparing is not None:
-            self._preparing.join()
-        memory = self._take_ready(size) if for_joining_workers else self._take()
+
+        release: Callable[[SnapshotMemory], None]
+        if for_joining_workers:
+            memory = self._take_ready(size)
+            release = SnapshotMemory.drop
+        else:
+            if self._preparing is not None:
+                self._preparing.join()
+            memory = self._take()
+            release = self._keep
+
         array = memory.reserve(size)
         # Each view keeps the array alive, so a snapshot that is still being sent is never
         # overwritten.
-        weakref.finalize(
-            array, SnapshotMemory.drop if for_joining_workers else self._keep, memory
-        ).atexit = False
+        finalizer = weakref.finalize(array, release, memory)
+        finalizer.atexit = False
         return array.data
 
     def _touch(self, size: int) -> None:
@@ -202,10 +214,12 @@ class Snapshotter:
 
     def _take_ready(self, size: int) -> SnapshotMemory:
         with self._lock:
-            large = [memory for memory in self._ready if memory.size >= size]
-            memory = min(large, key=lambda m: m.size, default=SnapshotMemory(self._spill))
-            self._ready.discard(memory)
-        return memory
+            fitting = [memory for memory in self._ready if memory.size >= size]
+            if not fitting:
+                return SnapshotMemory(self._spill)
+            smallest = min(fitting, key=lambda memory: memory.size)
+            self._ready.discard(smallest)
+            return smallest
 
     def _keep(self, memory: SnapshotMemory) -> None:
         with self._lock:
@@ -216,9 +230,10 @@ class Snapshotter:
 
 
 def _clone_volatile(captured: Capture) -> Capture:
+    """Replace the tensors that the forward pass can modify with copies."""
+    tensors = list(captured.tensors)
     with torch.no_grad():
-        tensors = tuple(
-            tensor if steady else tensor.detach().clone()
-            for tensor, steady in zip(captured.tensors, captured.steady, strict=True)
-        )
-    return Capture(captured.layout, tensors, captured.steady)
+        for index, is_steady in enumerate(captured.steady):
+            if not is_steady:
+                tensors[index] = tensors[index].detach().clone()
+    return Capture(captured.layout, tuple(tensors), captured.steady)

@@ -1,4 +1,4 @@
-"""Ring mode's view of a ``State``: the parameters and buffers of its modules, and the rules that merge the buffers.
+"""Ring mode's view of a ``State``: its parameters, its buffers, and the rules that merge buffers.
 
 The tensors are read from each submodule's own parameters and buffers. This includes non-persistent
 buffers and buffers that the forward pass reassigns. A tensor that several modules share is counted
@@ -25,7 +25,7 @@ from reknit.checkpoint.formats.non_tensor_codec import check_tensor, dtype_name
 from reknit.worker.state.declared import optimizers
 from reknit.worker.state.declared.items import Items, has_state_dict, is_generator
 
-Kind = Literal["parameter", "buffer", "transient"]
+TensorKind = Literal["parameter", "buffer", "transient"]
 """The kind of a module tensor.
 
 `transient` is a buffer that was registered with ``persistent=False``.
@@ -33,7 +33,7 @@ Kind = Literal["parameter", "buffer", "transient"]
 
 
 class Stateful(Protocol):
-    """An object with ``state_dict`` and ``load_state_dict``, such as an optimizer or a scheduler."""
+    """An object with ``state_dict`` and ``load_state_dict``, such as an optimizer."""
 
     def state_dict(self) -> Any:
         """Return the state as nested plain values and tensors."""
@@ -47,31 +47,35 @@ class TensorLocation:
     """The location of a parameter or buffer in a tracked module."""
 
     name: str  # The tracked name, the submodule's path and the attribute, joined by dots.
-    kind: Kind
+    kind: TensorKind
     module: torch.nn.Module  # The submodule that owns the tensor.
     attribute: str  # The tensor's attribute name in that submodule.
     tensor: torch.Tensor | None  # None if the submodule has registered None.
 
 
 Merge = Callable[[torch.Tensor | None, list[torch.Tensor]], torch.Tensor]
-"""Computes a buffer's new value from its value before the step and its value after each
-micro-batch, in order.
-"""
+"""Computes a buffer's new value from its values before the step and after each micro-batch."""
 
 
 def _sum(before: torch.Tensor | None, values: list[torch.Tensor]) -> torch.Tensor:
-    total = values[0].clone() if before is None else before.clone()
-    for value in values[1:] if before is None else values:
-        total += value if before is None else value - before
+    if before is None:
+        return functools.reduce(torch.add, values)
+    total = before.clone()
+    for value in values:
+        total += value - before
     return total
 
 
 def _min(before: torch.Tensor | None, values: list[torch.Tensor]) -> torch.Tensor:
-    return functools.reduce(torch.minimum, values if before is None else [before, *values])
+    if before is not None:
+        values = [before, *values]
+    return functools.reduce(torch.minimum, values)
 
 
 def _max(before: torch.Tensor | None, values: list[torch.Tensor]) -> torch.Tensor:
-    return functools.reduce(torch.maximum, values if before is None else [before, *values])
+    if before is not None:
+        values = [before, *values]
+    return functools.reduce(torch.maximum, values)
 
 
 MERGES: dict[str, Merge] = {
@@ -85,15 +89,14 @@ MERGES: dict[str, Merge] = {
 
 ``sum`` adds the changes from all micro-batches to the previous value.
 """
-_EXTREMES = frozenset({"MinMaxObserver", "PerChannelMinMaxObserver"})
-"""Quantization observers whose buffers are merged across micro-batches by min and max instead of
-averaging.
-"""
+_MIN_MAX_OBSERVERS = frozenset({"MinMaxObserver", "PerChannelMinMaxObserver"})
+"""Quantization observers whose buffers are merged by min and max instead of being averaged."""
+_OBSERVER_MERGES = {"min_val": _min, "max_val": _max}
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class InitialSetup:
-    """The trainable parameters and the optimizer groups that the script has set up before its first step."""
+    """The trained parameters and the optimizer groups before the script's first step."""
 
     trained: dict[str, bool]  # Maps each parameter's name to its `requires_grad`.
     groups: dict[str, list[list[str]]]  # The result of `Tracked.groups`.
@@ -123,33 +126,46 @@ class Tracked:
         self.reseeded: list[object] = []
         # Names of buffers that are caches, and are not compared between workers.
         self.caches: set[str] = set()
-        # The reason why a run could not resume from this state even though it is serializable;
-        # usually empty.
-        self.obstacle = ""
+        # Why a run could not resume from this state even though it is serializable.
+        self.obstacle: str | None = None
         # The trainable parameters and optimizer groups before the first step.
-        self.built = InitialSetup({}, {})
+        self.initial_setup = InitialSetup({}, {})
         self._merges: list[tuple[str, Merge | None]] = []
-        self._walked: list[torch.nn.Module] = []
-        self._kept: list[object] = []
+        self._all_modules: list[torch.nn.Module] = []
+        self._children: list[object] = []
         # The parameters that a module has had. An optimizer may keep one after its layer was
         # replaced.
-        self._ever: weakref.WeakValueDictionary[int, torch.Tensor] = weakref.WeakValueDictionary()
+        self._past_parameters: weakref.WeakValueDictionary[int, torch.Tensor] = (
+            weakref.WeakValueDictionary()
+        )
         self._structure = 0
         self.refresh()
 
     def refresh(self) -> None:
         """Include the objects that the script has assigned to its ``State`` in the meantime."""
         values = self.items.values
-        if invalid := [name for name in values if not name.isidentifier()]:
-            raise StateError(
-                f"invalid name for an item of State: {invalid[0]!r}", hint="use a Python identifier"
-            )
+        for name in values:
+            if not name.isidentifier():
+                raise StateError(
+                    f"invalid name for an item of State: {name!r}", hint="use a Python identifier"
+                )
+
         self.modules = self.items.modules()
         self.others = {
-            name: x for name, x in values.items() if name not in self.modules and has_state_dict(x)
+            name: item
+            for name, item in values.items()
+            if name not in self.modules and has_state_dict(item)
         }
-        self.generators = {name: x for name, x in values.items() if is_generator(x)}
-        self._walked = []
+        self.generators = {name: item for name, item in values.items() if is_generator(item)}
+        self._all_modules = []
+
+    def optimizers(self) -> dict[str, torch.optim.Optimizer]:
+        """Return the tracked optimizers by name."""
+        return {
+            name: item
+            for name, item in self.others.items()
+            if isinstance(item, torch.optim.Optimizer)
+        }
 
     def saved(self) -> dict[str, Any]:
         """Return the items that are sent to joining workers and saved in checkpoints."""
@@ -167,38 +183,35 @@ class Tracked:
                 f"invalid merge method {how!r} for {name}",
                 hint=f"use mean, {', '.join(MERGES)}, or a function",
             )
+
         names = [place.name for place in self.places() if place.kind != "parameter"]
         if not fnmatch.filter(names, name):
-            close = difflib.get_close_matches(name, names, 1, 0.0)
-            raise UsageError(
-                f"no tracked module has a buffer {name}",
-                hint=f"did you mean {close[0]}?"
-                if close
-                else "assign the module to the State first",
-            )
-        self._merges.append((name, MERGES.get(how) if isinstance(how, str) else how))
+            hint = "assign the module to the State first"
+            if closest := difflib.get_close_matches(name, names, n=1, cutoff=0.0):
+                hint = f"did you mean {closest[0]}?"
+            raise UsageError(f"no tracked module has a buffer {name}", hint=hint)
+
+        merge = MERGES.get(how) if isinstance(how, str) else how
+        self._merges.append((name, merge))
 
     def declares(self, name: str) -> bool:
         """Return whether the script has called `merge` for a buffer."""
         return any(fnmatch.fnmatchcase(name, pattern) for pattern, _ in self._merges)
 
     def merge_of(self, name: str) -> Merge | None:
-        """Return the function that merges a buffer's values across micro-batches, or None if they are averaged."""
-        declared = next(
-            (
-                merge
-                for pattern, merge in reversed(self._merges)
-                if fnmatch.fnmatchcase(name, pattern)
-            ),
-            None,
-        )
+        """Return the function that merges a buffer's values, or None if they are averaged."""
+        declared = None
+        for pattern, merge in self._merges:  # The last matching declaration takes precedence.
+            if fnmatch.fnmatchcase(name, pattern):
+                declared = merge
         if declared is not None:
             return declared
+
         module, attribute = self.owner(name)
-        extreme = type(module).__name__ in _EXTREMES and type(module).__module__.startswith(
-            "torch.ao."
-        )
-        return MERGES[attribute[:3]] if extreme and attribute in {"min_val", "max_val"} else None
+        kind = type(module)
+        if kind.__name__ in _MIN_MAX_OBSERVERS and kind.__module__.startswith("torch.ao."):
+            return _OBSERVER_MERGES.get(attribute)
+        return None
 
     def owner(self, name: str) -> tuple[torch.nn.Module, str]:
         """Return the module that owns a parameter or buffer, and the attribute name.
@@ -212,53 +225,53 @@ class Tracked:
             raise StateError(f"{name} does not belong to any tracked module: {error}") from error
 
     def structure(self) -> int:
-        """Return a version counter that increases when tracked modules or parameters are added, removed or replaced."""
-        held = list(self._held())
-        if (
-            len(held) != len(self._kept)
-            or any(map(operator.is_not, held, self._kept))
-            or not self._walked
-        ):
-            self._walked = [part for root in self.modules.values() for part in root.modules()]
-            self._kept = list(self._held())
-            self._ever.update({id(x): x for x in self._kept if isinstance(x, torch.Tensor)})
+        """Return a counter that increases when modules or parameters are added or removed."""
+        if not self._all_modules or self._has_structure_changed():
+            self._all_modules = [part for root in self.modules.values() for part in root.modules()]
+            self._children = list(self._iter_children())
+            tensors = [child for child in self._children if isinstance(child, torch.Tensor)]
+            self._past_parameters.update({id(tensor): tensor for tensor in tensors})
             self._structure += 1
         return self._structure
 
-    def _held(self) -> Iterator[object]:
+    def _has_structure_changed(self) -> bool:
+        children = list(self._iter_children())
+        if len(children) != len(self._children):
+            return True
+        return any(map(operator.is_not, children, self._children))
+
+    def _iter_children(self) -> Iterator[object]:
         """Iterate over all submodules and parameters.
 
         This avoids Python loops, because it runs several times per step.
         """
-        held = itertools.chain(
-            map(torch_internals.own_modules, self._walked),
-            map(torch_internals.own_parameters, self._walked),
+        dicts = itertools.chain(
+            map(torch_internals.own_modules, self._all_modules),
+            map(torch_internals.own_parameters, self._all_modules),
         )
-        return itertools.chain.from_iterable(map(_VALUES, filter(None, held)))
+        return itertools.chain.from_iterable(map(_VALUES, filter(None, dicts)))
 
     def buffer_count(self) -> int:
-        """Return the total number of buffers in the modules that the latest call of `structure` has found."""
-        owned = filter(None, map(torch_internals.own_buffers, self._walked))
+        """Return the number of buffers in the modules that `structure` last found."""
+        owned = filter(None, map(torch_internals.own_buffers, self._all_modules))
         return sum(buffer is not None for buffers in owned for buffer in buffers.values())
 
     def submodules(self) -> dict[str, torch.nn.Module]:
         """Return the tracked modules and all their submodules by name."""
-        return {
-            f"{name}.{path}" if path else name: part
-            for name, root in self.modules.items()
-            for path, part in root.named_modules()
-        }
+        return dict(self._named_modules())
+
+    def _named_modules(self) -> Iterator[tuple[str, torch.nn.Module]]:
+        for name, root in self.modules.items():
+            for path, module in root.named_modules():
+                full_name = f"{name}.{path}" if path else name
+                yield full_name, module
 
     def places(self) -> Iterator[TensorLocation]:
         """Yield the location of every parameter and then of every buffer.
 
         A shared tensor appears once per location.
         """
-        owners = [
-            (f"{name}.{path}" if path else name, module)
-            for name, root in self.modules.items()
-            for path, module in root.named_modules()
-        ]
+        owners = list(self._named_modules())
         for prefix, module in owners:
             for attribute, parameter in torch_internals.own_parameters(module).items():
                 yield TensorLocation(
@@ -266,21 +279,20 @@ class Tracked:
                 )
         for prefix, module in owners:
             for attribute, buffer in torch_internals.own_buffers(module).items():
-                kind: Kind = (
-                    "buffer" if torch_internals.is_persistent(module, attribute) else "transient"
-                )
+                is_persistent = torch_internals.is_persistent(module, attribute)
+                kind: TensorKind = "buffer" if is_persistent else "transient"
                 yield TensorLocation(f"{prefix}.{attribute}", kind, module, attribute, buffer)
 
     def parameters(self) -> list[tuple[str, torch.nn.Parameter]]:
         """Return (name, parameter) for each distinct parameter."""
         return [
             (place.name, place.tensor)
-            for place in self._once()
+            for place in self._distinct_places()
             if place.kind == "parameter" and isinstance(place.tensor, torch.nn.Parameter)
         ]
 
     def trained(self) -> list[tuple[str, torch.nn.Parameter]]:
-        """Return (name, parameter) for the trainable parameters that currently require a gradient."""
+        """Return (name, parameter) for the trainable parameters that now require a gradient."""
         return [(name, p) for name, p in self.trainable() if p.requires_grad]
 
     def trainable(self) -> list[tuple[str, torch.nn.Parameter]]:
@@ -289,81 +301,82 @@ class Tracked:
         ``torch.optim.swa_utils.AveragedModel`` copies parameters with their ``requires_grad``, but
         the copies are never trained.
         """
-        averages = [
-            part
-            for m in self.modules.values()
-            for part in m.modules()
-            if isinstance(part, torch.optim.swa_utils.AveragedModel)
-        ]
-        averaged = {id(p) for average in averages for p in average.parameters()}
+        averaged: set[int] = set()
+        for root in self.modules.values():
+            for module in root.modules():
+                if isinstance(module, torch.optim.swa_utils.AveragedModel):
+                    averaged.update(id(parameter) for parameter in module.parameters())
         return [(name, p) for name, p in self.parameters() if id(p) not in averaged]
 
     def buffers(self) -> list[tuple[str, torch.Tensor]]:
         """Return (name, buffer) for each distinct buffer, including non-persistent ones."""
         return [
-            (p.name, p.tensor)
-            for p in self._once()
-            if p.kind != "parameter" and p.tensor is not None
+            (place.name, place.tensor)
+            for place in self._distinct_places()
+            if place.kind != "parameter" and place.tensor is not None
         ]
 
     def tensors(self) -> list[tuple[str, torch.Tensor]]:
         """Return (name, tensor) for each distinct parameter and then each distinct buffer."""
-        return [(place.name, place.tensor) for place in self._once() if place.tensor is not None]
+        return [
+            (place.name, place.tensor)
+            for place in self._distinct_places()
+            if place.tensor is not None
+        ]
 
     def signature(self) -> tuple[str, ...]:
-        """Return a `name dtype shape` string for each parameter and then each buffer of the tracked modules."""
+        """Return a `name dtype shape` string for each parameter and then each buffer."""
         return signature_of(self.tensors())
 
-    def begin(self) -> None:
+    def record_initial_setup(self) -> None:
         """Record the `requires_grad` flags and the optimizer groups from before the first step."""
-        self.built = InitialSetup(
-            {name: p.requires_grad for name, p in self.parameters()}, self.groups()
-        )
+        trained = {name: parameter.requires_grad for name, parameter in self.parameters()}
+        self.initial_setup = InitialSetup(trained, self.groups())
 
     def groups(self) -> dict[str, list[list[str]]]:
-        """Return the parameter names in each group of each optimizer, with "" for a parameter outside any module."""
+        """Return the parameter names in each group of each optimizer.
+
+        A parameter outside any module has an empty name.
+        """
         return {
             name: saved.groups for name, saved in optimizers.describe(self.items.values).items()
         }
 
     def check(self) -> None:
-        """Check that the optimizers update only tensors that are tracked, or were tracked before a layer was replaced.
+        """Check that the optimizers update only tensors that are, or once were, tracked.
 
         Raises:
             StateError: If an optimizer updates any other tensor, which would differ between
                 workers.
         """
         self.structure()
-        known = {
-            id(buffer)
-            for part in self._walked
-            for buffer in torch_internals.own_buffers(part).values()
-        }
-        known |= set(self._ever)
-        for name, optimizer in self.others.items():
-            if not isinstance(optimizer, torch.optim.Optimizer):
-                continue
-            for g, group in enumerate(optimizer.param_groups):
-                for i, tensor in enumerate(group["params"]):
-                    if id(tensor) not in known:
+        tracked_ids = set(self._past_parameters)
+        for module in self._all_modules:
+            tracked_ids.update(map(id, torch_internals.own_buffers(module).values()))
+
+        for name, optimizer in self.optimizers().items():
+            for number, group in enumerate(optimizer.param_groups):
+                for index, tensor in enumerate(group["params"]):
+                    if id(tensor) not in tracked_ids:
                         raise StateError(
-                            f"{name} updates a tensor that is in no tracked module: group {g}, "
-                            f"index {i}, {dtype_name(tensor.dtype)} {tuple(tensor.shape)}",
+                            f"{name} updates a tensor that is in no tracked module: "
+                            f"group {number}, index {index}, "
+                            f"{dtype_name(tensor.dtype)} {tuple(tensor.shape)}",
                             hint="declare the module that owns it in the State too",
                         )
 
-    def prime(self) -> None:
+    def initialize_scalers(self) -> None:
         """Initialize the scale of each ``GradScaler``, which normally happens on first use.
 
-        A worker that is on standby or still receiving the training state computes no micro-batches.
+        A worker that is a spare or still receiving the training state computes no micro-batches.
         It never calls ``scaler.scale``, so ``scaler.step`` would otherwise fail.
         """
         device = next((p.device for _, p in self.parameters()), torch.device("cpu"))
-        for other in self.others.values():
-            if isinstance(other, torch.amp.GradScaler) and other.is_enabled():
-                other.scale(torch.zeros((), dtype=torch.float32, device=device))
+        for item in self.others.values():
+            if isinstance(item, torch.amp.GradScaler) and item.is_enabled():
+                item.scale(torch.zeros((), dtype=torch.float32, device=device))
 
-    def _once(self) -> Iterator[TensorLocation]:
+    def _distinct_places(self) -> Iterator[TensorLocation]:
         seen: set[int] = set()
         for place in self.places():
             if place.tensor is not None and id(place.tensor) not in seen:
@@ -384,3 +397,10 @@ def signature_of(tensors: list[tuple[str, torch.Tensor]]) -> tuple[str, ...]:
 def signature_line(name: str, tensor: torch.Tensor) -> str:
     """Return `name dtype shape` of a tensor, e.g. `model.0.weight float32 (3, 4)`."""
     return f"{name} {dtype_name(tensor.dtype)} {tuple(tensor.shape)}"
+
+
+def name_in_signature(line: str) -> str:
+    """Return the tensor's name in a `signature_line`. The name may contain spaces."""
+    name_and_dtype, _, _ = line.rpartition(" (")
+    name, _, _ = name_and_dtype.rpartition(" ")
+    return name

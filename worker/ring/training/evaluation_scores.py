@@ -29,27 +29,31 @@ def split_evenly(missing: Sequence[int], members: Sequence[str]) -> dict[str, tu
     shares = {}
     offset = 0
     for position, member in enumerate(members):
-        end = offset + size + (position < extra)
+        end = offset + size
+        if position < extra:
+            end += 1
         shares[member] = tuple(missing[offset:end])
         offset = end
     return shares
 
 
 class WorkSplit:
-    """Chooses the micro-batches that a worker evaluates: first its own share, and then those of its peers."""
+    """Chooses a worker's micro-batches: first from its own share, and then from its peers'."""
 
     def __init__(self, missing: Sequence[int], members: Sequence[str], worker: str) -> None:
-        self._remaining = {
-            m: collections.deque(share) for m, share in split_evenly(missing, members).items()
-        }
+        shares = split_evenly(missing, members)
+        self._remaining = {member: collections.deque(share) for member, share in shares.items()}
         self._own = self._remaining.pop(worker, collections.deque())
+
         # Each worker starts with its successor, so that the workers do not all steal from the same
         # share.
-        position = list(members).index(worker) + 1 if worker in members else 0
-        self._others = [m for m in (*members[position:], *members[:position]) if m != worker]
+        self._peers = list(members)
+        if worker in members:
+            position = members.index(worker)
+            self._peers = self._peers[position + 1 :] + self._peers[:position]
 
     def next(self, done: Container[int], is_late: Callable[[str], bool]) -> int | None:
-        """Return the next micro-batch for this worker to evaluate, or None if none is available at the moment.
+        """Return the next micro-batch to evaluate, or None if none is currently available.
 
         Args:
             done: The micro-batches that have a score.
@@ -59,26 +63,29 @@ class WorkSplit:
         _drop_done(self._own, done)
         if self._own:
             return self._own.popleft()
-        victim: tuple[int, int, str] | None = None
-        for distance, member in enumerate(self._others):
-            share = self._remaining[member]
+
+        victims = []
+        for peer in self._peers:
+            share = self._remaining[peer]
             _drop_done(share, done)
-            if (
-                share
-                and (len(share) > 1 or is_late(member))
-                and (victim is None or len(share) > victim[0])
-            ):
-                victim = (len(share), distance, member)
-        return (
-            self._steal(self._remaining[victim[2]], victim[1], done) if victim is not None else None
-        )
+            if not share:
+                continue
+            if len(share) > 1 or is_late(peer):
+                victims.append(peer)
+        if not victims:
+            return None
+
+        victim = max(victims, key=lambda peer: len(self._remaining[peer]))
+        return self._steal(self._remaining[victim], self._peers.index(victim), done)
 
     def _steal(self, share: collections.deque[int], distance: int, done: Container[int]) -> int:
         """Take an unevaluated micro-batch from a peer's share.
 
-        ``distance`` keeps workers from taking the same one.
+        The choice depends on the peer's ``distance`` in the ring, so that several workers take
+        different micro-batches from the same share.
         """
-        offset = len(share) - 1 - distance % max(1, len(share) - 1)
+        last = len(share) - 1
+        offset = last - distance % max(1, last)
         while share[offset] in done:
             offset -= 1
         number = share[offset]
@@ -94,12 +101,19 @@ def _drop_done(share: collections.deque[int], done: Container[int]) -> None:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Difference:
+class ScoreMismatch:
     """Describes a micro-batch that was evaluated twice with different results."""
 
     number: int  # The index of the micro-batch.
-    first: str  # The worker whose score counts.
+    first_worker: str  # The worker whose score counts.
     detail: str  # A description of the difference.
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Score:
+    sums: Sums
+    worker: str
+    generation: int
 
 
 class ScoreTable(Container[int]):
@@ -107,8 +121,7 @@ class ScoreTable(Container[int]):
 
     def __init__(self) -> None:
         self.invalidations = 0  # The number of calls of `invalidate_before`.
-        self._scores: dict[int, Sums] = {}
-        self._sources: dict[int, tuple[str, int]] = {}
+        self._scores: dict[int, _Score] = {}
 
     def __len__(self) -> int:
         return len(self._scores)
@@ -118,58 +131,62 @@ class ScoreTable(Container[int]):
 
     def add(
         self, worker: str, generation: int, scores: Iterable[tuple[int, Sums]]
-    ) -> list[Difference]:
-        """Add a worker's evaluation results, and return those that differ from earlier results for a micro-batch."""
-        differences = []
+    ) -> list[ScoreMismatch]:
+        """Add a worker's scores, and return those that differ from earlier scores."""
+        mismatches = []
         for number, sums in scores:
-            known = self._scores.get(number)
-            if known is None:
-                self._scores[number] = sums
-                self._sources[number] = (worker, generation)
-            elif detail := describe_difference(known, sums):
-                differences.append(Difference(number, self._sources[number][0], detail))
-        return differences
+            earlier = self._scores.get(number)
+            if earlier is None:
+                self._scores[number] = _Score(sums, worker, generation)
+            elif detail := describe_difference(earlier.sums, sums):
+                mismatches.append(ScoreMismatch(number, earlier.worker, detail))
+        return mismatches
 
     def invalidate_before(self, generation: int) -> None:
-        """Remove the evaluation results from before ``generation``, in which the run was rolled back."""
+        """Remove the scores from before ``generation``, in which the run was rolled back."""
         self.invalidations += 1
-        for number in [n for n, (_, measured) in self._sources.items() if measured < generation]:
-            del self._scores[number], self._sources[number]
+        self._scores = {
+            number: score
+            for number, score in self._scores.items()
+            if score.generation >= generation
+        }
 
     def means(self, count: int) -> dict[str, float]:
-        """Return the mean of each metric over the first ``count`` micro-batches, which must all be evaluated."""
-        return ordered_means(self._scores[number] for number in range(count))
+        """Return each metric's mean over ``count`` micro-batches, which must all have a score."""
+        return ordered_means(self._scores[number].sums for number in range(count))
 
 
-def describe_difference(first: Sums, second: Sums) -> str:
-    """Describe the first bitwise difference between two sets of metrics, or return an empty string."""
+def describe_difference(first: Sums, second: Sums) -> str | None:
+    """Describe the first bitwise difference between two sets of metrics, or return None."""
     for name in sorted({*first, *second}):
-        a = first.get(name)
-        b = second.get(name)
-        if a is None or b is None:
-            return f"{name} was returned only the {'second' if a is None else 'first'} time"
-        if struct.pack("<2d", *a) != struct.pack("<2d", *b):
+        if name not in first:
+            return f"{name} was returned only the second time"
+        if name not in second:
+            return f"{name} was returned only the first time"
+        if struct.pack("<2d", *first[name]) != struct.pack("<2d", *second[name]):
+            first_sum, first_weight = first[name]
+            second_sum, second_weight = second[name]
             return (
-                f"{name} is {a[0]!r} / {a[1]!r} in the first result, but {b[0]!r} / {b[1]!r} in "
-                "the second"
+                f"{name} is {first_sum!r} / {first_weight!r} in the first result, "
+                f"but {second_sum!r} / {second_weight!r} in the second"
             )
-    return ""
+    return None
 
 
 def pack(measured: Mapping[int, Sums]) -> tuple[Scores, ...]:
-    """Convert evaluation results to their wire format, which groups micro-batches that have the same metrics."""
+    """Convert scores to their wire format, which groups micro-batches with the same metrics."""
     groups: dict[tuple[str, ...], list[int]] = {}
     for number in sorted(measured):
-        groups.setdefault(tuple(sorted(measured[number])), []).append(number)
-    return tuple(
-        Scores(
-            names=names,
-            numbers=tuple(numbers),
-            sums=tuple(measured[number][name][0] for number in numbers for name in names),
-            weights=tuple(measured[number][name][1] for number in numbers for name in names),
-        )
-        for names, numbers in groups.items()
-    )
+        names = tuple(sorted(measured[number]))
+        groups.setdefault(names, []).append(number)
+
+    packed = []
+    for names, numbers in groups.items():
+        pairs = [measured[number][name] for number in numbers for name in names]
+        sums = tuple(total for total, _ in pairs)
+        weights = tuple(weight for _, weight in pairs)
+        packed.append(Scores(names=names, numbers=tuple(numbers), sums=sums, weights=weights))
+    return tuple(packed)
 
 
 def unpack(packed: Sequence[Scores]) -> list[tuple[int, Sums]]:

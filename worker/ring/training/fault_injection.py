@@ -23,18 +23,17 @@ from reknit.worker.ring.runtime.buffer_pool import host_buffer
 from .hooks import StepHook
 
 _MAX_DELAY = 0.002
-"""The maximum delay in seconds from the start of a micro-batch to a bit flip, so that it hits the
-forward pass.
-"""
+"""The maximum seconds from the start of a micro-batch to a bit flip, to hit the forward pass."""
+_RANDOM_BIT = -1
+"""The value of ``ChaosRequested.bit`` that selects a random bit."""
+
 _log = log.get("chaos")
+# The global generator belongs to the script, and is reseeded for each micro-batch.
 _rng = random.SystemRandom()
-"""A separate random generator, because the global one belongs to the script and is reseeded per
-micro-batch.
-"""
 
 
 class FaultInjector(StepHook):
-    """Injects the bit flips that ``reknit chaos`` requests, either immediately or in the requested step."""
+    """Injects the bit flips that ``reknit chaos`` requests, immediately or in a given step."""
 
     def __init__(self, worker: str, tracked: Tracked, *, allowed: bool) -> None:
         self.injected: list[str] = []  # Descriptions of the flipped bits.
@@ -45,7 +44,7 @@ class FaultInjector(StepHook):
         self._lock = threading.Lock()
 
     def on_request(self, request: ChaosRequested) -> None:
-        """Inject or schedule a requested bit flip, unless the request is for another worker or is not allowed."""
+        """Inject or schedule a bit flip, if it is meant for this worker and is allowed."""
         if request.worker != self._worker:
             return
         if not self._allowed:
@@ -54,66 +53,67 @@ class FaultInjector(StepHook):
                 fault=request.fault,
             )
             return
-        if request.at_step < 0 and request.target != "result":
+
+        is_immediate = request.at_step < 0
+        if is_immediate and request.target != "result":
             self._flip(request)
             return
         with self._lock:
             self._pending.append(request)
 
     def before_slot(self, step: int) -> None:
-        """Schedule the bit flips in the weights or the optimizer state that are due in this step."""
+        """Schedule this step's bit flips in the weights and in the optimizer state."""
         if not self._pending:
             return
-        for request in self._due(step, {"weights", "moments"}):
+        for request in self._take_due(step, {"weights", "moments"}):
             threading.Timer(_rng.uniform(0.0, _MAX_DELAY), self._flip, (request,)).start()
 
     def before_apply(self, step: int, result: Result) -> None:
-        """Flip the requested bits of the all-reduced gradient, if any such fault is due in this step."""
+        """Inject this step's bit flips into the all-reduced gradient."""
         if not self._pending:
             return
-        for request in self._due(step, {"result"}):
-            gradient = host_buffer(result)[: result.shape.gradient_bytes or None]
+        for request in self._take_due(step, {"result"}):
+            gradient = host_buffer(result)
+            if result.shape.gradient_bytes:
+                gradient = gradient[: result.shape.gradient_bytes]
             result.on_device = None
             self._record(request, "result", flip(gradient.data, request.bit))
 
-    def _due(self, step: int, targets: set[str]) -> list[ChaosRequested]:
+    def _take_due(self, step: int, targets: set[str]) -> list[ChaosRequested]:
         with self._lock:
-            due = [a for a in self._pending if a.target in targets and a.at_step <= step]
-            self._pending = [a for a in self._pending if a not in due]
+            due = [
+                request
+                for request in self._pending
+                if request.target in targets and request.at_step <= step
+            ]
+            self._pending = [request for request in self._pending if request not in due]
         return due
 
     def _flip(self, request: ChaosRequested) -> None:
-        tensors = list(self._weights() if request.target == "weights" else self._moments())
+        candidates = self._tracked.parameters() if request.target == "weights" else self._moments()
+        tensors = [(name, tensor) for name, tensor in candidates if tensor.is_cpu]
         sizes = [8 * tensor.untyped_storage().nbytes() for _, tensor in tensors]
         if not sum(sizes):
             _log.warning(
                 "fault injection skipped: the target has no bits to flip", target=request.target
             )
             return
-        offset = request.bit % sum(sizes) if request.bit >= 0 else _rng.randrange(sum(sizes))
+
+        offset = _choose_bit(request.bit, sum(sizes))
         for (name, tensor), size in zip(tensors, sizes, strict=True):
             if offset < size:
-                flat = torch.empty(0, dtype=torch.uint8, device="cpu").set_(
-                    tensor.detach().untyped_storage()
-                )
-                self._record(request, name, flip(flat.numpy().data, offset))
+                storage = tensor.detach().untyped_storage()
+                raw = torch.empty(0, dtype=torch.uint8, device="cpu").set_(storage)
+                self._record(request, name, flip(raw.numpy().data, offset))
                 return
             offset -= size
 
-    def _weights(self) -> Iterator[tuple[str, torch.Tensor]]:
-        yield from ((name, p) for name, p in self._tracked.parameters() if p.device.type == "cpu")
-
     def _moments(self) -> Iterator[tuple[str, torch.Tensor]]:
-        for name, other in self._tracked.others.items():
-            if not isinstance(other, torch.optim.Optimizer):
-                continue
-            for number, state in enumerate(list(other.state.values())):
+        for name, optimizer in self._tracked.optimizers().items():
+            # The training thread can add entries concurrently, so iterate over copies.
+            for number, state in enumerate(list(optimizer.state.values())):
                 for key, value in list(state.items()):
-                    if (
-                        isinstance(value, torch.Tensor)
-                        and value.dim()
-                        and value.device.type == "cpu"
-                    ):
+                    if isinstance(value, torch.Tensor) and value.dim() > 0:
                         yield f"{name}.state.{number}.{key}", value
 
     def _record(self, request: ChaosRequested, name: str, bit: int) -> None:
@@ -121,12 +121,16 @@ class FaultInjector(StepHook):
         _log.warning("injected the requested bit flip", target=request.target, where=name, bit=bit)
 
 
-def flip(raw: memoryview, bit: int = -1) -> int:
-    """Flip a bit in place and return its index.
+def _choose_bit(requested: int, total_bits: int) -> int:
+    if requested < 0:
+        return _rng.randrange(total_bits)
+    return requested % total_bits
 
-    ``bit`` wraps around at the end, and -1 selects a random bit.
-    """
+
+def flip(raw: memoryview, bit: int = _RANDOM_BIT) -> int:
+    """Flip a bit in place and return its index. ``bit`` wraps around at the end of the buffer."""
     flat = raw.cast("B")
-    bit = bit % (8 * flat.nbytes) if bit >= 0 else _rng.randrange(8 * flat.nbytes)
-    flat[bit // 8] ^= 1 << bit % 8
+    bit = _choose_bit(bit, 8 * flat.nbytes)
+    byte, shift = divmod(bit, 8)
+    flat[byte] ^= 1 << shift
     return bit

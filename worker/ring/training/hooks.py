@@ -72,18 +72,19 @@ class NonFiniteReporter(StepHook):
         self._published_at = float("-inf")
 
     def after_apply(self, committed: Committed, summary: StepSummary) -> None:
-        """Publish a ``StepNotFinite`` event if a micro-batch of the step had a NaN or Inf loss or gradient."""
+        """Publish ``StepNotFinite`` if a micro-batch had a NaN or Inf loss or gradient."""
         if not committed.decision.nonfinite:
             self._published_at = float("-inf")
             self._unreported_steps = 0
             return
+
         self._unreported_steps += 1
-        now = time.monotonic()
-        if (
-            committed.owners[0].worker != self._driver.worker
-            or now - self._published_at < _NONFINITE_EVENT_INTERVAL
-        ):
+        if committed.owners[0].worker != self._driver.worker:
             return
+        now = time.monotonic()
+        if now - self._published_at < _NONFINITE_EVENT_INTERVAL:
+            return
+
         owners = {
             slot: owned.worker
             for owned in committed.owners
@@ -108,20 +109,21 @@ class NonFiniteReporter(StepHook):
 
 
 class SampleOrderReporter(StepHook):
-    """Records a digest of each epoch's sample order in the sample ledger, if a custom sampler drew the order."""
+    """Records a digest of the order that a custom sampler draws for each epoch in the ledger."""
 
     def __init__(self, driver: RingDriver, batches: Batches, ledger: LedgerQueue) -> None:
         self._driver = driver
         self._batches = batches
         self._ledger = ledger
-        self._reported = (-1, 0)
+        self._reported: tuple[int, int] | None = None  # The latest epoch and its digest.
 
     def before_step(self, step: int) -> None:
-        """Attach the custom sampler's order to the step's sample ledger record, unless it is already recorded."""
+        """Attach the sample order to the step's ledger record, unless it is already recorded."""
         drawn = self._batches.drawn(step)
         epoch = self._batches.schedule.epoch_of(step)
         if drawn is None or (epoch, drawn.digest) == self._reported:
             return
+
         self._reported = epoch, drawn.digest
         event = OrderDrawn(
             run=self._driver.context.run,

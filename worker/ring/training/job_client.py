@@ -1,7 +1,8 @@
-"""A ring worker's connection to its job: the events that it receives, its heartbeats, and its requests."""
+"""A ring worker's connection to its job: incoming events, heartbeats and requests."""
 
 from __future__ import annotations
 
+import itertools
 import os
 
 from reknit._utils.errors import RefusedByJob
@@ -37,6 +38,8 @@ from .fault_injection import FaultInjector
 from .registration import Registration
 
 _SUBSCRIBED_AREAS = subscriptions.for_ring_worker()
+_NO_STEP = -1
+"""The value of ``WorkerRegistered.has_state_of`` for a worker that has not completed a step."""
 
 
 class JobEventListener:
@@ -65,20 +68,19 @@ class JobEventListener:
 
     @property
     def members(self) -> tuple[str, ...]:
-        """The IDs of the current workers in ring order, excluding failed workers that the ring bypasses."""
-        driver = self._driver
-        if driver.state.bypassed and driver.state.generation == self.generation:
-            return tuple(worker for worker in self._members if worker not in driver.state.bypassed)
+        """The current workers in ring order, excluding failed workers that the ring bypasses."""
+        state = self._driver.state
+        if state.bypassed and state.generation == self.generation:
+            return tuple(worker for worker in self._members if worker not in state.bypassed)
         return self._members
 
     def on_event(self, received: Received) -> None:
-        """Dispatch an event from the job's event log to the ring protocol, the checkpointer or the fault injector."""
+        """Dispatch an event to the ring protocol, the checkpointer or the fault injector."""
         event = received.event
         driver = self._driver
         match event:
             case WorldChanged(mode="ring"):
-                identity = driver.worker, driver.state.incarnation
-                if any((member.worker, member.incarnation) == identity for member in event.members):
+                if any(self._is_this_worker(member) for member in event.members):
                     self.event_log = received.event_log
                 self._on_membership(event, received.trace)
             case ShardsPlanned():
@@ -91,15 +93,9 @@ class JobEventListener:
                 # The request is for this run, because the subscription started when this worker
                 # did.
                 driver.send(ev.StopRequested())
-            case WorkerRefused() if (event.worker, event.incarnation) == (
-                driver.worker,
-                driver.state.incarnation,
-            ):
+            case WorkerRefused() if self._is_this_worker(event):
                 driver.send(ev.Failed(RefusedByJob(event.reason)))
-            case AgentJoined() if event.again and (event.run, event.node) == (
-                driver.context.run,
-                driver.context.node,
-            ):
+            case AgentJoined(again=True, run=driver.context.run, node=driver.context.node):
                 driver.sink.register_again(self._caught_up())
             case ChaosRequested():
                 self._faults.on_request(event)
@@ -107,10 +103,15 @@ class JobEventListener:
                 self._on_unverified(event)
             case JobFinished() if event.run == driver.context.run and event.outcome != "completed":
                 # A run can fail after its last step, and the script may still call `ring.evaluate`.
-                if not (event.outcome == "failed" and driver.state.finished):
+                failed_after_training = event.outcome == "failed" and driver.state.finished
+                if not failed_after_training:
                     driver.send(ev.RunEnded(f"the run has ended: {event.outcome}"))
             case _:
                 self._checkpointer.on_event(event)
+
+    def _is_this_worker(self, subject: Member | WorkerRefused) -> bool:
+        driver = self._driver
+        return subject.worker == driver.worker and subject.incarnation == driver.state.incarnation
 
     def _caught_up(self) -> WorkerCaughtUp | None:
         worker = self._driver.worker
@@ -125,32 +126,23 @@ class JobEventListener:
         )
 
     def _on_membership(self, world: WorldChanged, trace: str) -> None:
-        if (
-            world.status == "running"
-            and world.run == self._driver.context.run
-            and world.generation >= self.generation
-        ):
+        is_running = world.status == "running" and world.run == self._driver.context.run
+        if is_running and world.generation >= self.generation:
             # A replacement has the name of the dead worker, but it must not inherit its role as the
             # main process.
-            worker = self._driver.worker
-            incarnation = self._driver.state.incarnation
-            members = tuple(
-                m.worker
-                for m in world.members
-                if m.worker != worker or m.incarnation == incarnation
+            self._members = tuple(
+                member.worker
+                for member in world.members
+                if member.worker != self._driver.worker or self._is_this_worker(member)
             )
-            self._members = members
             self.generation = world.generation
         self._ring_thread.on_world(world, trace)
 
     def _on_unverified(self, event: JobUnverified) -> None:
-        """Fail this worker if its state includes a step for which a peer has reported different weights."""
+        """Fail this worker if it has applied a step for which a peer reports different weights."""
         driver = self._driver
-        if (
-            event.run == driver.context.run
-            and event.worker != driver.worker
-            and driver.state.step > event.step
-        ):
+        is_from_peer = event.run == driver.context.run and event.worker != driver.worker
+        if is_from_peer and driver.state.step > event.step:
             hint = (
                 "two workers have no majority to decide which is correct, so the run resumes "
                 "from its latest checkpoint"
@@ -184,7 +176,7 @@ class JobClient:
         self._events = events
         self._meter = meter
         self._servers = servers
-        self._heartbeat_ticks = -1  # The first tick always sends a heartbeat.
+        self._heartbeat_ticks = itertools.count()
 
     def start(self) -> None:
         """Start the ring thread and register with the job.
@@ -194,24 +186,9 @@ class JobClient:
         context = self.context
         self._ring_thread.start()
         if self.bus is None:
-            member = Member(
-                worker=context.worker,
-                incarnation=context.incarnation,
-                node=context.node,
-                pid=os.getpid(),
-                address="",
-            )
-            reason = "single process without a launcher"
-            self._ring_thread.on_world(
-                WorldChanged(
-                    generation=1,
-                    run=context.run,
-                    status="running",
-                    members=(member,),
-                    reason=reason,
-                )
-            )
+            self._start_standalone()
             return
+
         self.bus.call(
             lambda bus: bus.follow(
                 self._events.on_event,
@@ -228,10 +205,29 @@ class JobClient:
                 areas=("reduction",),
             )
         self.bus.every(heartbeats.INTERVAL, self._send_heartbeat)
-        self.register(-1)
+
+        self.register(_NO_STEP)
         latest = self.bus.call(lambda bus: bus.last(context.job, WorldChanged, BROKER_TIMEOUT))
         if latest is not None:  # The run is in progress, so this worker joins it.
             self._events.on_event(latest)
+
+    def _start_standalone(self) -> None:
+        context = self.context
+        member = Member(
+            worker=context.worker,
+            incarnation=context.incarnation,
+            node=context.node,
+            pid=os.getpid(),
+            address="",
+        )
+        world = WorldChanged(
+            generation=1,
+            run=context.run,
+            status="running",
+            members=(member,),
+            reason="single process without a launcher",
+        )
+        self._ring_thread.on_world(world)
 
     def close(self) -> None:
         """Stop the ring thread and close its connections."""
@@ -240,11 +236,13 @@ class JobClient:
     @property
     def members(self) -> tuple[str, ...]:
         """The current workers in ring order. This is empty until the first membership arrives."""
-        return self._events.members if self.bus is not None else (self.context.worker,)
+        if self.bus is None:
+            return (self.context.worker,)
+        return self._events.members
 
     @property
     def generation(self) -> int:
-        """The generation of the latest running membership, to which the ring may not have switched yet."""
+        """The generation of the latest running membership, which the ring may not use yet."""
         return self._events.generation
 
     def print_on_main_process(self, text: str) -> None:
@@ -258,25 +256,24 @@ class JobClient:
         ``last_step`` is the last step whose result this worker has, or -1.
         """
         listener = self._ring_thread.listener
-        self._registration.send(last_step, listener.address if listener is not None else "")
+        address = "" if listener is None else listener.address
+        self._registration.send(last_step, address)
 
     def request_leave(self, reason: str) -> None:
-        """Ask to leave gracefully. The step loop then raises ``Left`` at a step boundary."""
+        """Request a graceful leave. The step loop then raises ``Left`` at a step boundary."""
         self._driver.send(ev.LeaveRequested(reason))
 
     def wait_until_released(self, timeout: float) -> None:
-        """Wait up to ``timeout`` seconds until the job has removed this leaving worker from its membership."""
+        """Wait up to ``timeout`` seconds until the job removes this worker from its membership."""
         state = self._driver.state
         self._driver.wait_until(lambda: state.exit_reason or state.closed, timeout)
 
     def flush(self, timeout: float) -> None:
-        """Wait up to ``timeout`` seconds until pending data is sent to peers and the sample ledger is stored."""
+        """Wait up to ``timeout`` seconds until pending data and ledger records have been sent."""
         self._ring_thread.hand_over(timeout)
 
     def _send_heartbeat(self) -> None:
-        self._heartbeat_ticks += 1
-        if (
-            self.bus is not None
-            and self._heartbeat_ticks % heartbeats.heartbeat_stride(len(self.members)) == 0
-        ):
+        assert self.bus is not None
+        tick = next(self._heartbeat_ticks)
+        if tick % heartbeats.heartbeat_stride(len(self.members)) == 0:
             self.bus.send_heartbeat(self.context.job, self._meter.heartbeat())

@@ -26,15 +26,16 @@ _DONE = b"done"
 
 @contextlib.contextmanager
 def once(name: str, run: str) -> Iterator[bool]:
-    """Yield True in the process that must run the block, and False in the others once the block has completed."""
-    # Unlike a `flock` lock, this lock is not inherited by forked processes.
-    with _open(name, run) as file:
+    """Yield whether this process must run the block. If another process is running it, wait."""
+    with _open_lock_file(name, run) as file:
+        # Unlike a `flock` lock, this lock is not inherited by forked processes.
         fcntl.lockf(file, fcntl.LOCK_EX)
         file.seek(0)
         if file.read() == _DONE:
             fcntl.lockf(file, fcntl.LOCK_UN)
             yield False
             return
+
         # Random draws in this block must not make this worker differ from its peers.
         with preserve_buffers_and_rng(Tracked()):
             yield True
@@ -43,14 +44,13 @@ def once(name: str, run: str) -> Iterator[bool]:
 
 
 @contextlib.contextmanager
-def _open(name: str, run: str) -> Iterator[BufferedRandom]:
+def _open_lock_file(name: str, run: str) -> Iterator[BufferedRandom]:
+    key = f"{run}/{name}".encode(errors="surrogateescape")
+    file_name = hashlib.sha256(key).hexdigest()[:24]
     try:
         directory = Path(tempfile.gettempdir(), f"reknit-once-{os.getuid()}")
         own_directory(directory)
-        file = (
-            directory
-            / hashlib.sha256(f"{run}/{name}".encode(errors="surrogateescape")).hexdigest()[:24]
-        ).open("a+b")
+        file = (directory / file_name).open("a+b")
     except OSError as error:
         raise UsageError(
             f"ring.once needs a directory for temporary files: {error}",

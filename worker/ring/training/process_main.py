@@ -40,18 +40,23 @@ from reknit.worker.process.script_misuse import print_notice
 from reknit.worker.process.script_runner import WorkerSpec
 
 _REPORT_SECONDS = 3.0
-_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3  # Parameters of mallopt(3).
 _USE_RESTART_MODE = "restart mode runs any torchrun script: start it without --ring"
 _TERMINATED = 128 + signal.SIGTERM
 
+# Parameters and values of mallopt(3).
+_M_TRIM_THRESHOLD = -1
+_M_MMAP_THRESHOLD = -3
+_NEVER_TRIM = -1
+_MAX_MMAP_THRESHOLD = 32 << 20
+
 
 def main(
-    order: WorkerSpec, stdout: Connection, stderr: Connection, imports: socket.socket | None
+    spec: WorkerSpec, stdout: Connection, stderr: Connection, imports: socket.socket | None
 ) -> NoReturn:
     """Run the user's script in this newly forked process, and exit with the script's status.
 
     Args:
-        order: The script and the context of the run.
+        spec: The script and the context of the run.
         stdout: Pipe to the agent for standard output.
         stderr: Pipe to the agent for standard error.
         imports: The channel on which the agent learns the script's imports and activates a standby,
@@ -59,43 +64,47 @@ def main(
     """
     os.setsid()
     die_with_parent(os.getppid())
-    if order.low_priority:
+    if spec.low_priority:
         cpu_priority.lower()
     script_runner.become_main_process()
     script_runner.reseed()
-    _set_up_process(order, stdout, stderr)
+    _set_up_process(spec, stdout, stderr)
+
     context = from_env(WORKER, WorkerContext)
-    name = f"{context.job}/{order.worker} {Path(order.script).name}"
-    process_title.set_title(f"reknit {'worker' if order.standby is None else 'standby'} {name}")
+    name = f"{context.job}/{spec.worker} {Path(spec.script).name}"
+    role = "worker" if spec.standby is None else "standby"
+    process_title.set_title(f"reknit {role} {name}")
     device_lease.hide_other_gpus(context.device)
     seed_generators(context)
-    directory = script_runner.script_directory(order.script, module=order.module)
-    if imports is not None and order.standby is not None:
-        argv = order.script, *order.args
+
+    directory = script_runner.script_directory(spec.script, module=spec.module)
+    if imports is not None and spec.standby is not None:
+        argv = spec.script, *spec.args
         activation, _ = stand_by(
-            order.standby, imports, argv=argv, script_directory=directory, until=imports
+            spec.standby, imports, argv=argv, script_directory=directory, until=imports
         )
         os.environ[WORKER] = activation.context
         process_title.set_title(f"reknit worker {name}")
         if activation.low_priority:
             cpu_priority.lower()
+
     device_lease.make_current(context.device)  # This covers the accelerators that cannot be hidden.
     _use_source_snapshot()
     if imports is not None:
         imports.set_inheritable(False)
         recorder.start(imports, directory)
-    _finish(script_runner.run(order.script, order.args, module=order.module))
+    _finish(script_runner.run(spec.script, spec.args, module=spec.module))
 
 
-def _set_up_process(order: WorkerSpec, stdout: Connection, stderr: Connection) -> None:
+def _set_up_process(spec: WorkerSpec, stdout: Connection, stderr: Connection) -> None:
     """Set up the streams, signals, environment and threads of a ring worker."""
-    if order.liveness_lock is not None:
+    if spec.liveness_lock is not None:
         with suppress(OSError):  # The agent then notices the death of this process a little later.
-            hold_as_worker(order.liveness_lock)
+            hold_as_worker(spec.liveness_lock)
     _redirect_streams(stdout, stderr)
     _install_signal_handlers()
-    _set_environment(order)
-    _set_threads(order.threads)
+    _set_environment(spec)
+    _set_threads(spec.threads)
     _keep_freed_memory()
 
 
@@ -104,13 +113,8 @@ def _finish(error: BaseException | None) -> NoReturn:
 
     It is an error if the script never joined.
     """
-    unused = not current_session.has_joined() and not current_session.was_asked_to_leave()
-    if unused and (error is None or (isinstance(error, SystemExit) and not error.code)):
-        error = UsageError(
-            "--ring was given, but the script never joined the ring", hint=_USE_RESTART_MODE
-        )
-    elif unused and isinstance(error, Exception) and not isinstance(error, ReknitError):
-        error.add_note(f"hint: the script has not joined the ring; {_USE_RESTART_MODE}")
+    if not current_session.has_joined() and not current_session.was_asked_to_leave():
+        error = _explain_missing_join(error)
     code = _report_exit(error)
     sys.stderr.flush()
     if error is not None and is_script_error(error):
@@ -118,8 +122,20 @@ def _finish(error: BaseException | None) -> NoReturn:
     _exit_like_interpreter(code)
 
 
+def _explain_missing_join(error: BaseException | None) -> BaseException:
+    """Return the error to report for a script that ended without joining the ring."""
+    exited_with_zero = isinstance(error, SystemExit) and not error.code
+    if error is None or exited_with_zero:
+        return UsageError(
+            "--ring was given, but the script never joined the ring", hint=_USE_RESTART_MODE
+        )
+    if isinstance(error, Exception) and not isinstance(error, ReknitError):
+        error.add_note(f"hint: the script has not joined the ring; {_USE_RESTART_MODE}")
+    return error
+
+
 def _report_exit(error: BaseException | None) -> int:
-    """Print the exception that ended the script as the interpreter would, and return the worker's exit code."""
+    """Print the script's exception as the interpreter would, and return the exit code."""
     if isinstance(error, Interrupted):
         return 0  # The run was stopped, and the script has nothing left to do.
     if isinstance(error, Left) and not current_session.has_trained():
@@ -128,7 +144,9 @@ def _report_exit(error: BaseException | None) -> int:
     code = script_runner.report(error)
     # The worker does not publish these errors, so only the exit code can show that the script is
     # not at fault.
-    return error.exit_code if isinstance(error, ControlPlaneUnreachable | StaleGeneration) else code
+    if isinstance(error, ControlPlaneUnreachable | StaleGeneration):
+        return error.exit_code
+    return code
 
 
 def report_failure(error: BaseException) -> None:
@@ -143,6 +161,7 @@ def report_failure(error: BaseException) -> None:
         session.report_failure(error)
         _flush(session)
         return
+
     event = failure(error, worker=context.worker, incarnation=context.incarnation)
     bus_thread = importlib.import_module("reknit.bus.bus_thread")
     bus = bus_thread.BusThread(context.endpoint, context.worker)
@@ -154,17 +173,20 @@ def report_failure(error: BaseException) -> None:
 
 
 def _flush(session: current_session.ActiveSession) -> None:
-    """Send the session's pending events, because this process exits without the interpreter's finalization."""
+    """Send the session's pending events, because this process skips interpreter finalization."""
     if session.bus is not None:
         session.bus.close(_REPORT_SECONDS)
 
 
 def _use_source_snapshot() -> None:
-    """Run the same source files as the other workers, even if they were edited after the run started."""
-    file = from_env(WORKER, WorkerContext).sources
-    for name in script_snapshot.activate(Path(file)) if file else ():
-        text = f"{name} has changed since the run started; this worker runs the original version"
-        print_notice(text)
+    """Run the same source files as the other workers, even if they were edited during the run."""
+    sources = from_env(WORKER, WorkerContext).sources
+    if not sources:
+        return
+    for name in script_snapshot.activate(Path(sources)):
+        print_notice(
+            f"{name} has changed since the run started; this worker runs the original version"
+        )
 
 
 def _try_to_report(error: BaseException) -> None:
@@ -174,12 +196,12 @@ def _try_to_report(error: BaseException) -> None:
     """
     try:
         report_failure(error)
-    except Exception as second:  # noqa: BLE001 - It must not hide the script's own error.
-        print_notice(f"the failure could not be reported: {one_line(second)}")
+    except Exception as report_error:  # noqa: BLE001 - It must not hide the script's own error.
+        print_notice(f"the failure could not be reported: {one_line(report_error)}")
 
 
 def _exit_like_interpreter(code: int) -> NoReturn:
-    """Run the interpreter's shutdown steps, which a forked process otherwise skips, and then exit."""
+    """Run the interpreter's shutdown steps, which a forked process otherwise skips, and exit."""
     # The handler would only raise inside an exit function.
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     # This shuts down thread pools before it joins non-daemon threads. Joining alone would wait
@@ -200,26 +222,40 @@ def _exit_like_interpreter(code: int) -> NoReturn:
 
 
 def _flush_open_files() -> None:
-    """Flush the files that the script has not closed: first text layers, then compression, then buffers.
+    """Flush the script's open files: first text layers, then compression, then buffers.
 
     The garbage collector finalizes these layers in any order, and loses the data of an outer layer
     if it closes an inner layer first.
     """
-    buffers = (io.BufferedWriter, io.BufferedRandom)
-    layers: tuple[list[io.IOBase], ...] = ([], [], [])
+    text_layers = []
+    compressors = []
+    buffers = []
     for instance in gc.get_objects():
         # `isinstance` would query a proxy, which could start to load its target.
         kind = type(instance)
         if issubclass(kind, io.TextIOBase):
-            layers[0].append(instance)
+            text_layers.append(instance)
+        elif issubclass(kind, io.BufferedWriter | io.BufferedRandom):
+            buffers.append(instance)
         elif issubclass(kind, io.BufferedIOBase) and not issubclass(kind, io.BytesIO):
-            layers[2 if issubclass(kind, buffers) else 1].append(instance)
-    for number, layer in enumerate(layers):
-        for file in layer:
-            with suppress(ValueError):  # The file is detached.
-                if not file.closed:
-                    # Only `close` writes the trailer of a compressed file.
-                    _run_at_exit(file.close if number == 1 and file.writable() else file.flush)
+            compressors.append(instance)
+
+    for file in text_layers:
+        _flush_file(file)
+    for file in compressors:
+        _flush_file(file, close=True)  # Only `close` writes the trailer of a compressed file.
+    for file in buffers:
+        _flush_file(file)
+
+
+def _flush_file(file: io.IOBase, *, close: bool = False) -> None:
+    with suppress(ValueError):  # The file is detached.
+        if file.closed:
+            return
+        if close and file.writable():
+            _run_at_exit(file.close)
+        else:
+            _run_at_exit(file.flush)
 
 
 def _run_at_exit(call: Callable[[], object]) -> None:
@@ -252,7 +288,7 @@ def _install_signal_handlers() -> None:
 
 
 def _drain() -> None:
-    """Handle SIGTERM: leave gracefully if a session is open, and otherwise exit unless the worker has already left."""
+    """Handle SIGTERM: leave gracefully if a session is open, and otherwise exit."""
     session = current_session.current()
     if session is not None:
         session.drain("SIGTERM")
@@ -263,16 +299,16 @@ def _drain() -> None:
     raise SystemExit(_TERMINATED)
 
 
-def _set_environment(order: WorkerSpec) -> None:
+def _set_environment(spec: WorkerSpec) -> None:
     os.environ.pop(AGENT, None)
     os.environ.pop(ENDPOINT, None)
     for name in foreign_variables(os.environ):
         del os.environ[name]
-    os.environ[WORKER] = order.context
+    os.environ[WORKER] = spec.context
 
 
 def _set_threads(number: int) -> None:
-    """Set torch's intra-op threads: results are only bitwise identical if all workers use the same number."""
+    """Set torch's intra-op threads. Bitwise identical results need the same number everywhere."""
     os.environ["OMP_NUM_THREADS"] = str(number)
     torch = sys.modules.get("torch")
     # Setting the number starts a thread pool, so skip it if OMP_NUM_THREADS has already set it.
@@ -281,11 +317,11 @@ def _set_threads(number: int) -> None:
 
 
 def _keep_freed_memory() -> None:
-    """Stop glibc from returning freed activation memory to the kernel, which causes page faults in every step."""
+    """Stop glibc from returning freed memory to the kernel, to avoid page faults in every step."""
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
-    for variable, parameter, value in (
-        ("MALLOC_MMAP_THRESHOLD_", _M_MMAP_THRESHOLD, 32 << 20),
-        ("MALLOC_TRIM_THRESHOLD_", _M_TRIM_THRESHOLD, -1),
-    ):
-        if mallopt is not None and variable not in os.environ:
-            mallopt(parameter, value)
+    if mallopt is None:
+        return
+    if "MALLOC_MMAP_THRESHOLD_" not in os.environ:
+        mallopt(_M_MMAP_THRESHOLD, _MAX_MMAP_THRESHOLD)
+    if "MALLOC_TRIM_THRESHOLD_" not in os.environ:
+        mallopt(_M_TRIM_THRESHOLD, _NEVER_TRIM)

@@ -1,4 +1,4 @@
-"""Registers a worker with the job, and reports the run configuration that must match on all workers.
+"""Registers a worker with the job, with the run configuration that must match on all workers.
 
 The configuration includes the *numeric contract*: all known settings that affect floating-point
 results, such as library versions and thread counts. Workers with the same settings and
@@ -29,7 +29,7 @@ from reknit.worker.ring.runtime.driver import RingDriver
 
 
 class Registration:
-    """Publishes ``worker.registered`` before the first step, and again whenever this worker was evicted."""
+    """Publishes ``worker.registered`` before the first step, and again after each eviction."""
 
     def __init__(
         self,
@@ -45,21 +45,26 @@ class Registration:
         self._tracked = tracked
         self._batches = batches
         self._bus = bus
-        self._code = script_snapshot.save_loaded(Path(context.sources)) if context.sources else {}
+
+        self._code = {}
+        if context.sources:
+            self._code = script_snapshot.save_loaded(Path(context.sources))
         recorder.finish()
+
         self._content = Content()
         if bus is not None and context.verify_weights:
+            seconds = dataset_fingerprint.CPU_BUDGET
+            if context.attempt:
+                seconds = dataset_fingerprint.RESTART_CPU_BUDGET
             with preserve_buffers_and_rng(tracked):
-                self._content = batches.content(
-                    dataset_fingerprint.AGAIN if context.attempt else dataset_fingerprint.SECONDS
-                )
+                self._content = batches.content(seconds)
 
     def send(self, last_step: int, address: str) -> None:
-        """Register this worker with the job, and report its last completed step and the address for its peers."""
+        """Register this worker with its last completed step and the address for its peers."""
         context = self._driver.context
         schedule = self._batches.schedule
         parameters = [parameter for _, parameter in self._tracked.parameters()]
-        terms = self._driver.terms = Terms(
+        terms = Terms(
             **dataclasses.asdict(schedule),
             drawn=self._batches.first_order,
             accumulate=self._accumulate,
@@ -73,6 +78,9 @@ class Registration:
             content=self._content,
             code=self._code,
         )
+        self._driver.terms = terms
+
+        client_id = 0 if self._bus is None else self._bus.client_id
         self._driver.sink.post(
             WorkerRegistered(
                 worker=context.worker,
@@ -83,7 +91,7 @@ class Registration:
                 address=address,
                 terms=terms,
                 has_state_of=last_step,
-                client_id=self._bus.client_id if self._bus else 0,
+                client_id=client_id,
             )
         )
 
@@ -105,21 +113,21 @@ _KERNEL_VARIABLES = (
 
 
 def has_deterministic_kernels(parameters: Iterable[torch.Tensor]) -> bool:
-    """Return whether all processes on the same hardware compute the same gradients for these parameters.
+    """Return whether all processes on the same hardware compute the same gradients.
 
     CPU kernels are deterministic by default. On an accelerator, the script must require
     deterministic algorithms, and cuDNN must not select kernels by timing them, because each process
     can select different ones.
     """
-    return all(parameter.is_cpu for parameter in parameters) or (
-        torch.are_deterministic_algorithms_enabled()
-        and not torch.is_deterministic_algorithms_warn_only_enabled()
-        and not torch.backends.cudnn.benchmark
-    )
+    if all(parameter.is_cpu for parameter in parameters):
+        return True
+    if torch.is_deterministic_algorithms_warn_only_enabled():
+        return False
+    return torch.are_deterministic_algorithms_enabled() and not torch.backends.cudnn.benchmark
 
 
 def numeric_contract(parameters: Iterable[torch.Tensor] = ()) -> dict[str, str]:
-    """Return the settings of this process that affect floating-point results and are compared between workers.
+    """Return the settings that affect floating-point results and must match on all workers.
 
     The configured number of intra-op threads affects results, but the number of cores does not. The
     instruction set, the library versions, and the devices and memory formats of the parameters
@@ -127,6 +135,8 @@ def numeric_contract(parameters: Iterable[torch.Tensor] = ()) -> dict[str, str]:
     """
     tensors = list(parameters)
     devices = {tensor.device for tensor in tensors}
+    device_types = {device.type for device in devices} or {"cpu"}
+    uses_mkldnn = torch.backends.mkldnn.is_available() and torch.backends.mkldnn.enabled
     settings = {
         "torch": str(torch.__version__),
         "threads": str(torch.get_num_threads()),
@@ -134,33 +144,32 @@ def numeric_contract(parameters: Iterable[torch.Tensor] = ()) -> dict[str, str]:
         "machine": platform.machine(),
         "cpu_capability": torch.backends.cpu.get_cpu_capability(),
         "deterministic": _deterministic_mode(),
-        "mkldnn": str(torch.backends.mkldnn.is_available() and torch.backends.mkldnn.enabled),
+        "mkldnn": str(uses_mkldnn),
         "mkldnn_fp32": _mkldnn_precision(),
         "matmul_precision": torch.get_float32_matmul_precision(),
         "default_dtype": str(torch.get_default_dtype()).removeprefix("torch."),
         "flush_denormal": str(_flushes_denormals()),
         "nnpack": str(torch.backends.nnpack.is_available()),
-        "einsum": _einsum(),
+        "einsum": _einsum_strategy(),
         "memory_format": _memory_format(tensors),
-        "device": "+".join(sorted({device.type for device in devices})) or "cpu",
+        "device": "+".join(sorted(device_types)),
     }
-    if models := set(filter(None, map(_accelerator_model, devices))):
+
+    if models := _accelerator_models(devices):
         settings["device_model"] = "+".join(sorted(models))
-    settings |= {
-        f"env.{name}": os.environ[name] for name in _KERNEL_VARIABLES if os.environ.get(name)
-    }
-    if any(device.type == "cuda" for device in devices):
+    for name in _KERNEL_VARIABLES:
+        if value := os.environ.get(name):
+            settings[f"env.{name}"] = value
+    if "cuda" in device_types:
         settings |= _get_cuda_settings()
     return settings
 
 
 def _deterministic_mode() -> str:
     enabled = torch.are_deterministic_algorithms_enabled()
-    return (
-        "warn_only"
-        if enabled and torch.is_deterministic_algorithms_warn_only_enabled()
-        else str(enabled)
-    )
+    if enabled and torch.is_deterministic_algorithms_warn_only_enabled():
+        return "warn_only"
+    return str(enabled)
 
 
 def _get_interop_threads() -> str:
@@ -169,48 +178,58 @@ def _get_interop_threads() -> str:
     The default depends on the number of cores, and affects no result.
     """
     threads = torch.get_num_interop_threads()
-    return "cores" if threads in {os.cpu_count(), len(os.sched_getaffinity(0))} else str(threads)
+    if threads in {os.cpu_count(), len(os.sched_getaffinity(0))}:
+        return "cores"
+    return str(threads)
 
 
 def _mkldnn_precision() -> str:
     mkldnn = torch.backends.mkldnn
-    parts = [mkldnn] + [
-        part
-        for name in ("matmul", "conv", "rnn")
-        if (part := getattr(mkldnn, name, None)) is not None
-    ]
-    precisions = [str(getattr(part, "fp32_precision", "none")) for part in parts]
-    return ",".join(precisions) if set(precisions) != {"none"} else "none"
+    operators = [getattr(mkldnn, name, None) for name in ("matmul", "conv", "rnn")]
+    scopes = [scope for scope in (mkldnn, *operators) if scope is not None]
+    precisions = [str(getattr(scope, "fp32_precision", "none")) for scope in scopes]
+    if set(precisions) == {"none"}:
+        return "none"
+    return ",".join(precisions)
 
 
 def _flushes_denormals() -> bool:
-    """Return whether the CPU flushes denormal numbers to zero, as after ``torch.set_flush_denormal(True)``."""
-    return bool((torch.full((8,), 1e-310, dtype=torch.float64, device="cpu") * 1.0 == 0.0).all())
+    """Return whether the CPU flushes denormals to zero, as after ``torch.set_flush_denormal``."""
+    denormals = torch.full((8,), 1e-310, dtype=torch.float64, device="cpu")
+    return bool((denormals * 1.0 == 0.0).all())
 
 
-def _einsum() -> str:
+def _einsum_strategy() -> str:
     # The opt_einsum package changes the order of contractions.
     einsum = torch.backends.opt_einsum
-    return str(einsum.strategy) if einsum.is_available() and einsum.enabled else "left to right"
+    if einsum.is_available() and einsum.enabled:
+        return str(einsum.strategy)
+    return "left to right"
 
 
 def _memory_format(tensors: list[torch.Tensor]) -> str:
-    strided = [(number, t.stride()) for number, t in enumerate(tensors) if not t.is_contiguous()]
+    strided = [
+        (number, tensor.stride())
+        for number, tensor in enumerate(tensors)
+        if not tensor.is_contiguous()
+    ]
     if not strided:
         return "contiguous"
-    return (
-        f"{len(strided)} of {len(tensors)} not contiguous "
-        f"({hashlib.sha256(repr(strided).encode()).hexdigest()[:8]})"
-    )
+    digest = hashlib.sha256(repr(strided).encode()).hexdigest()[:8]
+    return f"{len(strided)} of {len(tensors)} not contiguous ({digest})"
 
 
-def _accelerator_model(device: torch.device) -> str:
-    """Return the model name of an accelerator, or an empty string for the CPU and for backends that report none."""
+def _accelerator_models(devices: Iterable[torch.device]) -> set[str]:
+    """Return the model names of the accelerators among ``devices``, if their backend has any."""
     accelerator = torch.accelerator.current_accelerator()
-    if accelerator is None or device.type != accelerator.type:
-        return ""
-    get_name = getattr(torch.get_device_module(device), "get_device_name", None)
-    return "" if get_name is None else str(get_name(device))
+    models = set()
+    for device in devices:
+        if accelerator is None or device.type != accelerator.type:
+            continue
+        get_name = getattr(torch.get_device_module(device), "get_device_name", None)
+        if get_name is not None:
+            models.add(str(get_name(device)))
+    return models - {""}
 
 
 def _get_cuda_settings() -> dict[str, str]:
@@ -226,13 +245,14 @@ def _get_cuda_settings() -> dict[str, str]:
         "efficient": sdp.mem_efficient_sdp_enabled(),
         "math": sdp.math_sdp_enabled(),
     }
+    cudnn_status = "on" if cudnn.enabled else "off"
     return {
         "cuda": str(torch.version.cuda),
-        "cudnn": f"{cudnn.version()} {'on' if cudnn.enabled else 'off'}",
+        "cudnn": f"{cudnn.version()} {cudnn_status}",
         "cudnn_benchmark": str(cudnn.benchmark),
         "cudnn_deterministic": str(cudnn.deterministic),
         "tf32": f"matmul {matmul.allow_tf32}, cudnn {cudnn.allow_tf32}",
         "reduced_precision": f"fp16 {matmul.allow_fp16_reduced_precision_reduction}, "
         f"bf16 {matmul.allow_bf16_reduced_precision_reduction}",
-        "attention": "+".join(name for name, on in kernels.items() if on),
+        "attention": "+".join(name for name, enabled in kernels.items() if enabled),
     }

@@ -12,6 +12,7 @@ import functools
 import time
 from collections.abc import Callable
 
+import msgspec
 from torch.optim.lr_scheduler import LRScheduler
 
 from reknit._utils import log
@@ -29,7 +30,7 @@ from reknit.checkpoint.latest import candidates
 from reknit.checkpoint.manifest import Manifest
 from reknit.checkpoint.restore import CheckpointReader
 from reknit.checkpoint.storage import is_outage
-from reknit.events import CheckpointRestored
+from reknit.events import CheckpointRestored, Terms
 from reknit.job.sampling.sample_order import SampleSchedule, schedule_of
 from reknit.worker.process import script_misuse
 from reknit.worker.ring.gradients.flat_buffer import FlatLayout
@@ -43,13 +44,14 @@ from reknit.worker.state.initial_state import initialize
 from reknit.worker.state.restore_order import position_in, restore_order
 from reknit.worker.state.snapshots.parts import Part
 
+_NO_SAVED_STATE = -1  # The step that the ring protocol exchanges if nothing can be restored.
 _STORE_TIMEOUT = 3.0  # Seconds to wait for the storage while other workers may have the state.
 _RETRY_PAUSE = 10.0  # Seconds between attempts to download a checkpoint.
 _log = log.get("checkpoint")
 
 
-class Restorer:
-    """Restores the training state from the latest valid snapshot or checkpoint, and publishes which one it used.
+class ReplicaRestorer:
+    """Restores the latest valid snapshot or checkpoint, and publishes which one it used.
 
     Args:
         driver: The interface to the ring protocol.
@@ -88,7 +90,7 @@ class Restorer:
         self._done = done
 
     def restorable_step(self) -> int:
-        """Return the step of the latest saved state that this worker can restore, or -1 if there is none.
+        """Return the step of the latest state that this worker can restore, or -1 for none.
 
         If the storage is unavailable, the result is at least 0. The run then waits for the storage
         instead of starting from scratch.
@@ -100,16 +102,18 @@ class Restorer:
             return snapshots[0].step if snapshots else 0
         if snapshots := self._usable_snapshots(saved):
             return snapshots[0].step
-        return saved.step if saved is not None else -1
+        if saved is not None:
+            return saved.step
+        return _NO_SAVED_STATE
 
     def _last_restore(self) -> CheckpointRestored | None:
         """Return the job's latest ``checkpoint.restored`` event."""
         if self._bus is None:
             return None
         last = self._bus.call(lambda bus: bus.last(self._driver.context.job, CheckpointRestored))
-        return (
-            last.event if last is not None and isinstance(last.event, CheckpointRestored) else None
-        )
+        if last is None or not isinstance(last.event, CheckpointRestored):
+            return None
+        return last.event
 
     def _latest_checkpoint(self) -> Manifest | None:
         context = self._driver.context
@@ -119,11 +123,15 @@ class Restorer:
         lineage = candidates(
             listed, run=context.run, resume=context.resume, after=context.resume_run
         )
-        return next((item.manifest for item in lineage if item.manifest is not None), None)
+        for candidate in lineage:
+            if candidate.manifest is not None:
+                return candidate.manifest
+        return None
 
     def _usable_snapshots(self, saved: Manifest | None) -> list[Part]:
-        """Return the snapshots on this node that take precedence over the checkpoint ``saved``, in order."""
-        if not (headers := self._memory_snapshots.headers()):
+        """Return this node's snapshots that take precedence over ``saved``, best first."""
+        headers = self._memory_snapshots.headers()
+        if not headers:
             return []
         try:
             last = self._last_restore()
@@ -134,7 +142,7 @@ class Restorer:
         return restore_order(headers, position_in(run, saved), restored=position_in(run, last))
 
     def restore(self, position: int, ledger: LedgerQueue) -> tuple[int, int]:
-        """Restore the latest valid training state, and return its step count and the rolling hash of its steps.
+        """Restore the latest valid state, and return its step count and its rolling hash.
 
         Args:
             position: The number of committed steps in this worker's current weights.
@@ -146,34 +154,39 @@ class Restorer:
             StateError: If there is no saved state and this worker no longer has its initial
                 weights, or if there is one and the script is already inside a step.
         """
-        context = self._driver.context
         driver = self._driver
-        if driver.state.training_step is not None and self.restorable_step() >= 0:
+        if driver.state.training_step is not None and self.restorable_step() != _NO_SAVED_STATE:
             raise StateError(
                 "no worker has the latest state, and this worker cannot load a saved state in "
                 f"the middle of step {driver.state.training_step}",
                 hint="this worker restarts, and the run resumes from the latest saved state",
             )
-        found: CheckpointReader | None = None
-        skipped: tuple[str, ...] = ()
-        done = 0 if position > 0 or driver.state.weights_corrupted else self._done
+
+        has_initial_weights = position == 0 and not driver.state.weights_corrupted
+        done = self._done if has_initial_weights else 0
+        saved = None
+        store_error = ""
         try:
-            saved, store_error = self._latest_checkpoint(), ""
+            saved = self._latest_checkpoint()
         except StoreUnreachable as error:
             # A memory snapshot is sufficient. Without one, this worker waits below.
-            saved, store_error = None, str(error)
+            store_error = str(error)
+
+        skipped: tuple[str, ...] = ()
         snapshots = [part for part in self._usable_snapshots(saved) if part.step >= done]
         for part in snapshots:
             try:
                 return self._restore_snapshot(part, ledger, skipped)
             except LookupError as error:
                 skipped += (str(error),)
-        if context.checkpoint_dir:
-            found, more_skipped = self._wait_for_checkpoint(store_error)
-            skipped += more_skipped
-        if found is not None and self._resume_step(found.manifest) < done:
-            found = None
-        if found is None and (position > 0 or driver.state.weights_corrupted):
+
+        if driver.context.checkpoint_dir:
+            checkpoint, skipped_checkpoints = self._wait_for_checkpoint(store_error)
+            skipped += skipped_checkpoints
+            if checkpoint is not None and self._resume_step(checkpoint.manifest) >= done:
+                return self._restore_checkpoint(checkpoint, skipped)
+
+        if position > 0 or driver.state.weights_corrupted:
             raise StateError(
                 "no worker has the state of the run, and this worker no longer has its initial "
                 "weights",
@@ -182,54 +195,70 @@ class Restorer:
                     "checkpoints to avoid this"
                 ),
             )
-        step = done
-        chain = 0
-        if found is None and context.init_from:
-            message = (
+        return self._use_initial_state(done, skipped)
+
+    def _restore_checkpoint(
+        self, checkpoint: CheckpointReader, skipped: tuple[str, ...]
+    ) -> tuple[int, int]:
+        manifest = checkpoint.manifest
+        step = self._resume_step(manifest)
+        read = functools.partial(self._read, checkpoint)
+        serialization.load(self._tracked, checkpoint.index.layout, read)
+        self.script = checkpoint.index.script
+        self._warn_if_schedule_is_outdated(manifest, step)
+        self._flat.commit_buffers()
+
+        announcement = msgspec.structs.replace(
+            self._announcement(step, manifest.chain, skipped),
+            checkpoint=manifest.checkpoint,
+            verified_steps=manifest.verified_steps_for(self._driver.terms),
+        )
+        if manifest.step != step:
+            announcement = msgspec.structs.replace(announcement, counted=manifest.step)
+        self._driver.send(ev.StateRestored(step, manifest.chain, announcement=announcement))
+        return step, manifest.chain
+
+    def _use_initial_state(self, done: int, skipped: tuple[str, ...]) -> tuple[int, int]:
+        """Start from the state that the script has created, or from ``--init-from``."""
+        context = self._driver.context
+        if context.init_from and done:
+            script_misuse.print_notice(
                 f"the script resumes from its own state at step {done}, so {context.init_from} is "
                 "ignored"
             )
-            if not done:
-                message = initialize(self._tracked.items, context.init_from, context.init_digest)
-                self._flat.commit_buffers()
-            script_misuse.print_notice(message)
-        if found is not None:
-            step = self._resume_step(found.manifest)
-            chain = found.manifest.chain
-            serialization.load(
-                self._tracked, found.index.layout, functools.partial(self._read, found)
-            )
-            self.script = found.index.script
-            self._warn_if_schedule_is_outdated(found.manifest, step)
+        elif context.init_from:
+            message = initialize(self._tracked.items, context.init_from, context.init_digest)
             self._flat.commit_buffers()
+            script_misuse.print_notice(message)
+
         # A restart from step 0 is published too, because it voids the steps that earlier
         # generations have committed.
-        restarted = (
-            driver.state.world is None
-            or driver.state.generation > driver.state.world.first_generation
-        )
+        state = self._driver.state
+        is_restart = state.world is None or state.generation > state.world.first_generation
+        chain = 0
         announcement = None
-        if found is not None or done or restarted:
-            announcement = CheckpointRestored(
-                run=context.run,
-                checkpoint=found.manifest.checkpoint if found is not None else "",
-                step=step,
-                worker=context.worker,
-                generation=driver.state.generation,
-                chain=chain,
-                skipped=skipped,
-                counted=found.manifest.step
-                if found is not None and found.manifest.step != step
-                else -1,
-                verified_steps=found.manifest.verified_steps_for(driver.terms)
-                if found is not None
-                else 0,
-            )
-        driver.send(ev.StateRestored(step, chain, announcement=announcement))
-        return step, chain
+        if done or is_restart:
+            announcement = self._announcement(done, chain, skipped)
+        self._driver.send(ev.StateRestored(done, chain, announcement=announcement))
+        return done, chain
+
+    def _announcement(
+        self, step: int, chain: int, skipped: tuple[str, ...], *, memory: bool = False
+    ) -> CheckpointRestored:
+        context = self._driver.context
+        return CheckpointRestored(
+            run=context.run,
+            checkpoint="",
+            step=step,
+            worker=context.worker,
+            generation=self._driver.state.generation,
+            chain=chain,
+            skipped=skipped,
+            memory=memory,
+        )
 
     def _read(self, checkpoint: CheckpointReader, offset: int, target: memoryview) -> None:
-        """Read from a verified checkpoint, and wait during an outage as ``wait_for_latest_state`` does."""
+        """Read from a verified checkpoint, and retry for as long as the storage is unavailable."""
         while True:
             try:
                 checkpoint.read(offset, target)
@@ -247,7 +276,7 @@ class Restorer:
     ) -> tuple[CheckpointReader | None, tuple[str, ...]]:
         """Call ``wait_for_latest_state``, and keep ``store_error`` up to date meanwhile.
 
-        ``earlier_error`` is reported at once, because the first attempt can take minutes to fail.
+        ``earlier_error`` is reported immediately, because an attempt can take minutes to fail.
         """
 
         def record(error: str) -> None:
@@ -268,13 +297,13 @@ class Restorer:
             record("")
 
     def _warn_if_schedule_is_outdated(self, manifest: Manifest, step: int) -> None:
-        """Warn if learning rate schedulers were restored from a run with a different length or batch size."""
+        """Warn if LR schedulers were restored from a run with a different length or batch size."""
         names = [
             name for name, value in self._tracked.others.items() if isinstance(value, LRScheduler)
         ]
-        saved_total = (
-            self._schedule.steps if manifest.terms is None else schedule_of(manifest.terms).steps
-        )
+        saved_total = self._schedule.steps
+        if manifest.terms is not None:
+            saved_total = schedule_of(manifest.terms).steps
         if names and (manifest.step, saved_total) != (step, self._schedule.steps):
             script_misuse.warn_once(
                 "outdated schedule",
@@ -290,24 +319,14 @@ class Restorer:
         self, part: Part, ledger: LedgerQueue, skipped: tuple[str, ...]
     ) -> tuple[int, int]:
         """Load the memory snapshot, or raise a ``LookupError`` that explains why it is unusable."""
-        context = self._driver.context
-        driver = self._driver
         snapshot, records = self._memory_snapshots.load(part)
         self.script = snapshot.script
         self._flat.commit_buffers()
         # The previous workers may have died before they published these records.
         ledger.merge(records)
-        announcement = CheckpointRestored(
-            run=context.run,
-            checkpoint="",
-            step=snapshot.step,
-            worker=context.worker,
-            generation=driver.state.generation,
-            chain=snapshot.chain,
-            skipped=skipped,
-            memory=True,
-        )
-        driver.send(
+
+        announcement = self._announcement(snapshot.step, snapshot.chain, skipped, memory=True)
+        self._driver.send(
             ev.StateRestored(snapshot.step, snapshot.chain, saved=False, announcement=announcement)
         )
         return snapshot.step, snapshot.chain
@@ -317,13 +336,11 @@ class Restorer:
         terms = manifest.terms
         schedule = self._schedule
         try:
-            # A checkpoint has no run configuration if the event log was lost. Only its seed is
-            # known then.
-            earlier = (
-                schedule_of(terms)
-                if terms is not None
-                else dataclasses.replace(schedule, seed=manifest.seed)
-            )
+            if terms is None:
+                # The event log was lost before this checkpoint, so only its seed is known.
+                earlier = dataclasses.replace(schedule, seed=manifest.seed)
+            else:
+                earlier = schedule_of(terms)
             step = schedule.after(earlier, manifest.step)
         except UsageError as error:
             raise CheckpointError(
@@ -331,22 +348,9 @@ class Restorer:
                 f"{error}",
                 hint=error.hint,
             ) from error
-        if terms is not None and terms.block_size != (
-            block_size := self._driver.state.config.block_size
-        ):
-            script_misuse.warn_once(
-                "block size",
-                f"warning: the checkpoint was trained with a block size of {terms.block_size}, "
-                f"and this run uses {block_size}, so later steps are rounded differently. To "
-                f"continue with bitwise identical results, pass --block-size {terms.block_size}",
-            )
-        if terms is not None and terms.gradient_dtype != self._driver.context.gradient_dtype:
-            script_misuse.warn_once(
-                "gradient dtype",
-                f"warning: the checkpoint was trained with {terms.gradient_dtype} gradients, and "
-                f"this run uses {self._driver.context.gradient_dtype}. To continue with bitwise "
-                f"identical results, pass --gradient-dtype {terms.gradient_dtype}",
-            )
+
+        if terms is not None:
+            self._warn_if_rounding_differs(terms)
         if step > schedule.steps:
             raise CheckpointError(
                 f"checkpoint {manifest.checkpoint} is at step {manifest.step}, but this run has "
@@ -355,11 +359,28 @@ class Restorer:
             )
         return step
 
+    def _warn_if_rounding_differs(self, terms: Terms) -> None:
+        block_size = self._driver.state.config.block_size
+        if terms.block_size != block_size:
+            script_misuse.warn_once(
+                "block size",
+                f"warning: the checkpoint was trained with a block size of {terms.block_size}, "
+                f"and this run uses {block_size}, so later steps are rounded differently. To "
+                f"continue with bitwise identical results, pass --block-size {terms.block_size}",
+            )
+        if terms.gradient_dtype != self._driver.context.gradient_dtype:
+            script_misuse.warn_once(
+                "gradient dtype",
+                f"warning: the checkpoint was trained with {terms.gradient_dtype} gradients, and "
+                f"this run uses {self._driver.context.gradient_dtype}. To continue with bitwise "
+                f"identical results, pass --gradient-dtype {terms.gradient_dtype}",
+            )
+
 
 def wait_for_latest_state(
     directory: str, job: str, *, run: str, resume: bool, after: str, on_error: Callable[[str], None]
 ) -> tuple[CheckpointReader | None, tuple[str, ...]]:
-    """Like ``latest_state``, but retry for as long as the object store is unreachable or the local cache is full.
+    """Call ``latest_state``, and retry while the store is unreachable or the local cache is full.
 
     An exception would reach the script and count as its failure, which can fail the run.
     ``on_error`` receives the message of each error.

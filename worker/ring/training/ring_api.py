@@ -51,11 +51,11 @@ class Ring:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        """Leave the ring: gracefully after a normal exit, and immediately after an exception, which propagates."""
+        """Leave the ring: gracefully after a normal exit, and immediately after an exception."""
         if os.getpid() != self._pid:
             return  # This is a fork of the worker. It has none of the session's threads.
-        graceful = error is None or isinstance(error, Interrupted)
-        graceful = graceful or (isinstance(error, SystemExit) and error.code in {None, 0})
+
+        graceful = _is_normal_exit(error)
         if error is not None and is_script_error(error):
             # Report the error before the connections close, so that the other workers learn the
             # cause.
@@ -158,16 +158,17 @@ class Ring:
                 optimizer.step()
         """
         slots = self._session.slots or slots
+        batches = batches_of(
+            dataset,
+            micro_batch=micro_batch,
+            slots=slots,
+            epochs=epochs,
+            seed=seed,
+            collate=collate,
+            steps=steps,
+        )
         return self._session.run(
-            batches_of(
-                dataset,
-                micro_batch=micro_batch,
-                slots=slots,
-                epochs=epochs,
-                seed=seed,
-                collate=collate,
-                steps=steps,
-            ),
+            batches,
             done=done,
             block_size=self._session.context.block_size or block_size,
             accumulation=Accumulation(slots, accumulate, lr_rule),
@@ -210,10 +211,10 @@ class Ring:
                 "there is no gradient to clip",
                 hint="call ring.clip_grad_norm_ in the loop over the steps",
             )
-        trained = loop.parameters_with_gradients(None if parameters is None else list(parameters))
-        norm = torch.nn.utils.get_total_norm(
-            [p.grad for p in trained if p.grad is not None], norm_type
-        )
+
+        trained = loop.parameters_with_gradients(parameters)
+        gradients = [parameter.grad for parameter in trained if parameter.grad is not None]
+        norm = torch.nn.utils.get_total_norm(gradients, norm_type)
         if error_if_nonfinite and not norm.isfinite():
             raise NotFinite(
                 f"cannot clip the gradients: their norm of order {norm_type:g} is {norm}",
@@ -311,7 +312,9 @@ class Ring:
         return True
 
     def once(self, name: str) -> AbstractContextManager[bool]:
-        """Run a block on one worker per machine while the others wait, for example to download a dataset.
+        """Run a block on one worker per machine, for example to download a dataset.
+
+        The machine's other workers wait until the block has completed.
 
         If that worker raises or dies inside the block, the next worker runs it. Once the block has
         completed, all workers of this run on the machine skip it, including those that start later.
@@ -369,9 +372,8 @@ class Ring:
         accelerator = torch.accelerator.current_accelerator(check_available=True)
         if accelerator is None:
             return torch.device("cpu")
-        return torch.device(
-            accelerator.type, self._session.context.device % torch.accelerator.device_count()
-        )
+        index = self._session.context.device % torch.accelerator.device_count()
+        return torch.device(accelerator.type, index)
 
     @property
     def size(self) -> int:
@@ -397,11 +399,13 @@ class Ring:
         It is 0 before the first step.
         """
         loop = self._session.loop
-        return loop.driver.state.generation if loop is not None else 0
+        if loop is None:
+            return 0
+        return loop.driver.state.generation
 
     @property
     def is_main_process(self) -> bool:
-        """Whether this worker is the main process, which should write logs and files, like ``rank == 0`` in DDP.
+        """Whether this worker should write logs and files, like ``rank == 0`` in DDP.
 
         It is true on exactly one worker at a time. The main process can change when the membership
         changes, so do not cache this value. After training it reflects the final membership.
@@ -422,10 +426,15 @@ class Ring:
         return self._session.main_worker == self.id
 
 
-def _is_a_script() -> bool:
-    """Return whether this process runs a script, as opposed to an interactive session, a notebook or pytest."""
-    at_a_prompt = hasattr(sys, "ps1") or "ipykernel" in sys.modules
-    return not at_a_prompt and "PYTEST_CURRENT_TEST" not in os.environ
+def _is_normal_exit(error: BaseException | None) -> bool:
+    if isinstance(error, SystemExit):
+        return error.code in {None, 0}
+    return error is None or isinstance(error, Interrupted)
+
+
+def _is_interactive() -> bool:
+    """Return whether this process is an interactive interpreter, a notebook or pytest."""
+    return hasattr(sys, "ps1") or "ipykernel" in sys.modules or "PYTEST_CURRENT_TEST" in os.environ
 
 
 def join(state: State | None = None) -> Ring:
@@ -465,11 +474,14 @@ def join(state: State | None = None) -> Ring:
             hint="call reknit.join() only once in a process",
         )
     current_session.require_ring_mode("reknit.join()")
+
     context = from_env(WORKER, WorkerContext) if os.environ.get(WORKER) else None
-    if current_session.has_trained() and (context is not None or _is_a_script()):
+    may_train_again = context is None and _is_interactive()
+    if current_session.has_trained() and not may_train_again:
         raise UnsupportedInRingMode(
             "reknit.join was called again after training had finished", hint=ONE_TRAINING_PER_RUN
         )
+
     sigterm.reinstall_handler()
     if current_session.was_asked_to_leave():
         raise SystemExit(128 + signal.SIGTERM)

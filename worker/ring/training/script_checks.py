@@ -8,6 +8,7 @@ mistakes are errors in the first steps of a run and warnings later (see ``script
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from typing import NamedTuple
 
 import torch
 from torch.optim.lr_scheduler import LRScheduler
@@ -24,9 +25,18 @@ from reknit.worker.ring.replica.tracked import Tracked
 from .hooks import StepHook
 from .step_api import Step
 
+_SCHEDULER_SEARCH_DEPTH = 4
+
+
+class _GradientVersion(NamedTuple):
+    """Changes whenever a gradient is replaced or modified in place."""
+
+    tensor_id: int
+    version: int | None
+
 
 class ScriptChecks(StepHook):
-    """Checks what the script does with the parameters, the gradients and the optimizers in each step.
+    """Checks what the script does with the parameters, gradients and optimizers in each step.
 
     Args:
         tracked: The tracked objects.
@@ -36,18 +46,16 @@ class ScriptChecks(StepHook):
     def __init__(self, tracked: Tracked, flat: FlatLayout) -> None:
         self._tracked = tracked
         self._flat = flat
-        self._optimizers = {
-            n: x for n, x in tracked.others.items() if isinstance(x, torch.optim.Optimizer)
-        }
-        self._hooks = [
-            optimizer.register_step_post_hook(self._after_optimizer_step)
-            for optimizer in self._optimizers.values()
-        ]
-        self._hooks += [
-            optimizer.register_step_pre_hook(self._before_optimizer_step)
-            for optimizer in self._optimizers.values()
-        ]
-        self._applied_step = self._entered_step = -1
+        self._optimizers = tracked.optimizers()
+        self._hooks = []
+        for optimizer in self._optimizers.values():
+            self._hooks.append(optimizer.register_step_post_hook(self._after_optimizer_step))
+            self._hooks.append(optimizer.register_step_pre_hook(self._before_optimizer_step))
+        self._global_hook = register_optimizer_step_post_hook(self._note_untracked_parameters)
+
+        self._applied_step: int | None = None
+        self._entered_step: int | None = None
+        # The IDs of the optimizers that have stepped since the last gradient was applied.
         self._stepped_optimizers: set[int] = set()
         # By optimizer ID: the first step whose gradient was neither used nor cleared by the script.
         self._unused_since: dict[int, int] = {}
@@ -55,17 +63,18 @@ class ScriptChecks(StepHook):
         # gradient.
         self._stepped_without: dict[int, tuple[int, int]] = {}
         self._clears_gradients: set[int] = set()
-        self._optimizer_stepped = self._optimizer_ever_stepped = False
+        self._optimizer_ever_stepped = False
         self._no_contribution = False
         self._nonfinite = False
+
         self._named_parameters: list[tuple[str, torch.nn.Parameter]] = []
         self._probes: list[bytes] = []
         self._versions: list[int] = []
-        self._versions_after_backward: list[int] = []
+        self._versions_after_backward: list[int | None] = []
         # By ID: the description and the parameter.
         self._untracked: dict[int, tuple[str, torch.Tensor]] = {}
-        self._global_hook = register_optimizer_step_post_hook(self._note_untracked_parameters)
-        self._untracked_gradients: list[tuple[int, int]] = []
+        self._untracked_gradients: list[_GradientVersion] = []
+
         for name, optimizer in self._optimizers.items():
             _warn_about_untracked_scheduler(name, optimizer, tracked)
 
@@ -76,24 +85,26 @@ class ScriptChecks(StepHook):
         self._global_hook.remove()
 
     def _note_untracked_parameters(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
-        """Record the parameters of an untracked optimizer, which must not receive gradients in later micro-batches."""
-        if self._applied_step >= script_misuse.EARLY or optimizer in self._optimizers.values():
+        """Record an untracked optimizer's parameters, which must not receive gradients later."""
+        if self._applied_step is not None and self._applied_step >= script_misuse.EARLY:
             return
-        known = {id(parameter) for _, parameter in self._tracked.parameters()}
+        if optimizer in self._optimizers.values():
+            return
+
+        tracked_ids = {id(parameter) for _, parameter in self._tracked.parameters()}
         for number, parameter in enumerate(_parameters(optimizer)):
-            if id(parameter) not in known:
-                self._untracked[id(parameter)] = (
-                    f"parameter {number} of the {type(optimizer).__name__}",
-                    parameter,
-                )
+            if id(parameter) not in tracked_ids:
+                description = f"parameter {number} of the {type(optimizer).__name__}"
+                self._untracked[id(parameter)] = (description, parameter)
 
     def _after_optimizer_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
-        self._optimizer_stepped = self._optimizer_ever_stepped = True
+        self._optimizer_ever_stepped = True
         self._stepped_optimizers.add(id(optimizer))
 
     def _before_optimizer_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
-        since = self._unused_since.pop(id(optimizer), -1)
-        if since >= 0:
+        since = self._unused_since.pop(id(optimizer), None)
+        if since is not None:
+            assert self._applied_step is not None
             self._stepped_without[id(optimizer)] = since, self._applied_step
             self._check_lost_gradients(optimizer)
 
@@ -103,23 +114,22 @@ class ScriptChecks(StepHook):
         self._check_lost_gradients(optimizer)
 
     def _check_lost_gradients(self, optimizer: torch.optim.Optimizer) -> None:
-        """Reject a script that skips optimizer steps and expects the gradients to accumulate in the meantime.
+        """Reject a script that skips optimizer steps and expects the gradients to accumulate.
 
         A script that clears the gradients after the optimizer's step assumes that they are kept
         until then.
         """
-        if (
-            id(optimizer) not in self._clears_gradients
-            or id(optimizer) not in self._stepped_without
-        ):
+        key = id(optimizer)
+        if key not in self._clears_gradients or key not in self._stepped_without:
             return
-        since, at = self._stepped_without.pop(id(optimizer))
+
+        since, step = self._stepped_without.pop(key)
         name = next(name for name, candidate in self._optimizers.items() if candidate is optimizer)
         script_misuse.refuse(
-            at,
+            step,
             f"lost gradient of {name}",
             f"{name} did not step in step {since}, and that gradient is not included in step "
-            f"{at}: ring mode does not accumulate gradients across steps",
+            f"{step}: ring mode does not accumulate gradients across steps",
             hint=(
                 f"call {name}.step() in every step, or call {name}.zero_grad() to discard the "
                 "gradient"
@@ -127,17 +137,24 @@ class ScriptChecks(StepHook):
         )
 
     def before_micro_batches(self, step: int) -> None:
-        """Record which optimizers have not used their gradients, which this step is about to overwrite."""
-        self._untracked_gradients = (
-            self._untracked_gradient_versions() if step < script_misuse.EARLY else []
-        )
-        if step == self._entered_step or self._applied_step < 0 or len(self._optimizers) < 2:
+        """Record which optimizers have not used the gradients that this step will overwrite."""
+        self._untracked_gradients = []
+        if step < script_misuse.EARLY:
+            self._untracked_gradients = self._untracked_gradient_versions()
+        if step == self._entered_step or self._applied_step is None or len(self._optimizers) < 2:
             return
         self._entered_step = step
-        stepped = [o for o in self._optimizers.values() if id(o) in self._stepped_optimizers]
-        idle = [o for o in self._optimizers.values() if id(o) not in self._stepped_optimizers]
+
+        stepped = []
+        idle = []
+        for optimizer in self._optimizers.values():
+            if id(optimizer) in self._stepped_optimizers:
+                stepped.append(optimizer)
+            else:
+                idle.append(optimizer)
         if not stepped:
             return  # `after_step` has checked this case.
+
         used = {id(p) for optimizer in stepped for p in _parameters(optimizer)}
         for optimizer in idle:
             gradient = _first_nonzero_gradient(
@@ -147,19 +164,23 @@ class ScriptChecks(StepHook):
                 self._unused_since.pop(id(optimizer), None)
             elif bool(torch.isfinite(gradient).all()):
                 self._unused_since.setdefault(id(optimizer), self._applied_step)
+
         for optimizer in stepped:
             is_relevant = step < script_misuse.EARLY or id(optimizer) in self._stepped_without
             if is_relevant and _first_nonzero_gradient(_parameters(optimizer)) is None:
                 self._on_gradients_cleared(optimizer)
 
-    def _untracked_gradient_versions(self) -> list[tuple[int, int]]:
-        return [(id(p.grad), _version(p.grad)) for _, p in self._untracked.values()]
+    def _untracked_gradient_versions(self) -> list[_GradientVersion]:
+        return [_GradientVersion(id(p.grad), _version(p.grad)) for _, p in self._untracked.values()]
 
     def _check_untracked(self, step: int) -> None:
         """Reject the script if the micro-batches left a gradient in an untracked parameter."""
         before = self._untracked_gradients
         self._untracked_gradients = []
-        now = self._untracked_gradient_versions() if before else []
+        if not before:
+            return
+
+        now = self._untracked_gradient_versions()
         for (name, parameter), old, new in zip(self._untracked.values(), before, now, strict=False):
             if old != new and _first_nonzero_gradient([parameter]) is not None:
                 script_misuse.refuse(
@@ -171,20 +192,18 @@ class ScriptChecks(StepHook):
                 )
 
     def before_slot(self, step: int) -> None:
-        """In the first steps of a run, record one element of each parameter to detect changes during a micro-batch."""
+        """In the first steps, sample each parameter to detect changes during a micro-batch."""
         self._named_parameters = self._tracked.parameters() if step < script_misuse.EARLY else []
         self._probes = self._probe()
 
     def after_backward(self, step: int, scaler: torch.amp.GradScaler | None) -> None:
-        """In the first steps of a run, check the scaler, and record the gradients' versions to detect later changes."""
+        """In the first steps, check the scaler, and record the gradients' version counters."""
         if step >= script_misuse.EARLY:
             return
         self._versions_after_backward = self._grad_versions()
-        if (
-            scaler is not None
-            and scaler.is_enabled()
-            and not is_tracked(scaler, self._tracked.others.values())
-        ):
+        if scaler is None or not scaler.is_enabled():
+            return
+        if not is_tracked(scaler, self._tracked.others.values()):
             raise UsageError(
                 "the GradScaler is not tracked, so joining workers and resumed runs would start "
                 "with a different scale",
@@ -192,12 +211,17 @@ class ScriptChecks(StepHook):
             )
 
     def after_slot(self) -> None:
-        """Reject changes to parameters, and warn about changes to gradients, inside the micro-batch loop."""
+        """Check that the script has changed neither parameters nor gradients in a micro-batch."""
+        self._reject_changed_parameters()
+        self._warn_about_changed_gradients()
+
+    def _reject_changed_parameters(self) -> None:
         before = self._probes
         self._probes = []
-        for (name, _), old, now in zip(
-            self._named_parameters, before, self._probe() if before else (), strict=False
-        ):
+        if not before:
+            return
+
+        for (name, _), old, now in zip(self._named_parameters, before, self._probe(), strict=False):
             if old != now:
                 raise UsageError(
                     f"parameters were changed inside the loop over the micro-batches: {name}",
@@ -206,10 +230,15 @@ class ScriptChecks(StepHook):
                         "per step; the number of its iterations depends on the number of workers"
                     ),
                 )
-        versions = self._versions_after_backward
+
+    def _warn_about_changed_gradients(self) -> None:
+        before = self._versions_after_backward
         self._versions_after_backward = []
-        pairs = zip(versions, self._grad_versions() if versions else (), strict=False)
-        if any(old != now and -1 not in (old, now) for old, now in pairs):
+        if not before:
+            return
+
+        pairs = zip(before, self._grad_versions(), strict=False)
+        if any(old != now and None not in (old, now) for old, now in pairs):
             script_misuse.warn_once(
                 "changed gradients",
                 "the script modifies gradients inside the loop over the micro-batches, for "
@@ -218,33 +247,33 @@ class ScriptChecks(StepHook):
             )
 
     def _probe(self) -> list[bytes]:
-        """Return one element of each parameter, to detect changes through ``.data``, which version counters miss."""
+        """Return one element of each parameter. Version counters miss changes through ``.data``."""
         return [_middle_element(parameter.detach()) for _, parameter in self._named_parameters]
 
-    def _grad_versions(self) -> list[int]:
+    def _parameter_versions(self) -> list[int]:
+        return [torch_internals.tensor_version(p) for p in self._flat.parameters]
+
+    def _grad_versions(self) -> list[int | None]:
         return [_version(p.grad) for p in self._flat.parameters]
 
     def after_micro_batches(self, complete_step: Step, summary: StepSummary) -> None:
-        """Report a script error if a step has a loss but no tracked parameter has received a gradient."""
+        """Report a script error if a step has a loss but no tracked parameter has a gradient."""
         step = complete_step.index
         self._check_untracked(step)
-        self._optimizer_stepped = False
         self._applied_step = step
         self._stepped_optimizers.clear()
         self._nonfinite = bool(complete_step.nonfinite)
         # A script can also train on metrics.
         self._no_contribution = not summary.weight and not complete_step.metrics
-        early = step < script_misuse.EARLY
-        self._versions = (
-            [torch_internals.tensor_version(p) for p in self._flat.parameters]
-            if early or self._no_contribution
-            else []
-        )
-        if (
-            early
-            and summary.loss is not None
-            and all(p.grad is None for p in self._flat.parameters)
-        ):
+
+        is_early = step < script_misuse.EARLY
+        self._versions = []
+        if is_early or self._no_contribution:
+            self._versions = self._parameter_versions()
+
+        if not is_early or summary.loss is None:
+            return
+        if all(p.grad is None for p in self._flat.parameters):
             script_misuse.refuse(
                 step,
                 "no gradient",
@@ -257,32 +286,18 @@ class ScriptChecks(StepHook):
             )
 
     def after_step(self, step: int) -> None:
-        """Report a script error if the step's gradient was not used, or if the weights changed without a gradient."""
-        changed = bool(self._versions) and self._versions != [
-            torch_internals.tensor_version(p) for p in self._flat.parameters
-        ]
+        """Report a script error if the gradient was not used, or weights changed without one."""
+        weights_changed = bool(self._versions) and self._versions != self._parameter_versions()
         if self._no_contribution:
-            if changed:
+            if weights_changed:
                 script_misuse.refuse(
                     step,
-                    "gradients of its own",
+                    "update without gradient",
                     f"the weights changed after step {step}, although no micro-batch produced a "
                     "gradient, so the other workers cannot apply the same update",
                     hint="call step.backward(loss) or set p.grad inside `for batch in step:`",
                 )
-            return
-        if (
-            self._optimizer_stepped
-            or changed
-            or self._nonfinite
-            or not self._hooks
-            or not (self._versions or self._optimizer_ever_stepped)
-        ):
-            return
-        gradients = [p.grad for p in self._flat.parameters if p.grad is not None]
-        if any(bool(g.any()) for g in gradients) and all(
-            bool(torch.isfinite(g).all()) for g in gradients
-        ):
+        elif not weights_changed and self._has_unused_gradient():
             script_misuse.refuse(
                 step,
                 "unused gradient",
@@ -294,6 +309,18 @@ class ScriptChecks(StepHook):
                 ),
             )
 
+    def _has_unused_gradient(self) -> bool:
+        """Return whether the step has a finite, nonzero gradient that no optimizer has used."""
+        if not self._hooks or self._stepped_optimizers or self._nonfinite:
+            return False
+        if not self._versions and not self._optimizer_ever_stepped:
+            return False  # The script may be updating the weights by hand.
+
+        gradients = [p.grad for p in self._flat.parameters if p.grad is not None]
+        if not any(gradient.any() for gradient in gradients):
+            return False
+        return all(gradient.isfinite().all() for gradient in gradients)
+
 
 def _warn_about_untracked_scheduler(
     name: str, optimizer: torch.optim.Optimizer, tracked: Tracked
@@ -304,14 +331,15 @@ def _warn_about_untracked_scheduler(
     """
     if not any("initial_lr" in group for group in optimizer.param_groups):
         return
+
     objects = walk(
-        tracked.others, 4, lambda one: not isinstance(one, torch.Tensor | torch.nn.Module)
+        tracked.others,
+        _SCHEDULER_SEARCH_DEPTH,
+        lambda value: not isinstance(value, torch.Tensor | torch.nn.Module),
     )
+    schedulers = (value for _, _, value in objects if isinstance(value, LRScheduler))
     groups = optimizer.param_groups  # A wrapper shares them with the optimizer inside it.
-    if not any(
-        isinstance(one, LRScheduler) and one.optimizer.param_groups is groups
-        for _, _, one in objects
-    ):
+    if not any(scheduler.optimizer.param_groups is groups for scheduler in schedulers):
         script_misuse.warn_once(
             f"scheduler of {name}",
             f"warning: the parameter groups of {name} have an initial_lr, but no scheduler of "
@@ -327,9 +355,8 @@ def _middle_element(values: torch.Tensor) -> bytes:
     """
     if not values.numel() or values.layout is not torch.strided:
         return b""
-    return (
-        values.reshape(-1)[values.numel() // 2].cpu().reshape(1).view(torch.uint8).numpy().tobytes()
-    )
+    element = values.reshape(-1)[values.numel() // 2].cpu()
+    return element.reshape(1).view(torch.uint8).numpy().tobytes()
 
 
 def _parameters(optimizer: torch.optim.Optimizer) -> Iterator[torch.Tensor]:
@@ -337,8 +364,13 @@ def _parameters(optimizer: torch.optim.Optimizer) -> Iterator[torch.Tensor]:
 
 
 def _first_nonzero_gradient(parameters: Iterable[torch.Tensor]) -> torch.Tensor | None:
-    return next((p.grad for p in parameters if p.grad is not None and bool(p.grad.any())), None)
+    for parameter in parameters:
+        if parameter.grad is not None and parameter.grad.any():
+            return parameter.grad
+    return None
 
 
-def _version(gradient: torch.Tensor | None) -> int:
-    return -1 if gradient is None else torch_internals.tensor_version(gradient)
+def _version(gradient: torch.Tensor | None) -> int | None:
+    if gradient is None:
+        return None
+    return torch_internals.tensor_version(gradient)

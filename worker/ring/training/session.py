@@ -12,8 +12,6 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 
-import torch
-
 from reknit import telemetry
 from reknit._compat import stdlib_internals
 from reknit._utils.errors import UnsupportedInRingMode, UsageError
@@ -29,7 +27,7 @@ from reknit.worker.reduction.pool import ServerPool
 from reknit.worker.ring.collective.server_transport import ServerTransport
 from reknit.worker.ring.collective.shared_buffers import SharedBuffers
 from reknit.worker.ring.collective.sliced_transport import SlicedTransport
-from reknit.worker.ring.collective.transport import TransportChoice
+from reknit.worker.ring.collective.transport import Transport, TransportChoice
 from reknit.worker.ring.data import random_generators
 from reknit.worker.ring.data.batches import Batches
 from reknit.worker.ring.gradients.accumulation import Accumulation
@@ -56,16 +54,18 @@ from reknit.worker.state.snapshots.store import memory_budget
 
 from .evaluation import Evaluator
 from .fault_injection import FaultInjector
-from .hooks import NonFiniteReporter, SampleOrderReporter
+from .hooks import NonFiniteReporter, SampleOrderReporter, StepHook
 from .job_client import JobClient, JobEventListener
 from .registration import Registration, has_deterministic_kernels
-from .replica import Replica, ScriptState, StateDigests
-from .restore import Restorer
+from .replica_manager import ReplicaManager, ScriptState, StateDigests
+from .restore import ReplicaRestorer
 from .script_checks import ScriptChecks
+from .slot_runner import SlotRunner
 from .step_api import Step
 from .step_loop import StepLoop
 
 _FLUSH_TIMEOUT = 5.0
+_NO_SLOT = -1  # Stands for "outside a micro-batch" in failure reports.
 _SCRIPT_SIGNALS = (
     signal.SIGINT,
     signal.SIGHUP,
@@ -100,11 +100,9 @@ class Session:
     def __init__(self, context: WorkerContext | None, state: State | None = None) -> None:
         self.context = context or _standalone_context()
         self.slots = self.context.slots
-        self.run_name = (
-            time.strftime("%Y%m%d-%H%M%S") if context is None else context.first_run or context.run
-        )
+        self.run_name = _run_name(context)
         self.state = state
-        self.tracked = Tracked(None if state is None else items_for_ring(state))
+        self.tracked = Tracked() if state is None else Tracked(items_for_ring(state))
         self.loop: StepLoop | None = None
         self.evaluator: Evaluator | None = None
         self.bus: BusThread | None = None
@@ -114,35 +112,51 @@ class Session:
         self._reported: BaseException | None = None
         self._sink: EventSink = EventSink()
         if context is not None:
-            started = time.time_ns()
-            telemetry.setup(
-                "reknit-worker",
-                instance=context.worker,
-                job=context.job,
-                run=context.run,
-                node=context.node,
-                worker=context.worker,
-            )
-            telemetry.add(context.trace, "worker.start", context.asked_at or started, started)
-            self.bus = BusThread(context.endpoint, context.worker)
-            self.bus.start(timeout=BROKER_TIMEOUT)
-            self._sink = BusEventSink(self.bus, context, join_start=started)
+            self._connect(context)
+
+    def _connect(self, context: WorkerContext) -> None:
+        """Set up telemetry and connect to the broker."""
+        started = time.time_ns()
+        telemetry.setup(
+            "reknit-worker",
+            instance=context.worker,
+            job=context.job,
+            run=context.run,
+            node=context.node,
+            worker=context.worker,
+        )
+        telemetry.add(context.trace, "worker.start", context.asked_at or started, started)
+        self.bus = BusThread(context.endpoint, context.worker)
+        self.bus.start(timeout=BROKER_TIMEOUT)
+        self._sink = BusEventSink(self.bus, context, join_start=started)
 
     @property
     def members(self) -> tuple[str, ...]:
         """The current workers in ring order. This is empty before the first step."""
-        return () if self.loop is None else self.loop.job.members
+        if self.loop is None:
+            return ()
+        return self.loop.job.members
 
     @property
-    def main_worker(self) -> str:
-        """The ID of the main process: the first worker in the ring, or the first that ended the run with ``break``."""
-        ended_by = self.loop.driver.state.ended_by if self.loop is not None else frozenset()
-        return next((worker for worker in self.members if not ended_by or worker in ended_by), "")
+    def main_worker(self) -> str | None:
+        """The ID of the main process, which is the first worker in the ring.
+
+        If the run was ended with ``break``, only the workers that ended it qualify.
+        """
+        if self.loop is None:
+            return None
+        ended_by = self.loop.driver.state.ended_by
+        for worker in self.members:
+            if not ended_by or worker in ended_by:
+                return worker
+        return None
 
     @property
     def slot(self) -> int:
-        """The index of the micro-batch that the script is computing, or -1 between micro-batches."""
-        return self.loop.slot if self.loop is not None else -1
+        """The slot that the script is computing, or -1 between micro-batches."""
+        if self.loop is None or self.loop.slots.current is None:
+            return _NO_SLOT
+        return self.loop.slots.current
 
     def merge(self, name: str, how: str | Merge) -> None:
         """Declare how to combine a module buffer across micro-batches.
@@ -196,6 +210,7 @@ class Session:
                 "the State has no module to train",
                 hint="assign it before ring.steps: state.model = model",
             )
+
         self.loop = self._build_loop(batches, accumulation, done, block_size)
         self.tracked.items.has_fixed_objects = True
         self.evaluator = Evaluator(self.loop)
@@ -213,21 +228,11 @@ class Session:
         tracked = self.tracked
         bus = self.bus
         schedule = batches.schedule
-        optimizers = [
-            value for value in tracked.others.values() if isinstance(value, torch.optim.Optimizer)
-        ]
+        optimizers = list(tracked.optimizers().values())
 
         # The training state.
         accumulation.register_hooks(optimizers)
-        if accumulation.schedule:
-            tracked.items.values[ROUNDS] = accumulation
-            tracked.refresh()
-        tracked.prime()
-        tracked.begin()
-        batches.declared_generators = random_generators.find_declared(
-            tracked.generators, tracked.submodules(), tracked.others
-        )
-        tracked.reseeded = batches.generators()
+        self._prepare_tracked(batches, accumulation)
         script_state = ScriptState(batches)
         flat = FlatLayout(tracked, slots=schedule.slots, gradient_dtype=context.gradient_dtype)
         digests = StateDigests(tracked, flat)
@@ -239,20 +244,13 @@ class Session:
         transport = TransportChoice(
             context.transport, [parameter for _, parameter in tracked.trained()]
         )
-        data = DataQueries(schedule.used, batches.samples, batches.order_of, batches.auditable)
-        may_share = (
-            bus is not None
-            and context.shared_memory
-            and transport.reduces_in_place
-            and not context.overlap
-        )
-        shared = _shared_buffers() if may_share else None
+        shared = self._shared_buffers(transport)
         driver = RingDriver(
             context,
             self._sink,
             schedule,
             transport.buffer_shape(flat.shape),
-            data=data,
+            data=DataQueries(schedule.used, batches.samples, batches.order_of, batches.auditable),
             evaluate_loss=_loss_of,
             block_size=block_size,
             deterministic_kernels=has_deterministic_kernels(
@@ -264,17 +262,18 @@ class Session:
         batches.owned = driver.state.slots_of
 
         # Saving and restoring.
+        verified_digests = (digests.weights, digests.optimizers) if context.verify_weights else None
         checkpointer = Checkpointer(
             driver,
             tracked,
             snapshotter,
-            (digests.weights, digests.optimizers) if context.verify_weights else None,
+            verified_digests,
             export_script=script_state.export,
             export_ledger=driver.ledger.export,
             event_log=lambda: events.event_log,
             done=done,
         )
-        restorer = Restorer(
+        restorer = ReplicaRestorer(
             driver,
             tracked,
             flat,
@@ -283,29 +282,16 @@ class Session:
             bus=bus,
             done=done,
         )
-        # With `--init-from`, the initial weights are replaced, so their digest is irrelevant.
-        digest = 0 if context.init_from else serialization.digest(tracked) or 1
-        driver.send(ev.Initialized(digest, restorer.restorable_step()))
+        driver.send(ev.Initialized(self._initial_digest(), restorer.restorable_step()))
         if done:
             driver.send(ev.ResumeStepDeclared(done))
 
         # The ring thread and the job.
         registration = Registration(driver, tracked, batches, bus, accumulation.schedule)
-        may_use_servers = (
-            bus is not None and context.transport == "tcp" and context.reduction != "ring"
-        )
-        servers = ServerPool(context) if may_use_servers else None
-        all_reduce = (
-            SlicedTransport(shared)
-            if context.transport == "tcp"
-            else transport.create(driver.interrupted)
-        )
-        if servers is not None:
-            exchange = ServerExchange(context, servers, self._sink.post)
-            all_reduce = ServerTransport(exchange, driver.interrupted, all_reduce)
+        servers = self._server_pool()
         ring_thread = RingThread(
             driver,
-            transport=all_reduce,
+            transport=self._build_transport(transport, driver, shared, servers),
             prepare_copy=snapshotter.ready,
             find_checkpoint=restorer.restorable_step,
             script_handles_signals=_script_handles_signals,
@@ -323,9 +309,10 @@ class Session:
             servers=servers,
         )
 
+        # The training thread.
         serializability = SerializabilityCheck(tracked, job.print_on_main_process)
         serializability.listen()
-        replica = Replica(
+        replica = ReplicaManager(
             driver=driver,
             tracked=tracked,
             batches=batches,
@@ -340,47 +327,115 @@ class Session:
         overlaps = context.overlap and bus is not None and transport.supports_overlap
         downloads = Downloads()
         sums = SlotSums(flat, driver.pool, downloads, keep_on_device=transport.on_device)
-        return StepLoop(
+        overlap = BackwardOverlap(flat, sums, driver, print_notice, enabled=overlaps)
+        timeline = StepTimeline(self._sink.step, optimizers)
+        hooks: list[StepHook] = [
+            ScriptChecks(tracked, flat),
+            SampleOrderReporter(driver, batches, driver.ledger),
+            NonFiniteReporter(driver),
+        ]
+        if context.chaos:
+            hooks.append(faults)
+        slots = SlotRunner(
             driver=driver,
-            job=job,
-            replica=replica,
+            tracked=tracked,
             batches=batches,
             flat=flat,
             sums=sums,
             downloads=downloads,
             transport=transport,
-            overlap=BackwardOverlap(flat, sums, driver, print_notice, enabled=overlaps),
+            overlap=overlap,
             accumulation=accumulation,
             meter=meter,
-            timeline=StepTimeline(self._sink.step, optimizers),
-            hooks=(
-                ScriptChecks(tracked, flat),
-                SampleOrderReporter(driver, batches, driver.ledger),
-                NonFiniteReporter(driver),
-                *([faults] if context.chaos else []),
-            ),
+            timeline=timeline,
+            hooks=hooks,
+            is_standalone=bus is None,
+        )
+        return StepLoop(
+            driver=driver,
+            job=job,
+            replica=replica,
+            slots=slots,
+            flat=flat,
+            accumulation=accumulation,
+            meter=meter,
         )
 
+    def _prepare_tracked(self, batches: Batches, accumulation: Accumulation) -> None:
+        """Complete the tracked objects, and find the generators to reseed for each micro-batch."""
+        tracked = self.tracked
+        if accumulation.schedule:
+            tracked.items.values[ROUNDS] = accumulation
+            tracked.refresh()
+        tracked.initialize_scalers()
+        tracked.record_initial_setup()
+        batches.declared_generators = random_generators.find_declared(
+            tracked.generators, tracked.submodules(), tracked.others
+        )
+        tracked.reseeded = batches.generators()
+
+    def _initial_digest(self) -> int:
+        """Return a nonzero digest of the initial state, or 0 if ``--init-from`` replaces it."""
+        if self.context.init_from:
+            return 0
+        return serialization.digest(self.tracked) or 1
+
+    def _shared_buffers(self, transport: TransportChoice) -> SharedBuffers | None:
+        """Return gradient buffers that this node's workers share, if they can be used."""
+        if self.bus is None or not self.context.shared_memory:
+            return None
+        if self.context.overlap or not transport.reduces_in_place:
+            return None
+        try:
+            return SharedBuffers()
+        except OSError:
+            # For example, `ulimit -v` limits the address space. The ring's links still work.
+            return None
+
+    def _server_pool(self) -> ServerPool | None:
+        """Return the pool of reduction servers, if this run may use them."""
+        context = self.context
+        if self.bus is None or context.transport != "tcp" or context.reduction == "ring":
+            return None
+        return ServerPool(context)
+
+    def _build_transport(
+        self,
+        choice: TransportChoice,
+        driver: RingDriver,
+        shared: SharedBuffers | None,
+        servers: ServerPool | None,
+    ) -> Transport:
+        if self.context.transport != "tcp":
+            return choice.create(driver.interrupted)
+        ring = SlicedTransport(shared)
+        if servers is None:
+            return ring
+        exchange = ServerExchange(self.context, servers, self._sink.post)
+        return ServerTransport(exchange, driver.interrupted, ring)
+
     def report_failure(self, error: BaseException) -> None:
-        """Publish the script's exception with the step and micro-batch in which it occurred, once per exception."""
+        """Publish the script's exception once, with the step and slot in which it occurred."""
         if self._reported is error:
             return
-        self._reported, loop, worker = error, self.loop, self.context.worker
+        self._reported = error
+
+        loop = self.loop
+        worker = self.context.worker
         if loop is None:
             event = failure(error, worker=worker, incarnation=self.context.incarnation)
         else:
             # Only checkpoints are compared in full, so the snapshots may be wrong.
             if isinstance(error, Diverged):
                 loop.replica.checkpointer.memory.clear()
-            incarnation = loop.driver.state.incarnation
-            slot = loop.failed_slot
+            slot = _NO_SLOT if loop.slots.failed is None else loop.slots.failed
             event = failure(
                 error,
                 worker=worker,
-                incarnation=incarnation,
+                incarnation=loop.driver.state.incarnation,
                 step=loop.index,
                 slot=slot,
-                samples=loop.samples,
+                samples=loop.slots.samples,
             )
         self._sink.post(event)
 
@@ -408,8 +463,8 @@ class Session:
             self.loop.leave_loop(self.leave_reason)
 
     def finish_if_loop_was_left(self) -> None:
-        """If the script has left the training loop with ``break``, agree with the peers on whether the run ends."""
-        if self.loop is not None and self.loop.left_early and sys.exc_info()[0] is None:
+        """After a ``break`` in the training loop, agree with the peers whether the run ends."""
+        if self.loop is not None and self.loop.left_early and sys.exception() is None:
             self.leave_loop()
 
     def close(self, *, failed: bool) -> None:
@@ -421,8 +476,10 @@ class Session:
             self.loop.close()
             self.tracked.items.has_fixed_objects = False
             self.tracked.items.values.pop(ROUNDS, None)
-            if not failed and (self.leave_reason or self.loop.driver.state.stopping):
+            is_leaving = bool(self.leave_reason) or self.loop.driver.state.stopping
+            if is_leaving and not failed:
                 current_session.mark_left()
+
         if self.return_shards is not None:
             self.return_shards()
         if isinstance(self._sink, BusEventSink):
@@ -436,18 +493,16 @@ class Session:
 
 
 def _script_handles_signals() -> bool:
-    """Return whether a common signal runs Python code that is not reknit's, such as that which raises on Ctrl-C."""
-    return sigterm.has_script_handler() or any(
-        map(stdlib_internals.signal_handler, _SCRIPT_SIGNALS)
-    )
+    """Return whether a common signal runs Python code that is not reknit's, as Ctrl-C can."""
+    if sigterm.has_script_handler():
+        return True
+    return any(stdlib_internals.signal_handler(number) for number in _SCRIPT_SIGNALS)
 
 
-def _shared_buffers() -> SharedBuffers | None:
-    try:
-        return SharedBuffers()
-    except OSError:
-        # For example, `ulimit -v` limits the address space. The workers then use the ring's links.
-        return None
+def _run_name(context: WorkerContext | None) -> str:
+    if context is None:
+        return time.strftime("%Y%m%d-%H%M%S")
+    return context.first_run or context.run
 
 
 def _loss_of(result: Result) -> float | None:

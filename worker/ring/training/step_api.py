@@ -1,4 +1,4 @@
-"""The ``Step`` that a script iterates over, and the losses and metrics that it reports for each micro-batch.
+"""The ``Step`` that a script iterates over, and to which it reports losses and metrics.
 
 The gradient of a step is ``sum(n_i * grad(loss_i)) / sum(n_i)``, where ``n_i`` is the number of
 items that ``loss_i`` is a mean over. By default, these items are the samples of the micro-batch.
@@ -6,25 +6,27 @@ items that ``loss_i`` is a mean over. By default, these items are the samples of
 
 from __future__ import annotations
 
-import math
-import numbers
 import sys
 import weakref
 from collections.abc import Generator, Iterator, Mapping
 from typing import Any, Protocol
 
-import msgspec
 import torch
 
-from reknit._compat import torch_internals
 from reknit._utils.errors import UsageError
 from reknit.worker.process import script_misuse
 from reknit.worker.process.accelerator import Downloads
 from reknit.worker.process.failure import one_line
-from reknit.worker.ring.collective.means import Sums
 from reknit.worker.ring.data.batches import Batches
 from reknit.worker.ring.gradients.flat_buffer import StepSummary
 from reknit.worker.ring.runtime.step_timeline import StepTimeline
+
+from .slot_recorder import SlotRecorder, is_sum_reduction
+
+_CAUGHT_ERROR_HINT = (
+    "do not catch the exception, so that the worker restarts; skip unreadable samples in the "
+    "dataset or the collate function"
+)
 
 
 class _Loop(Protocol):
@@ -38,7 +40,7 @@ class _Loop(Protocol):
         """Notify the step loop's hooks that a backward pass has ended."""
 
     def micro_batches(self, step: Step) -> Generator[Any]:
-        """Yield this worker's micro-batches until the step's all-reduced gradient has been written to ``.grad``."""
+        """Yield this worker's micro-batches until the step's gradient is in ``.grad``."""
 
 
 class Step:
@@ -94,7 +96,7 @@ class Step:
         self.broken = False
         self._loss: float | None = None
         self._has_gradient = False
-        self._size_warning = ""
+        self._size_warning: str | None = None
         self._iterator: weakref.ref[Generator[Any]] | None = None
         self._error: Exception | None = None
         self._loop = loop
@@ -115,7 +117,9 @@ class Step:
 
     @property
     def loss(self) -> float | None:
-        """The mean loss over the global batch, or None if the step is incomplete or no micro-batch contributed.
+        """The mean loss over the global batch.
+
+        It is None if the step is incomplete or if no micro-batch contributed.
 
         Raises:
             UsageError: If the gradients were computed without :meth:`backward`, so that no loss is
@@ -143,7 +147,7 @@ class Step:
         return iterator
 
     def _record_error(self, iterator: Generator[Any]) -> Generator[Any]:
-        """Yield from ``iterator`` and record any exception, so that it can be reported if the script catches it."""
+        """Yield from ``iterator``, and record any exception in case the script catches it."""
         try:
             yield from iterator
         except Exception as error:
@@ -187,21 +191,26 @@ class Step:
             script_misuse.warn_once("size", self._size_warning)
         if not factor:
             return
+
         scaled = loss if factor == 1.0 else loss * factor
-        if self.index < script_misuse.EARLY and _is_sum_reduction(loss):
+        if self.index < script_misuse.EARLY and is_sum_reduction(loss):
             script_misuse.warn_once(
                 "sum",
                 "the loss of a micro-batch is a sum, so the step's gradient depends on the "
                 "micro-batch size; use step.backward(loss / n, weight=n), where n is the number "
                 "of summed items",
             )
+
         timeline = self._loop.timeline
         timeline.mark("step.forward")
         try:
-            (scaled if scaler is None else scaler.scale(scaled)).backward(**options)
+            if scaler is not None:
+                scaled = scaler.scale(scaled)
+            scaled.backward(**options)
         except Exception as error:
             recorder = self._recorder("step.backward")
-            recorder.broken, recorder.error = True, one_line(error)
+            recorder.broken = True
+            recorder.error = one_line(error)
             raise
         timeline.mark("step.backward")
         self._loop.after_backward(self.index, scaler)
@@ -228,7 +237,7 @@ class Step:
             slot.log(name, value)
 
     def skip(self) -> None:
-        """Exclude the current micro-batch from the step's gradient and loss, which become means over the other ones.
+        """Exclude the current micro-batch from the step's mean gradient and mean loss.
 
         Any gradients and losses of the micro-batch are discarded. Its metrics and its changes to
         module buffers still count. The decision must be the same on every worker. To skip a
@@ -262,7 +271,7 @@ class Step:
             )
         return self._slot
 
-    # The remaining members are for `StepLoop`. They are not part of the public API.
+    # The remaining members are for the step loop. They are not part of the public API.
 
     def check_finished(self) -> None:
         """Raise a ``UsageError`` unless the script has finished the micro-batch loop."""
@@ -279,29 +288,29 @@ class Step:
         raise UsageError(
             f"step {self.index} has no result, because the script caught an exception: "
             f"{one_line(self._error)}",
-            hint=getattr(self._error, "hint", "")
-            or (
-                "do not catch the exception, so that the worker restarts; skip unreadable "
-                "samples in the dataset or the collate function"
-            ),
+            hint=getattr(self._error, "hint", None) or _CAUGHT_ERROR_HINT,
         ) from self._error
 
     def has_skipped_slot(self) -> bool:
-        """Return whether the script called :meth:`skip` for the current micro-batch, or :meth:`backward` raised."""
-        return self._slot is not None and (self._slot.skipped or self._slot.broken)
+        """Return whether the current micro-batch was skipped, or its backward pass raised."""
+        if self._slot is None:
+            return False
+        return self._slot.skipped or self._slot.broken
 
     @property
     def backward_called(self) -> bool:
-        """Whether the script passed a loss of the current micro-batch to :meth:`backward`, even with weight 0."""
-        return self._slot is not None and (self._slot.has_loss or self._slot.has_weight)
+        """Whether :meth:`backward` was called for the current micro-batch, even with weight 0."""
+        if self._slot is None:
+            return False
+        return self._slot.has_loss or self._slot.has_weight
 
-    def begin_slot(self, size: int, size_warning: str = "") -> None:
+    def begin_slot(self, size: int, size_warning: str | None = None) -> None:
         """Start recording the loss and metrics of a micro-batch with ``size`` samples."""
         self._size_warning = size_warning
         self._slot = SlotRecorder(size, self._loop.downloads)
 
     def end_slot(self) -> SlotRecorder:
-        """End the current micro-batch, and return the record of the losses and metrics that the script reported."""
+        """End the current micro-batch, and return the record of its losses and metrics."""
         assert self._slot is not None
         slot = self._slot
         self._slot = None
@@ -322,237 +331,3 @@ class Step:
             self._has_gradient = summary.weight > 0
         self.metrics = dict(metrics)
         self.nonfinite = nonfinite
-
-
-_Scalar = float | torch.Tensor
-_SUM_REDUCTION = 2
-"""The value that autograd saves for a loss with ``reduction="sum"``."""
-
-
-class SlotReport(msgspec.Struct, frozen=True):
-    """The loss and the metrics of one micro-batch."""
-
-    loss: float | None  # The mean loss, or None if the script reported none.
-    weight: float  # The number of items that the loss is a mean over. 0 excludes the micro-batch.
-    metrics: Sums  # The sum and the weight, by name.
-
-
-class SlotRecorder:
-    """Records the losses and metrics that the script reports for a micro-batch of ``size`` samples.
-
-    Values on an accelerator are downloaded in the background, so that the script does not wait for
-    the device.
-    """
-
-    def __init__(self, size: int, downloads: Downloads) -> None:
-        self._size = size
-        self._downloads = downloads
-        self._terms: list[_Scalar] = []
-        self._parts: list[tuple[_Scalar, float]] = []
-        self._metrics: dict[str, tuple[_Scalar, _Scalar | None]] = {}
-        self._zero_weight = False
-        self.broken = False  # A backward pass raised, so nothing from this micro-batch may be used.
-        self.skipped = False
-        self.error = ""  # The exception because of which the micro-batch has no gradient.
-
-    def skip(self) -> None:
-        """Discard the losses that were recorded, and ignore further ones."""
-        self.skipped = True
-        self._zero_weight = False
-        self._terms.clear()
-        self._parts.clear()
-
-    @property
-    def has_weight(self) -> bool:
-        """Whether the script has passed ``weight`` to any call of ``step.backward`` in this micro-batch."""
-        return bool(self._parts) or self._zero_weight
-
-    @property
-    def has_loss(self) -> bool:
-        """Whether the script has reported a loss with a nonzero weight."""
-        return bool(self._parts or self._terms)
-
-    def add_loss(self, loss: torch.Tensor, weight: Any) -> float:
-        """Record a loss, and return the factor by which to multiply it before the backward pass.
-
-        A factor of 0 means that the micro-batch is skipped, or that the loss is a mean over no
-        items. Such a loss is usually NaN and must not be backpropagated.
-        """
-        if self.skipped:
-            return 0.0
-        if loss.numel() != 1:
-            raise UsageError(
-                f"the loss must be a scalar, got a tensor of shape {tuple(loss.shape)}",
-                hint="pass the mean over the micro-batch: step.backward(loss.mean())",
-            )
-        if weight is None:
-            if not self._size:
-                return 0.0
-            self._terms.append(self._downloads.start(loss.detach()))
-            self._check()
-            return 1.0
-        items = to_float("weight", weight, "argument")
-        if not (math.isfinite(items) and items >= 0):
-            raise UsageError(
-                f"invalid loss weight {items:g}",
-                hint=(
-                    "pass the number of items over which the loss is averaged, which must be at "
-                    "least 0"
-                ),
-            )
-        if not items:
-            self._zero_weight = True
-            return 0.0
-        self._parts.append((self._downloads.start(loss.detach()), items))
-        self._check()
-        return items / self._parts[0][1]
-
-    def log(self, name: str, value: Any) -> None:
-        """Record a metric, which is either a mean or a ``(sum, count)`` pair."""
-        if name in self._metrics:
-            raise UsageError(
-                f"the metric {name!r} was logged twice in one micro-batch",
-                hint="log each metric only once per micro-batch, as its mean over that micro-batch",
-            )
-        if isinstance(value, tuple):
-            if len(value) != 2:
-                raise UsageError(
-                    f"the metric {name!r} is a tuple of {len(value)} values",
-                    hint="pass either a single number or a (sum, count) pair",
-                )
-            self._metrics[name] = self._read(name, value[0]), self._read(name, value[1])
-        else:
-            self._metrics[name] = self._read(name, value), None
-
-    def _read(self, name: str, value: Any) -> _Scalar:
-        if (
-            isinstance(value, torch.Tensor)
-            and not value.is_cpu
-            and value.numel() == 1
-            and not value.is_complex()
-        ):
-            return self._downloads.start(value.detach())
-        return to_float(name, value)
-
-    @property
-    def weight(self) -> float:
-        """The number of items that the loss is a mean over. 0 excludes the micro-batch."""
-        if self.broken:
-            return 0.0
-        if self._parts:
-            return _ordered_sum(n for _, n in self._parts)
-        return 0.0 if self._zero_weight else float(self._size)
-
-    @property
-    def scale(self) -> float:
-        """The factor for the gradient: the weight of the first loss, relative to which the others are scaled."""
-        return self._parts[0][1] if self._parts and not self.broken else self.weight
-
-    def report(self) -> SlotReport:
-        """Return the loss and the metrics, combined over all calls that reported them.
-
-        Wait for the downloads first.
-        """
-        if self.broken:
-            return SlotReport(None, 0.0, {})
-        weight = self.weight
-        if self._parts:
-            loss = (
-                _ordered_sum(float(part) * n for part, n in self._parts) / weight
-                if len(self._parts) > 1
-                else None
-            )
-            loss = float(self._parts[0][0]) if loss is None else loss
-            loss = _ordered_sum((loss, *(float(term) for term in self._terms)))
-        else:
-            loss = _ordered_sum(float(term) for term in self._terms) if self._terms else None
-        metrics = {}
-        for name, (value, count) in self._metrics.items():
-            if count is not None:
-                metrics[name] = float(value), float(count)
-            elif weight:  # A mean over no items is NaN, and is excluded.
-                metrics[name] = float(value) * weight, weight
-        return SlotReport(loss if weight else None, weight, metrics)
-
-    def _check(self) -> None:
-        if self._terms and len(self._parts) > 1:
-            raise UsageError(
-                "step.backward was called both with and without a weight in one micro-batch",
-                hint=(
-                    "if the calls cover separate parts of the micro-batch, pass weight= in every "
-                    "call; if they are terms of one loss, add the terms and call step.backward "
-                    "once"
-                ),
-            )
-
-
-def _is_sum_reduction(loss: torch.Tensor) -> bool:
-    """Return whether the loss, or one of its terms, comes from a torch loss function with ``reduction="sum"``."""
-    todo = [loss.grad_fn]
-    for _ in range(8):
-        node = todo.pop() if todo else None
-        if node is None:
-            return False
-        if torch_internals.loss_reduction(node) == _SUM_REDUCTION:
-            return True
-        if type(node).__name__ in {"AddBackward0", "SubBackward0"}:
-            todo += [before for before, _ in node.next_functions]
-    return False
-
-
-def _ordered_sum(values: Any) -> float:
-    """Add the values from left to right.
-
-    The rounding of the built-in ``sum`` depends on the Python version.
-    """
-    total = 0.0
-    for value in values:
-        total += value
-    return total
-
-
-def to_float(name: str, value: Any, kind: str = "metric") -> float:
-    """Convert a number or a one-element tensor to a float without rounding.
-
-    ``name`` and ``kind`` are for errors.
-    """
-    if isinstance(value, torch.Tensor):
-        if value.numel() == 1 and not value.is_complex():
-            return float(value.detach().item())
-        description = (
-            f"a {'complex ' if value.is_complex() else ''}tensor of shape {tuple(value.shape)}"
-        )
-    elif isinstance(value, numbers.Real):  # This includes bool and NumPy's scalars.
-        return float(value)
-    else:
-        description = f"a {type(value).__name__}"
-    raise UsageError(
-        f"the {kind} {name!r} is {description}, not a number",
-        hint="pass a float, or a tensor with one element"
-        + (": the mean over the micro-batch, or (sum, count)" if kind == "metric" else ""),
-    )
-
-
-def to_sums(measured: Any, samples: int) -> Sums:
-    """Convert the metrics that a ``measure`` function returned for ``samples`` samples to sums and weights."""
-    if not isinstance(measured, Mapping):
-        raise UsageError(
-            f"the evaluation function returned a {type(measured).__name__}, expected a dict",
-            hint='return the means over the micro-batch: {"accuracy": 0.5}',
-        )
-    sums = {}
-    for name, value in measured.items():
-        if not isinstance(name, str):
-            raise UsageError(
-                f"the evaluation function returned the key {name!r}, which is not a string"
-            )
-        if isinstance(value, tuple):
-            if len(value) != 2:
-                raise UsageError(
-                    f"the metric {name!r} is a tuple of {len(value)} values",
-                    hint="return either a single number or a (sum, count) pair",
-                )
-            sums[name] = (to_float(name, value[0]), to_float(name, value[1]))
-        else:
-            sums[name] = (to_float(name, value) * samples, float(samples))
-    return sums

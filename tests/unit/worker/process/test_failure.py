@@ -23,7 +23,8 @@ class FakeLoop:
         self.driver = types.SimpleNamespace(
             state=types.SimpleNamespace(incarnation=77, stopping=False)
         )
-        self.index, self.failed_slot, self.samples = 4, 1, (8, 9)
+        self.index = 4
+        self.slots = types.SimpleNamespace(failed=1, samples=(8, 9))
         self._calls = calls
 
     def leave_loop(self, _reason: str) -> None:

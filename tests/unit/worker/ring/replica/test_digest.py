@@ -140,7 +140,7 @@ def test_tensors_are_hashed_without_copying() -> None:
     model = torch.nn.Linear(1000, 4000, bias=False)
     weights = digest_of(Tracked(model=model))
     weights.take()
-    _, at, raw = weights._known[0]
+    _, at, raw = weights._cache[0]
     assert at == model.weight.data_ptr()
     assert raw.nbytes == 16_000_000
 

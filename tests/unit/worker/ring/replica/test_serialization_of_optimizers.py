@@ -200,7 +200,7 @@ def test_moments_follow_parameters_regardless_of_optimizer_order() -> None:
     made = [with_parameter_order(0, [2, 0, 3, 1]), with_parameter_order(1, [1, 3, 0, 2])]
     tracked = [Tracked(model=model, optimizer=optimizer) for model, optimizer in made]
     for one in tracked:
-        one.begin()
+        one.record_initial_setup()
     train(*made[0], 3)
     send(*tracked)
     for model, optimizer in made:

@@ -25,7 +25,7 @@ def test_hooks_are_called_in_the_order_of_their_definition(monkeypatch: pytest.M
     with reknit.join(state) as ring:
         steps = ring.steps(torch.ones(1, 1), micro_batch=1, slots=1)
         loop: Any = ring._session.loop
-        loop.hooks = (*loop.hooks, hook)
+        loop.hooks.append(hook)
         for step in steps:
             for x in step:
                 step.backward(model(x).mean())
@@ -49,7 +49,7 @@ def test_slot_is_compared_only_when_its_batch_was_digested_before_the_script_had
             lambda e: sent.append(e) if isinstance(e, ev.SlotAudited) else send(e),
         )
         patch.setattr(loop.driver, "is_audited", lambda *_: selected_at_start)
-        for _ in loop._compute_redundant_slot(step, 0, 0):
+        for _ in loop.slots.compute_redundantly(step, 0, 0):
             patch.setattr(loop.driver, "is_audited", lambda *_: True)
             step.skip()
     assert [event.batch != 0 for event in sent] == [True] * selected_at_start

@@ -96,14 +96,14 @@ def test_first_published_score_wins() -> None:
     assert table.add("a", 1, [(0, SUMS), (1, SUMS)]) == []
     assert table.add("b", 1, [(1, dict(SUMS))]) == []
     (found,) = table.add("b", 1, [(0, {**SUMS, "loss": (1.25, 2.0)})])
-    assert (found.number, found.first) == (0, "a")
+    assert (found.number, found.first_worker) == (0, "a")
     assert found.detail == "loss is 1.5 / 2.0 in the first result, but 1.25 / 2.0 in the second"
     assert table.means(2) == {"acc": 0.5, "loss": 0.75}
 
 
 def test_scores_are_compared_bitwise() -> None:
-    assert describe_difference({"a": (math.nan, 1.0)}, {"a": (math.nan, 1.0)}) == ""
-    assert describe_difference({"a": (0.0, 1.0)}, {"a": (-0.0, 1.0)}) != ""
+    assert describe_difference({"a": (math.nan, 1.0)}, {"a": (math.nan, 1.0)}) is None
+    assert describe_difference({"a": (0.0, 1.0)}, {"a": (-0.0, 1.0)}) is not None
     assert "only the second" in describe_difference({}, {"a": (0.0, 1.0)})
     assert "only the first" in describe_difference({"a": (0.0, 1.0)}, {})
 

@@ -32,12 +32,11 @@ from reknit.worker.ring.replica.tracked import Tracked
 from reknit.worker.ring.runtime.driver import RingDriver
 from reknit.worker.ring.runtime.ledger_queue import LedgerQueue
 
-from .restore import Restorer
+from .restore import ReplicaRestorer
 
 _MAX_DIVERGENCES = 2
-"""A worker is evicted when its script has updated the weights differently from its peers this many
-times.
-"""
+"""A worker is evicted when its weight update has differed from its peers' this many times."""
+_MAX_REPORTED_DIFFERENCES = 3
 _DIVERGENCE_HINT = (
     "code after the loop over the micro-batches may depend only on values that all workers share "
     "(step.loss, step.metrics and tracked state), not on untracked variables, the time, a file, "
@@ -54,7 +53,9 @@ class ScriptState:
     def export(self) -> bytes:
         """Serialize the position in an iterable dataset."""
         position = self._batches.export()
-        return b"" if position is None else msgpack_codec.pack(position)
+        if position is None:
+            return b""
+        return msgpack_codec.pack(position)
 
     def load(self, data: bytes, step: int) -> None:
         """Restore the dataset position at ``step``."""
@@ -64,7 +65,7 @@ class ScriptState:
 
 
 class StateDigests:
-    """Computes the digests of the weights and of the optimizer state, which workers compare to detect divergence."""
+    """The digests of the weights and the optimizers, which workers compare to detect divergence."""
 
     def __init__(self, tracked: Tracked, flat: FlatLayout) -> None:
         self._tracked = tracked
@@ -78,7 +79,7 @@ class StateDigests:
         return [tensor for _, tensor in self._flat.buffers.committed]
 
     def _changed_tensors(self) -> tuple[list[tuple[str, torch.nn.Parameter]], list[str]] | None:
-        """Return the parameters and buffer names to digest, or None if that set is unchanged since the last call."""
+        """Return the parameters and buffer names to hash, or None if that set is unchanged."""
         version = self._tracked.structure(), self._flat.buffers.version
         if version == self._version:
             return None
@@ -86,8 +87,8 @@ class StateDigests:
         return self._tracked.parameters(), [name for name, _ in self._flat.buffers.committed]
 
 
-class Replica:
-    """This worker's copy of the training state, with methods to update, save, restore and sync it.
+class ReplicaManager:
+    """Updates, saves, restores and syncs this worker's copy of the training state.
 
     Attributes:
         position: The number of committed steps in the weights.
@@ -106,7 +107,7 @@ class Replica:
         script_state: ScriptState,
         serializability: SerializabilityCheck,
         checkpointer: Checkpointer,
-        restorer: Restorer,
+        restorer: ReplicaRestorer,
     ) -> None:
         self.tracked = tracked
         self._script_state = script_state
@@ -119,39 +120,44 @@ class Replica:
         self._digests = digests
         self._serializability = serializability
 
-        self.position = self.chain = 0
+        self.position = 0
+        self.chain = 0
         self._last_applied: Committed | None = None
         self._restored_step: int | None = None
-        self._entered_step = -1
+        self._entered_step: int | None = None
         self._catching_up_since: float | None = None
         self._divergences = 0
         self._differences: list[str] = []
 
     def begin_step(self, step: int) -> None:
-        """Start any checkpoint or snapshot that is due before ``step``, and notify the ring that the step begins."""
-        driver = self._driver
+        """Start any checkpoint or snapshot that is due before ``step``, and notify the ring."""
         self._serializability.check()
         is_live = step == self.position and self._catching_up_since is None
-        self.checkpointer.begin_step(step, self._last_committed() if is_live else None)
-        driver.send(ev.StepStarted(step))
-        if self._catching_up_since is not None and step >= driver.state.step:
+        previous = self._last_committed() if is_live else None
+        self.checkpointer.begin_step(step, previous)
+        self._driver.send(ev.StepStarted(step))
+
+        if self._catching_up_since is not None and step >= self._driver.state.step:
             seconds = time.monotonic() - self._catching_up_since
             self._catching_up_since = None
-            driver.sink.post(
-                WorkerCaughtUp(
-                    worker=driver.worker,
-                    incarnation=driver.state.incarnation,
-                    generation=max(
-                        driver.state.generation,
-                        driver.state.world.generation if driver.state.world else 0,
-                    ),
-                    step=step,
-                    seconds=seconds,
-                )
-            )
+            self._publish_caught_up(step, seconds)
+
+    def _publish_caught_up(self, step: int, seconds: float) -> None:
+        state = self._driver.state
+        generation = state.generation
+        if state.world is not None:
+            generation = max(generation, state.world.generation)
+        event = WorkerCaughtUp(
+            worker=self._driver.worker,
+            incarnation=state.incarnation,
+            generation=generation,
+            step=step,
+            seconds=seconds,
+        )
+        self._driver.sink.post(event)
 
     def before_micro_batches(self, step: int) -> None:
-        """Detect changes that the script made since the previous step, such as modified buffers or replaced layers."""
+        """Detect the script's changes since the previous step, such as replaced layers."""
         if step == self._entered_step:
             # The script iterates over the step again, and an abandoned slot may have changed the
             # buffers.
@@ -172,6 +178,7 @@ class Replica:
             self._flat.adopt_layout(result.shape)
         except StateError as error:
             self._refuse(f"result of step {step}: {error}", error)
+
         schedule = self._batches.schedule
         summary = self._flat.apply(
             result.buffer,
@@ -181,9 +188,9 @@ class Replica:
             used=schedule.used(step),
             rounds=rounds,
         )
-        self.checkpointer.confirm(
-            step, result.commit.decision.weights, result.commit.decision.state
-        )
+
+        decision = result.commit.decision
+        self.checkpointer.confirm(step, decision.weights, decision.state)
         self.checkpointer.schedule(result.commit)
         self.position = step + 1
         self.chain = result.commit.chain
@@ -203,12 +210,12 @@ class Replica:
 
         Return the reason if this worker cannot confirm that it is durable.
         """
-        # A slot of a step that was never committed may have changed them.
+        # A slot of a step that was never committed may have changed the module buffers.
         self._flat.restore_buffers()
         return self.checkpointer.save_final(self._final_step())
 
     def _final_step(self) -> Committed | None:
-        """Return the step whose owners write the final checkpoint, or None if only other workers know that step."""
+        """Return the step whose owners write the final checkpoint, or None if it is unknown."""
         state = self._driver.state
         if self.position != state.total:
             return None
@@ -228,22 +235,22 @@ class Replica:
         self.checkpointer.close()
 
     def _last_committed(self) -> Committed | None:
-        """Return the step that produced the current state, or None if this worker loaded the state instead."""
+        """Return the step that produced the current state, or None if the state was loaded."""
         last = self._last_applied
-        return (
-            last
-            if last is not None and (last.step + 1, last.chain) == (self.position, self.chain)
-            else None
-        )
+        if last is None:
+            return None
+        if last.step + 1 != self.position or last.chain != self.chain:
+            return None
+        return last
 
     def restore(self) -> None:
-        """Restore the latest checkpoint or snapshot when no running worker has the current training state."""
+        """Restore the latest checkpoint or snapshot, because no running worker has the state."""
         self.position, self.chain = self.restorer.restore(self.position, self._ledger)
         self._restored_step = self.position
         self._load_script_state(self.restorer.script)
 
     def load(self, copy: StateCopy) -> None:
-        """Load the training state that a peer has sent, and the records of which samples recent steps used.
+        """Load the training state and the recent sample ledger records that a peer has sent.
 
         Raises:
             RefusedByJob: If the state does not match the tracked objects, or if this worker's
@@ -261,6 +268,7 @@ class Replica:
                 f"{error}",
                 error,
             )
+
         self._flat.commit_buffers()
         self.checkpointer.discard()
         self._ledger.merge(copy.ledger)
@@ -294,19 +302,14 @@ class Replica:
         Warn the first time, and then raise an error.
         """
         self._divergences = self._driver.state.script_mismatches
-        found = differences(self.tracked, layout)
-        # Counters and schedulers have advanced in the meantime, so they always differ.
-        if step != self.position:
-            later = f", {step - self.position} step{'s' * (step - self.position > 1)} later"
-            found = [
-                f"{difference}{later}" for difference in found if ".param_groups." in difference
-            ]
-        self._differences = found[:3] or self._differences
-        reason = (
+        if details := self._describe_differences(step, layout):
+            self._differences = details[:_MAX_REPORTED_DIFFERENCES]
+        summary = (
             f"the script on {self._driver.worker} updated the weights differently than the other "
             f"workers in step {self.position - 1}"
-            + "".join(f"; {detail}" for detail in self._differences)
         )
+        reason = "; ".join([summary, *self._differences])
+
         if self._divergences < _MAX_DIVERGENCES:
             print_notice(
                 f"{reason}. If this happens again, the worker is evicted; {_DIVERGENCE_HINT}"
@@ -316,12 +319,23 @@ class Replica:
         self._driver.publish_refusal(f"{reason} ({_DIVERGENCE_HINT})")
         raise RefusedByJob(reason, hint=_DIVERGENCE_HINT)
 
+    def _describe_differences(self, step: int, layout: Layout) -> list[str]:
+        """List the differences from the state that a peer had before ``step``."""
+        details = differences(self.tracked, layout)
+        lag = step - self.position
+        if lag == 0:
+            return details
+        # Counters and schedulers have advanced in the meantime, so they always differ.
+        unit = "steps" if lag > 1 else "step"
+        return [f"{detail}, {lag} {unit} later" for detail in details if ".param_groups." in detail]
+
     def _refuse(self, reason: str, error: StateError) -> NoReturn:
-        self._driver.publish_refusal(f"{reason} ({error.hint})" if error.hint else reason)
+        message = f"{reason} ({error.hint})" if error.hint else reason
+        self._driver.publish_refusal(message)
         raise RefusedByJob(reason, hint=error.hint) from error
 
     def copy_for_joining_workers(self, step: int) -> None:
-        """Copy the training state before ``step`` for the joining workers that have requested it."""
+        """Copy the state before ``step`` for the joining workers that have requested it."""
         self._flat.restore_buffers()
         self.checkpointer.copy_for_joining_workers(step, self.chain)
 
@@ -334,7 +348,7 @@ class Replica:
         self._digests.weights.start(downloads)
 
     def report_digests(self, step: int) -> None:
-        """Complete the digest of the weights, and at a checkpoint also of the optimizers, and pass it to the ring."""
+        """Pass the digest of the weights to the ring, and at a checkpoint also the optimizers'."""
         weights = self._digests.weights
         digest = weights.take()
         is_saved = step in (self._driver.state.total, self.checkpointer.checkpoint_step)
@@ -358,17 +372,13 @@ class Replica:
         Inf, buffers and frozen parameters are not checked, because masks legitimately contain
         non-finite values.
         """
-        return next(
-            (
-                name
-                for name, parameter in self.tracked.trained()
-                if parameter.detach().isnan().any()
-            ),
-            "",
-        )
+        for name, parameter in self.tracked.trained():
+            if parameter.detach().isnan().any():
+                return name
+        return ""
 
     def final_digest(self) -> int:
-        """Return the digest of all tracked objects, without the optimizers if they are not serializable."""
+        """Return the digest of all tracked objects, without optimizers that cannot be saved."""
         try:
             return serialization.digest(self.tracked)
         except StateError:

@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from reknit._utils.errors import UsageError
 from reknit.worker.ring.data.inputs import batches_of
-from reknit.worker.ring.data.stream import Opened, Partitioner, PartitionReader, ResumePoint
+from reknit.worker.ring.data.partitions import Opened, Partitioner, PartitionReader, ResumePoint
 from support.loader_datasets import START_METHODS, RangeDataset, share
 
 

@@ -1,0 +1,222 @@
+"""Shares the scores of a distributed evaluation between workers through the event log."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+
+import xxhash
+
+from reknit._utils import log
+from reknit._utils.errors import ControlPlaneUnreachable
+from reknit.bus.bus import Received
+from reknit.bus.bus_thread import BusThread
+from reknit.config.child_process_env import WorkerContext
+from reknit.events import (
+    CheckpointRestored,
+    EvaluationDiffers,
+    EvaluationFinished,
+    EvaluationPart,
+    JobSubmitted,
+)
+
+from .evaluation_scores import ScoreMismatch, ScoreTable, unpack
+
+_log = log.get("evaluation")
+
+
+def _read_run(
+    bus: BusThread, job: str, run: str, raise_if_ended: Callable[[], None]
+) -> list[Received]:
+    """Return the submission of a run, and its finished evaluations.
+
+    While the broker is unavailable, this function retries until ``raise_if_ended`` raises an
+    exception.
+    """
+    while True:
+        try:
+            backlog = bus.call(
+                lambda bus: bus.backlog(job=job, areas=("job.submitted", "evaluation.finished"))
+            )
+        except ControlPlaneUnreachable:
+            raise_if_ended()
+            continue
+        return [
+            received
+            for received in backlog
+            if isinstance(received.event, JobSubmitted | EvaluationFinished)
+            and received.event.run == run
+        ]
+
+
+def _hang_timeout(run_events: list[Received]) -> float | None:
+    for received in run_events:
+        if isinstance(received.event, JobSubmitted):
+            return received.event.ring_stuck_after or None
+    return None
+
+
+def _first_needed(run_events: list[Received], step: int) -> int:
+    """Return the sequence number from which a worker reads scores.
+
+    The worker computes any omitted score itself.
+    """
+    earlier = [
+        received.seq
+        for received in run_events
+        if not isinstance(received.event, EvaluationFinished) or received.event.step < step
+    ]
+    # The first scores of an evaluation can overtake the result of the previous one.
+    return min(earlier[-2:], default=1)
+
+
+class ScoreExchange:
+    """Exchanges per-micro-batch evaluation results (scores) between workers through the event log.
+
+    Attributes:
+        cv: Guards the tables, and is notified when one of them changes.
+        hang_timeout: The time in seconds that a micro-batch may take after the last step, or None
+            for no limit.
+    """
+
+    def __init__(
+        self, bus: BusThread, context: WorkerContext, step: int, raise_if_ended: Callable[[], None]
+    ) -> None:
+        self.cv = threading.Condition()
+        self._bus = bus
+        self._job = context.job
+        self._run = context.run
+        self._worker = context.worker
+        self._tables: dict[str, ScoreTable] = {}
+        self._steps: dict[str, int] = {}
+        self._last_seen: dict[tuple[str, str], float] = {}
+        self._finished: set[str] = set()
+        self._restored: list[tuple[int, int]] = []
+        self._min_step = step
+
+        run_events = _read_run(bus, context.job, context.run, raise_if_ended)
+        self.hang_timeout = _hang_timeout(run_events)
+        bus.follow(
+            self._on_event,
+            job=context.job,
+            areas=("evaluation", "checkpoint.restored"),
+            from_seq=_first_needed(run_events, step),
+        )
+
+    @property
+    def connected(self) -> bool:
+        """Whether the broker is reachable."""
+        return self._bus.connected
+
+    def table(self, evaluation: str) -> ScoreTable:
+        """Return the table of per-micro-batch results of an evaluation.
+
+        Hold ``cv`` while reading it.
+        """
+        return self._tables.setdefault(evaluation, ScoreTable())
+
+    def last_seen(self, evaluation: str, worker: str) -> float:
+        """Return the monotonic time at which a worker's latest scores arrived, or else 0."""
+        return self._last_seen.get((evaluation, worker), 0.0)
+
+    def post(self, part: EvaluationPart) -> None:
+        """Publish some scores, or queue them while the broker is unavailable."""
+        self._bus.post(self._job, part)
+
+    def finish(self, event: EvaluationFinished) -> None:
+        """Publish the result of an evaluation.
+
+        The broker deduplicates the events of several workers.
+        """
+        with self.cv:
+            if event.evaluation in self._finished:
+                return
+        # The ID is sent in a header, and the evaluation's name can contain any character.
+        digest = xxhash.xxh3_128_hexdigest(event.evaluation.encode("utf-8", "surrogatepass"))
+        self._bus.post(self._job, event, id=f"finished/{event.run}/{digest}")
+
+    def discard_before(self, step: int) -> None:
+        """Discard the stored results of evaluations that ran before training step ``step``."""
+        with self.cv:
+            self._min_step = max(self._min_step, step)
+            expired = [key for key, at_step in self._steps.items() if at_step < self._min_step]
+            for evaluation in expired:
+                del self._steps[evaluation]
+                self._tables.pop(evaluation, None)
+            self._last_seen = {
+                (evaluation, worker): seen_at
+                for (evaluation, worker), seen_at in self._last_seen.items()
+                if evaluation in self._steps
+            }
+            self._finished &= self._steps.keys()
+
+    def _on_event(self, received: Received) -> None:
+        event = received.event
+        if isinstance(event, CheckpointRestored) and event.run == self._run:
+            self._invalidate(event.generation, event.step)
+        elif isinstance(event, EvaluationPart | EvaluationFinished) and event.run == self._run:
+            with self.cv:
+                if event.step >= self._min_step:
+                    self._steps[event.evaluation] = event.step
+                    self._add(event)
+                    self.cv.notify_all()
+
+    def _is_voided(self, part: EvaluationPart) -> bool:
+        """Return whether the scores belong to a step that a restore has rolled back."""
+        return any(
+            part.generation < generation and part.step >= step
+            for generation, step in self._restored
+        )
+
+    def _add(self, event: EvaluationPart | EvaluationFinished) -> None:
+        if isinstance(event, EvaluationFinished):
+            self._finished.add(event.evaluation)
+            return
+        if self._is_voided(event):
+            return
+
+        self._last_seen[event.evaluation, event.worker] = time.monotonic()
+        try:
+            scores = unpack(event.scores)
+        except ValueError as error:
+            _log.error(
+                "ignored invalid evaluation results",
+                evaluation=event.evaluation,
+                worker=event.worker,
+                reason=str(error),
+            )
+            return
+        differences = self.table(event.evaluation).add(event.worker, event.generation, scores)
+        if differences and event.worker == self._worker:
+            self._report_differences(event, differences)
+
+    def _report_differences(self, part: EvaluationPart, differences: list[ScoreMismatch]) -> None:
+        first = differences[0]
+        _log.error(
+            "a different worker computed different metrics for the same micro-batch",
+            evaluation=part.evaluation,
+            micro_batches=len(differences),
+            worker=first.first_worker,
+            reason=f"micro-batch {first.number}: {first.detail}",
+        )
+        self._bus.post(
+            self._job,
+            EvaluationDiffers(
+                run=part.run,
+                evaluation=part.evaluation,
+                step=part.step,
+                micro_batches=tuple(difference.number for difference in differences),
+                worker=part.worker,
+                first=first.first_worker,
+                detail=first.detail,
+            ),
+        )
+
+    def _invalidate(self, generation: int, step: int) -> None:
+        with self.cv:
+            self._restored.append((generation, step))
+            for evaluation, at_step in self._steps.items():
+                if at_step >= step:
+                    self.table(evaluation).invalidate_before(generation)
+            self.cv.notify_all()
