@@ -50,7 +50,7 @@ class _ReadRange(NamedTuple):
 
     first: int = 0
     end: int = 0
-    note: LaneNote | None = None  # For the peers. None for a full micro-batch with no news.
+    note: LaneNote | None = None  # None if the peers can infer the position themselves.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

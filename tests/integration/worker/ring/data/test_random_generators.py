@@ -139,8 +139,9 @@ class Colour(enum.Enum):
 class Graph:
     def __init__(self): self.nodes, self.text = torch.arange(3), "ü"
 values = [
-    {"red", "green", "blue"}, frozenset({1, 2}), {"a": 1.5, "b": None}, [np.float32(1), np.arange(4)[::2]],
-    Box("x", (1, 2)), Colour.RED, Graph(), torch.ones(2, 3).T, torch.tensor([1 + 2j]).conj(), b"bytes", True, 10**30,
+    {"red", "green", "blue"}, frozenset({1, 2}), {"a": 1.5, "b": None},
+    [np.float32(1), np.arange(4)[::2]], Box("x", (1, 2)), Colour.RED, Graph(),
+    torch.ones(2, 3).T, torch.tensor([1 + 2j]).conj(), b"bytes", True, 10**30,
     np.array(["a", None], dtype=object), torch.float16, torch.eye(3).to_sparse(), float("nan"),
 ]
 print([content_digest.digest(v) for v in values])

@@ -106,7 +106,7 @@ def test_nonfinite_samples_are_reported_by_slot_within_whole_step() -> None:
             assert math.isnan(step.loss or 0.0)
 
 
-# ------------------------------------------------------------------------------------------------------- learning rate
+# Learning rate
 
 
 @pytest.mark.parametrize(("rule", "factor"), [(None, 1.0), ("sqrt", 2.0), ("linear", 4.0)])

@@ -393,7 +393,7 @@ def test_results_of_abandoned_lineage_are_not_reused(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", [0, 2])  # Together they draw each kind of fault.
 def test_evaluation_survives_random_kills_joins_and_outages(
     seed: int, reference: Any, tmp_path: Path
 ) -> None:

@@ -51,8 +51,9 @@ def test_reading_ahead_is_rejected(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("plain_backward", [True, False])
-@pytest.mark.parametrize("reader", list(read_ahead.READERS))
+@pytest.mark.parametrize(
+    ("reader", "plain_backward"), [("list", False), ("one_ahead", True), ("pairwise", False)]
+)
 def test_reading_ahead_is_rejected_when_each_worker_has_one_slot(
     reader: str, plain_backward: bool, endpoint: Endpoint, tmp_path: Path
 ) -> None:

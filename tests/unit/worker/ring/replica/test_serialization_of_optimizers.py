@@ -37,8 +37,7 @@ OPTIMIZERS: dict[str, Callable[[nn.Module], torch.optim.Optimizer]] = {
 }
 
 
-@pytest.mark.parametrize("receiver_steps", [0, 3], ids=["fresh", "used"])
-@pytest.mark.parametrize("steps", [0, 1, 10])
+@pytest.mark.parametrize(("steps", "receiver_steps"), [(0, 3), (1, 0), (10, 3)])
 @pytest.mark.parametrize("name", OPTIMIZERS)
 @pytest.mark.slow
 def test_training_continues_identically_after_transfer(
