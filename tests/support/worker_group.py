@@ -76,6 +76,12 @@ class Gate:
         while not (self.directory / f"{name}.{self._worker}.go").exists():
             time.sleep(0.002)
 
+    def wait_for_holds(self, name: str) -> None:
+        """Block until all workers that must block at the named point have reached it."""
+        for request in self.directory.glob(f"{name}.*.wanted"):
+            while not request.with_suffix(".held").exists():
+                time.sleep(0.002)
+
     def wanted(self, name: str) -> bool:
         """Return whether the test has requested that this worker block at the named point."""
         return (self.directory / f"{name}.{self._worker}.wanted").exists()

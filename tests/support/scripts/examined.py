@@ -47,8 +47,11 @@ def train(
         calls = itertools.count(1)
 
         def held(batch: Any) -> dict[str, Any]:
-            if next(calls) == at and gate.wanted(point):
-                gate.hold(point)
+            if next(calls) == at:
+                if gate.wanted(point):
+                    gate.hold(point)
+                # A fast worker would otherwise take over all batches of a worker that must block.
+                gate.wait_for_holds(point)
             return measure(batch) | ({"lie": 1.0 if ring.id == lies else 0.0} if lies else {})
 
         return held
