@@ -1,4 +1,4 @@
-"""Real jobs in restart mode that run `scripts/scripted_rank.py`."""
+"""Real jobs in restart mode whose ranks record each of their starts."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from harness.job import Job
 from harness.sandbox import Command, Sandbox, until_or_exit
 
 SCRIPT = Path(__file__).parent / "scripts" / "scripted_rank.py"
+IDLE_SCRIPT = SCRIPT.with_name("idle_rank.py")
 JOB = "scripted"
 READY = "ready for fast restarts"
 """What an agent prints when its standbys are ready for the first time."""
@@ -24,11 +25,12 @@ def wait_for_worker_process(sandbox: Sandbox, job: str, worker: str) -> None:
 class RestartJob(Job):
     """A job whose nodes all run on this machine."""
 
-    def __init__(self, sandbox: Sandbox) -> None:
+    def __init__(self, sandbox: Sandbox, script: Path = SCRIPT) -> None:
         super().__init__(sandbox, JOB)
+        self._script = script
 
     def start_node(self, *flags: str, env: dict[str, str] | None = None) -> Command:
-        return self.launch(*flags, SCRIPT, variables=env)
+        return self.launch(*flags, self._script, variables=env)
 
     def ranks(self, restarts: int, size: int) -> list[dict[str, Any]]:
         """Wait until all ranks of an attempt have started, and return and delete what they

@@ -7,7 +7,6 @@ from __future__ import annotations
 import os
 import shutil
 import signal
-import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -16,7 +15,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from harness.sandbox import Command, Sandbox
+from harness.sandbox import WITH_TORCH, Command, Sandbox
 from harness.waiting import TIMEOUT, until
 from support.documentation import CodeBlock, code_blocks, program
 
@@ -34,12 +33,9 @@ OTHER_PROGRAMS = {
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sandbox]:
     """Start one control plane without credentials, which the jobs of all programs share."""
-    cluster = Sandbox(tmp_path_factory.mktemp("docs"))
-    try:
+    with Sandbox(tmp_path_factory.mktemp("docs")) as cluster:
         cluster.call("up")
         yield cluster
-    finally:
-        cluster.clean()
 
 
 def other_machine(sandbox: Sandbox, name: str) -> dict[str, str]:
@@ -51,17 +47,17 @@ def other_machine(sandbox: Sandbox, name: str) -> dict[str, str]:
 
 def start_subscriber(sandbox: Sandbox, env: dict[str, str], *args: str) -> Command:
     script = sandbox.script(SUBSCRIBER.title, SUBSCRIBER.code)
-    subscriber = Command(sandbox, [sys.executable, str(script), *args], env, subprocess.PIPE)
-    sandbox.commands.append(subscriber)
-    return subscriber
+    return sandbox.spawn([sys.executable, script, *args], env=env)
 
 
 @pytest.mark.parametrize("block", OTHER_PROGRAMS.values(), ids=str)
 def test_program_completes(cluster: Sandbox, block: CodeBlock, tmp_path: Path) -> None:
     script = tmp_path / block.title
     script.write_text(block.code)
-    flags = ["--ring"] if "reknit.join(" in block.code or "reknit.lease(" in block.code else []
-    cluster.call("run", *flags, "--nproc-per-node", "2", str(script))
+    if "reknit.join(" in block.code or "reknit.lease(" in block.code:
+        cluster.call("run", "--ring", "--nproc-per-node=2", str(script))
+    else:
+        cluster.call("run", "--nproc-per-node=2", str(script), variables=WITH_TORCH)
 
 
 def test_subscriber_receives_only_the_latest_run_without_credentials(cluster: Sandbox) -> None:
@@ -94,6 +90,7 @@ def test_quickstart_script_recovers_and_alerts_a_subscriber_in_a_secured_cluster
     """Follow the quickstart and the guides to secured clusters and alerts, with two nodes on one
     host.
     """
+    sandbox.env |= WITH_TORCH
     sandbox.script(QUICKSTART.title, QUICKSTART.code)
     sandbox.call("secure", "init")
     sandbox.call("up")
@@ -128,15 +125,6 @@ def test_quickstart_script_recovers_and_alerts_a_subscriber_in_a_secured_cluster
     for command_line in (["status"], ["alerts", "--all"], ["events", "--area", "worker"]):
         assert "SIGKILL" in sandbox.call(*command_line, "--job", "demo").shown
 
-    export = (
-        "checkpoints",
-        "export",
-        "--nats",
-        "lab.json",
-        "--job",
-        "demo",
-        "--to",
-        "model.safetensors",
-    )
+    export = "checkpoints", "export", "--nats=lab.json", "--job=demo", "--to=model.safetensors"
     sandbox.call(*export, env=other_machine(sandbox, "a"))
     torch.nn.Linear(16, 1).load_state_dict(load_file(sandbox.directory / "model.safetensors"))

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from harness.sandbox import Sandbox
+from harness.sandbox import WITH_TORCH, Sandbox
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
 
@@ -47,6 +47,8 @@ def test_demo_passes_its_checks_and_cleans_up(
     [("level1_unchanged.py", ()), ("level2_state.py", ()), ("level3_ring.py", ("--ring",))],
 )
 def test_example_reduces_its_loss(sandbox: Sandbox, script: str, flags: tuple[str, ...]) -> None:
+    if "--ring" not in flags:
+        sandbox.env |= WITH_TORCH
     run = sandbox.call("run", *flags, "--nproc-per-node", "2", str(EXAMPLES / script))
     assert float(re.findall(r"loss (\d+\.\d+)", "\n".join(run.out))[-1]) < 1.0
 

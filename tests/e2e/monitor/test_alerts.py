@@ -62,7 +62,7 @@ state = reknit.State(model=model, optimizer=optimizer, saved=Saved())
 with reknit.join(state) as ring:
     for step in ring.steps(data, micro_batch=4, slots=6, epochs=100000, seed=0):
         for x, y in step:
-            time.sleep(0.05 if requested("slow") else 0.005)
+            time.sleep(0.3 if requested("slow") else 0.03)
             if requested("block"):
                 open(directory / "empty-pipe").read()
             step.backward(torch.nn.functional.mse_loss(model(x), y))

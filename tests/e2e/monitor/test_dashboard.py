@@ -39,18 +39,20 @@ state = reknit.State(model=model, optimizer=optimizer)
 with reknit.join(state) as ring:
     for step in ring.steps(data, micro_batch=16, slots=6, epochs=100000, seed=0):
         for inputs, labels in step:
-            time.sleep(0.01)
+            time.sleep(0.03)
             outputs = model(inputs)
             step.log(mean_error=(outputs - labels).abs().mean())
             step.backward(error(outputs, labels))
         optimizer.step()
         if step.ends_epoch and step.epoch % 5 == 0:
-            ring.evaluate(data, lambda batch: {"loss": error(model(batch[0]), batch[1])}, micro_batch=240, name="test")
+            test_loss = lambda batch: {"loss": error(model(batch[0]), batch[1])}
+            ring.evaluate(data, test_loss, micro_batch=240, name="test")
         if ring.is_main_process and step.ends_epoch:
             print(f"epoch {step.epoch}: loss {step.loss:.5f}", flush=True)
 """
 BUTTON_STAYS = """
-import(new URL("elements.js", document.querySelector("script[type=module]").src)).then(({ make, table }) => {
+const url = new URL("elements.js", document.querySelector("script[type=module]").src);
+import(url).then(({ make, table }) => {
   const element = make("table");
   const button = figure => {
     table(element, [["figure", () => figure], ["", () => make("button")]], ["row"], name => name);
@@ -62,7 +64,8 @@ import(new URL("elements.js", document.querySelector("script[type=module]").src)
 # The horizontal position of each timeline marker, or null for a marker that stands for several
 # membership changes.
 MARKER_POSITIONS = """
-return [...document.querySelectorAll("#marks button")].map(e => e.dataset.count ? null : e.offsetLeft);
+const markers = [...document.querySelectorAll("#marks button")];
+return markers.map(marker => marker.dataset.count ? null : marker.offsetLeft);
 """
 
 
@@ -74,7 +77,7 @@ def test_dashboard_shows_and_controls_a_job_and_is_served_again_afterwards(
     run = sandbox.start(
         "run", "--ring", "--job", "seen", "--node", "n", "--nproc-per-node", "3", str(script)
     )
-    run.until("http://", 120.0)
+    run.until("http://")
     address = re.search(r"(http://\S+)#token=", run.shown)
     assert address is not None
     token = (sandbox.home / "jobs" / "seen" / "monitor.token").read_text().strip()
@@ -91,7 +94,6 @@ def test_dashboard_shows_and_controls_a_job_and_is_served_again_afterwards(
                 > 20
             ),
             "updates",
-            120.0,
             every=0.2,
         )
 

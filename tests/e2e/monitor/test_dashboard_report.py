@@ -142,7 +142,7 @@ def test_report_follows_a_job_with_state_and_is_served_again_afterwards(sandbox:
 @needs_chromium
 def test_values_are_unknown_when_the_script_has_no_state(sandbox: Sandbox) -> None:
     job = RestartJob(sandbox)
-    run = job.start_node("--max-restarts=1")
+    run = job.start_node("--max-restarts=1", env=WITH_TORCH)
     job.ranks(0, 1)
     job.command(0, "raise ValueError('<b>bad</b> batch')")
     job.ranks(1, 1)
@@ -160,3 +160,12 @@ def test_values_are_unknown_when_the_script_has_no_state(sandbox: Sandbox) -> No
         capture(driver, 1280, "report-without-state")
         assert errors(driver) == []
     job.finish(run)
+
+    report = job.json("report")
+    assert report["goodput_is_upper_bound"]
+    unknown = {phase["phase"] for phase in report["phases"] if phase["seconds"] is None}
+    assert unknown >= {"repeated_steps", "saving"}
+    (incident,) = report["incidents"]
+    assert (incident["kind"], incident["repeated_steps"]) == ("failure", None)
+    assert "reknit.State" in report["advice"][0]
+    assert "goodput: at most" in run.err[-1]

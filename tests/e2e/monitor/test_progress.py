@@ -10,29 +10,37 @@ from pathlib import Path
 from typing import Any
 
 import httpx
-import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from harness.sandbox import WITH_TORCH, Command, Sandbox
 from harness.waiting import TIMEOUT, until
 
 SCRIPT = """
-import itertools, os, sys, time
+import os, sys, time
 import torch
 import torch.distributed as dist
 import reknit
 
 dist.init_process_group("gloo")
-steps = itertools.count()
-if sys.argv[1] == "state":
-    steps = reknit.State(weights=torch.zeros(4)).loop(range(10**9))
-for step in steps:
+for step in reknit.State(weights=torch.zeros(4)).loop(range(10**9)):
     time.sleep(0.01)
     dist.all_reduce(torch.zeros(1))
-    if sys.argv[1] == "state" and (dist.get_rank() == 0 or os.path.exists(sys.argv[2])):
+    if dist.get_rank() == 0 or os.path.exists(sys.argv[1]):
         reknit.log(loss=torch.tensor(0.5 + dist.get_rank()), position=step)
         if dist.get_rank() == 1:
             reknit.log(last_stage=7)
+"""
+UNCHANGED_SCRIPT = """
+import time
+import torch, torch.distributed as dist
+
+def load_batch():
+    time.sleep(0.2 if dist.get_rank() == 1 else 0.1)
+
+dist.init_process_group("gloo")
+while True:
+    load_batch()
+    dist.all_reduce(torch.zeros(1))
 """
 RING_SCRIPT = """
 import time
@@ -53,10 +61,10 @@ with reknit.join(reknit.State(model=model, optimizer=optimizer)) as ring:
 
 
 def start(
-    sandbox: Sandbox, script: str, *arguments: str, ring: bool = False
+    sandbox: Sandbox, script: str, *arguments: str, ranks: int = 2, ring: bool = False
 ) -> tuple[Command, str]:
     """Start a job, and return its launcher and the URL of its monitor."""
-    flags = ["--job=t", "--nproc-per-node=2", *["--ring"] * ring]
+    flags = ["--job=t", "--node=a", f"--nproc-per-node={ranks}", *["--ring"] * ring]
     run = sandbox.start(
         "run",
         *flags,
@@ -76,7 +84,7 @@ def progress_when(
         progress = sandbox.json("status", "--job=t")["progress"]
         return progress if condition(progress) else None
 
-    return until(read, "progress", TIMEOUT, 0.1)
+    return until(read, "progress", every=2.0)
 
 
 def scrape(url: str, until_present: str) -> dict[str, float]:
@@ -85,7 +93,7 @@ def scrape(url: str, until_present: str) -> dict[str, float]:
     """
 
     def read() -> dict[str, float] | None:
-        families = text_string_to_metric_families(httpx.get(f"{url}metrics").text)
+        families = text_string_to_metric_families(httpx.get(f"{url}metrics", timeout=TIMEOUT).text)
         samples = {
             f"{s.name} {s.labels.get('metric', '')}".strip(): s.value
             for f in families
@@ -93,7 +101,7 @@ def scrape(url: str, until_present: str) -> dict[str, float]:
         }
         return samples if until_present in samples else None
 
-    return until(read, until_present, TIMEOUT, 0.2)
+    return until(read, until_present, every=1.0)
 
 
 def stop(sandbox: Sandbox, run: Command) -> None:
@@ -105,7 +113,7 @@ def test_job_with_state_shows_its_progress_without_storing_events(
     sandbox: Sandbox, tmp_path: Path
 ) -> None:
     all_ranks_log = tmp_path / "all-ranks-log"
-    run, url = start(sandbox, SCRIPT, "state", str(all_ranks_log))
+    run, url = start(sandbox, SCRIPT, str(all_ranks_log))
     # The ranks report independently, so rank 0 takes precedence only after its first report.
     progress_when(sandbox, lambda p: p["loss"])
     all_ranks_log.touch()
@@ -156,9 +164,10 @@ def test_job_with_state_shows_its_progress_without_storing_events(
     assert (ended["step_seconds"], ended["snapshot_step"]) == (None, None)
 
 
-@pytest.mark.slow  # The launcher prints its first progress line after a minute.
-def test_unchanged_script_shows_the_rate_of_collectives(sandbox: Sandbox) -> None:
-    run, url = start(sandbox, SCRIPT, "unchanged")
+def test_unchanged_script_shows_its_rate_of_collectives_and_its_straggler(sandbox: Sandbox) -> None:
+    """Both the launcher's first progress line and the alert need about a minute of training."""
+    run, url = start(sandbox, UNCHANGED_SCRIPT, ranks=3)
+    run.until(" collectives/s")
     progress = progress_when(sandbox, lambda p: p["collective_rate"])
     assert {name for name, value in progress.items() if value is not None} == {
         "collective_rate",
@@ -168,8 +177,13 @@ def test_unchanged_script_shows_the_rate_of_collectives(sandbox: Sandbox) -> Non
         r"steps +unknown  [\d.]+ collectives/s", sandbox.call("status", "--job=t").shown
     )
     assert not scrape(url, "reknit_collectives_per_second").keys() & {"reknit_step", "reknit_loss"}
-    run.until(" collectives/s", 60 + TIMEOUT)
-    assert progress_when(sandbox, bool)["collective_rate"] < 110, "each step sleeps for 10 ms"
+    assert progress["collective_rate"] < 5.5, "each step sleeps for 200 ms"
+
+    run.until("in load_batch")
+    assert "straggler: rank 1 on a is slow" in run.shown
+    alerts = sandbox.json("status", "--job=t")["alerts"]
+    (alert,) = (alert for alert in alerts if alert["alert"] == "straggler")
+    assert "also slow" not in alert["reason"]
     stop(sandbox, run)
 
 

@@ -16,8 +16,7 @@ from typing import Any
 import pytest
 
 from harness.sandbox import WITH_TORCH, Command, Sandbox
-from harness.waiting import TIMEOUT, until
-from support.restart_jobs import RestartJob
+from harness.waiting import until
 
 SCRIPT = Path(__file__).parents[2] / "support" / "scripts" / "timestamped_steps.py"
 JOB = "reported"
@@ -48,7 +47,7 @@ def train(sandbox: Sandbox, launcher: Command, size: int, without: int = 0) -> l
             else None
         )
 
-    return until(pids, f"steps of {size} processes", TIMEOUT, 0.1)
+    return until(pids, f"steps of {size} processes", every=0.3)
 
 
 def lost_seconds(logged: list[dict[str, Any]]) -> float:
@@ -158,22 +157,3 @@ def test_lost_time_agrees_with_the_timestamps_of_the_script(sandbox: Sandbox, mo
             for span in spans
             if span["name"].startswith("worker.")
         ]
-
-
-def test_report_of_a_script_without_state_gives_an_upper_bound(sandbox: Sandbox) -> None:
-    job = RestartJob(sandbox)
-    launcher = job.start_node("--max-restarts=1")
-    os.kill(job.ranks(0, 1)[0]["pid"], signal.SIGKILL)
-    job.ranks(1, 1)
-    job.finish(launcher)
-    report = sandbox.json("report")
-    assert report["goodput_is_upper_bound"]
-    assert {phase["phase"] for phase in report["phases"] if phase["seconds"] is None} >= {
-        "repeated_steps",
-        "saving",
-    }
-    assert [(one["kind"], one["repeated_steps"]) for one in report["incidents"]] == [
-        ("failure", None)
-    ]
-    assert "reknit.State" in report["advice"][0]
-    assert "goodput: at most" in launcher.err[-1]

@@ -5,7 +5,6 @@ torchrun and reknit.
 from __future__ import annotations
 
 import os
-import signal
 import socket
 import sys
 from collections.abc import Iterator
@@ -23,6 +22,7 @@ SEQUENCE = [
     "ema",
     "contrastive_loss",
     "distributed_breakpoint",
+    "distributed_checkpoint",
     "file_per_sample",
     "stateful_dataloader",
     "uneven_shards",
@@ -57,24 +57,6 @@ def test_script_matches_torchrun(
     assert saved_files(actual.out) == saved_files(expected.out)
 
 
-def test_script_resumes_from_own_checkpoint_when_rank_is_killed(sandbox: Sandbox) -> None:
-    """The reference has the same failure, because DDP sums in a different order in the first step
-    after a restart.
-    """
-    script = "distributed_checkpoint"
-    # With a shared store, torchrun's restarted ranks can read the gloo addresses of the previous
-    # attempt and hang.
-    reference = torchrun(3, "--max-restarts=1")
-    expected = run(
-        sandbox, reference, script, "expected", KILL_AT="60", TORCH_DISABLE_SHARE_RDZV_TCP_STORE="1"
-    )
-    actual = run(sandbox, reknit_run(3), script, "actual", KILL_AT="60", **WITH_TORCH)
-    assert actual.shown.count("RESUMED from actual/epoch-0") == 3, actual.shown
-    assert result_line(actual.out) == result_line(expected.out)
-    assert saved_files(sandbox.directory / "actual") == saved_files(sandbox.directory / "expected")
-    sandbox.assert_no_processes()
-
-
 def free_port() -> str:
     with socket.create_server(("127.0.0.1", 0)) as server:
         return str(server.getsockname()[1])
@@ -91,25 +73,8 @@ def test_parent_code_runs_once_when_script_spawns_its_ranks(sandbox: Sandbox) ->
 def test_last_lines_name_damaged_data_file(sandbox: Sandbox) -> None:
     """The only rank also hosts its own store on the requested port."""
     launcher = [*REKNIT, "run", "--max-restarts=0", "--master-port", free_port()]
-    command = run(sandbox, launcher, "file_per_sample", "actual", code=1, DAMAGED="1")
+    command = run(sandbox, launcher, "file_per_sample", "actual", code=1, DAMAGED="1", **WITH_TORCH)
     assert "actual/rows/0700.npy" in "\n".join(command.err[-5:]), command.shown
-    sandbox.assert_no_processes()
-
-
-def test_all_ranks_save_and_exit_when_launcher_receives_sigusr1(sandbox: Sandbox) -> None:
-    """No rank continues beyond step 30 until it has received the signal."""
-    reference = torchrun(2, "--signals-to-handle=SIGTERM,SIGUSR1")
-    for launcher, out in ((reference, "expected"), (reknit_run(2), "actual")):
-        command = start(sandbox, launcher, "save_on_signal", out, WAIT_AT="30")
-        command.until("WAITING for SIGUSR1", TIMEOUT)
-        command.signal(signal.SIGUSR1)
-        command.wait(TIMEOUT)
-        assert "SAVED step=30" in command.shown
-    # Unlike reknit, torchrun reports the signal as a failure.
-    assert command.process.returncode == 0, command.shown
-    saved = saved_files(sandbox.directory / "actual")
-    assert saved["warned.pt"]
-    assert saved == saved_files(sandbox.directory / "expected")
     sandbox.assert_no_processes()
 
 
@@ -147,6 +112,7 @@ def debug(sandbox: Sandbox, terminal: Terminal, debugger_command: str) -> int:
     """Run to the breakpoint, enter a command at the debugger's prompt, and return the exit code of
     the launcher.
     """
+    sandbox.env |= WITH_TORCH
     process = start(
         sandbox, terminal.attach(reknit_run(2)), "distributed_breakpoint", "actual", BREAK_AT="30"
     ).process

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
-
 from harness.sandbox import Command, Sandbox
 
 SCRIPT = """
@@ -23,7 +21,6 @@ def start(sandbox: Sandbox, machine: str) -> Command:
     )
 
 
-@pytest.mark.slow
 def test_submission_is_refused_while_the_run_is_alive_and_waits_while_it_stops(
     sandbox: Sandbox,
 ) -> None:

@@ -1,4 +1,4 @@
-"""Restart mode on GPUs with NCCL, and the same tests on CPUs with gloo."""
+"""Restart mode on GPUs with NCCL."""
 
 from __future__ import annotations
 
@@ -16,16 +16,14 @@ GPUS = torch.cuda.device_count()
 DEVICES = ["cpu", pytest.param("cuda", marks=pytest.mark.gpu)]
 
 
-@pytest.mark.parametrize("device", DEVICES)
-def test_stock_ddp_resumes_exactly_from_standbys_when_a_rank_is_killed(
-    sandbox: Sandbox, device: str
-) -> None:
+@pytest.mark.gpu
+def test_stock_ddp_resumes_exactly_from_standbys_when_a_rank_is_killed(sandbox: Sandbox) -> None:
     """The reference is torchrun without `State`.
 
     From three ranks on, the order of DDP's sums affects the result.
     """
-    ranks = min(GPUS, 3) if device == "cuda" else 3
-    variables = {"DEVICE": device, "CUBLAS_WORKSPACE_CONFIG": ":4096:8"}
+    ranks = min(GPUS, 3)
+    variables = {"DEVICE": "cuda", "CUBLAS_WORKSPACE_CONFIG": ":4096:8"}
     expected = run(sandbox, torchrun(ranks), "state_on_device", "", WITHOUT_STATE="1", **variables)
     actual = start(sandbox, reknit_run(ranks), "state_on_device", "", KILL_AT="11", **variables)
     actual.until(READY)

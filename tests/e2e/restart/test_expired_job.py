@@ -1,14 +1,14 @@
-"""A job resumes from its checkpoints after a shared broker has deleted its events."""
+"""A job continues after a shared broker has deleted or lost its events."""
 
 from __future__ import annotations
 
 import asyncio
+import shutil
 import time
 
 import msgspec
-import pytest
 
-from harness.sandbox import WITH_TORCH, Sandbox
+from harness.sandbox import WITH_TORCH, Sandbox, kill_control_plane
 from harness.step_log import StepLog
 from reknit.config.child_process_env import Endpoint
 from reknit.events import JobExpired
@@ -33,8 +33,15 @@ async def expire(sandbox: Sandbox) -> None:
         }
 
 
-@pytest.mark.slow
-def test_same_command_resumes_an_expired_job(sandbox: Sandbox) -> None:
+def restart_control_plane_without_its_events(sandbox: Sandbox) -> None:
+    kill_control_plane(sandbox)
+    for path in (sandbox.home / "up" / "broker").iterdir():
+        if path.is_dir():  # The files hold the broker's port and credentials.
+            shutil.rmtree(path)
+    sandbox.call("up")
+
+
+def test_job_repeats_no_step_when_its_events_expire_or_are_lost(sandbox: Sandbox) -> None:
     sandbox.call("up")
     command = "run", "--job=t", "--nproc-per-node=2", str(STATE_SCRIPT), str(sandbox.directory)
     steps = StepLog(sandbox.directory)
@@ -45,8 +52,12 @@ def test_same_command_resumes_an_expired_job(sandbox: Sandbox) -> None:
     asyncio.run(expire(sandbox))
 
     job = sandbox.start(*command, env=sandbox.env | WITH_TORCH)
+    ranks = wait_for_restart(steps, ranks)
+
+    restart_control_plane_without_its_events(sandbox)
     wait_for_restart(steps, ranks)
     sandbox.open("go")
     assert job.wait() == 0, job.shown
     assert not repeated_steps(steps, 2)
     assert_resumed_exactly(steps, 2)
+    assert sandbox.json("report", "--job=t")["has_lost_events"]

@@ -6,7 +6,7 @@ import os
 import signal
 
 from harness.events import job_events
-from harness.sandbox import Sandbox
+from harness.sandbox import WITH_TORCH, Sandbox
 from harness.waiting import TIMEOUT, until
 from support.restart_jobs import JOB, READY, RestartJob
 
@@ -46,22 +46,16 @@ def test_each_kind_of_failure_is_attributed_to_its_rank(sandbox: Sandbox) -> Non
     assert failure["rank"] == 0
     assert "signal" in failure["error"], "the rank was taken for a hung one"
 
-    job.command(1, "long_evaluation()")
-    job.ranks(4, 3)
-    failure = job.status()["failure"]
-    assert failure["rank"] == 1
-    assert "in long_evaluation" in failure["traceback"]
-
     # This rank skips the all-reduce, and calls another collective.
     job.command(2, "dist.barrier()")
-    job.ranks(5, 3)
+    job.ranks(4, 3)
     failure = job.status()["failure"]
     assert failure["rank"] == 2
     assert "barrier" in failure["error"]
 
     job.finish(node)
-    assert job.status()["world"]["restarts"] == 5
-    assert sandbox.json("report", "--job", JOB)["incident_count"] == 5
+    assert job.status()["world"]["restarts"] == 4
+    assert job.json("report")["incident_count"] == 4
 
 
 def test_ranks_keep_running_during_hang_and_control_plane_failure(sandbox: Sandbox) -> None:
@@ -70,23 +64,22 @@ def test_ranks_keep_running_during_hang_and_control_plane_failure(sandbox: Sandb
     The restarted control plane then handles the failure of a rank.
     """
     job = RestartJob(sandbox)
-    node = job.start_node("--nproc-per-node", "2", "--hang-alert-after", "1")
+    node = job.start_node("--nproc-per-node", "2", "--hang-alert-after", "1", env=WITH_TORCH)
     job.ranks(0, 2)
+    events = job_events(sandbox, JOB, follow=True)
     job.command(0, "long_evaluation()")
 
     def alerts() -> list[dict[str, str]]:
-        return [alert for alert in job.status()["alerts"] if alert["alert"] == "no-progress"]
+        return events.of("monitor.alert", alert="no-progress")
 
-    (alert,) = until(
-        lambda: [a for a in alerts() if "in long_evaluation" in a["details"]],
-        "the alert",
-        TIMEOUT,
-        1.0,
+    alert, *_ = job.wait_for(
+        lambda: [one for one in alerts() if "in long_evaluation" in one["details"]], "the alert"
     )
     assert "rank 0" in alert["reason"]
     assert "all_reduce" in alert["reason"]
     sandbox.open("evaluated")
-    until(lambda: not alerts(), "the alert is cleared", TIMEOUT, 1.0)
+    job.wait_for(lambda: alerts()[-1]["state"] == "cleared", "the end of the alert")
+    events.stop_following()
     assert job.status()["world"]["restarts"] == 0
 
     for pid in sandbox.pids("nats-server") + sandbox.pids("membership"):

@@ -8,14 +8,14 @@ import re
 import signal
 import socket
 import subprocess
-import sys
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from harness.sandbox import REKNIT, WITHOUT_TORCH, Command, Sandbox
+from harness.job import TORCHRUN
+from harness.sandbox import REKNIT, Command, Sandbox
+from harness.waiting import until
 
 REPORT = """
 import json, os, sys
@@ -27,57 +27,43 @@ os.write(2, f"plum {rank}\\n".encode())
 """
 WAIT_FOR_SIGNALS = """
 import os, signal
-signals = {signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT}
 reader, writer = os.pipe()
 os.set_blocking(writer, False)
 signal.set_wakeup_fd(writer)
-for number in signals:
-    signal.signal(number, lambda *_: None)
-print("rank is ready", flush=True)
+for name in "SIGUSR1", "SIGUSR2", "SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT":
+    signal.signal(signal.Signals[name], lambda *_: None)
+os.write(1, b"rank is ready\\n")
 while True:
     name = signal.Signals(os.read(reader, 1)[0]).name
-    print("rank received", name, flush=True)
+    os.write(1, f"rank received {name}\\n".encode())
     if name == os.environ["LAST_SIGNAL"]:
         break
 """
-TORCHRUN = [sys.executable, "-m", "torch.distributed.run"]
-
-
-@pytest.fixture(autouse=True)
-def _without_torch(sandbox: Sandbox) -> None:
-    sandbox.env |= WITHOUT_TORCH
 
 
 @pytest.fixture(scope="module")
-def runs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[tuple[Path, Command]]]:
+def runs(tmp_path_factory: pytest.TempPathFactory) -> list[tuple[Path, Command]]:
     """Run one command with many flags under torchrun and under reknit.
 
-    Yield the directory and output of each.
+    Return the directory and output of each.
     """
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
     argv = (
-        f"--nproc_per_node=3 --master-port {port} --rdzv-id my.id --max-restarts 2 --log-dir logs -t 0:3,1:3 -r 2:1 "
-        "--local-ranks-filter 0,2 --duplicate-stdout-filters apple --duplicate-stderr-filters plum --role trainer "
+        f"--nproc_per_node=3 --master-port {port} --rdzv-id my.id --max-restarts 2 "
+        "--log-dir logs -t 0:3,1:3 -r 2:1 --local-ranks-filter 0,2 --role trainer "
+        "--duplicate-stdout-filters apple --duplicate-stderr-filters plum "
         "./report.py --tee x ${local_rank}"
     ).split()
-    places, results = (
-        [Sandbox(tmp_path_factory.mktemp(name)) for name in ("torchrun", "reknit")],
-        [],
-    )
-    try:
-        for sandbox, launcher in zip(places, (TORCHRUN, [*REKNIT, "run"]), strict=True):
+    results = []
+    for launcher in TORCHRUN, [*REKNIT, "run"]:
+        with Sandbox(tmp_path_factory.mktemp("flags")) as sandbox:
             sandbox.script("report.py", REPORT)
             sandbox.env.pop("OMP_NUM_THREADS", None)
-            command = Command(
-                sandbox, [*launcher, *argv], sandbox.env | WITHOUT_TORCH, subprocess.PIPE
-            )
+            command = sandbox.spawn([*launcher, *argv])
             assert command.wait() == 0, command.shown
             results.append((sandbox.directory, command))
-        yield results
-    finally:
-        for sandbox in places:
-            sandbox.clean()
+    return results
 
 
 def report(directory: Path, rank: int = 0) -> Any:
@@ -86,7 +72,7 @@ def report(directory: Path, rank: int = 0) -> Any:
 
 def test_environment_and_argv_match_torchrun(runs: list[tuple[Path, Command]]) -> None:
     table = (Path(__file__).parents[3] / "docs/reference/torchrun-flags.md").read_text()
-    inherited = Sandbox(Path()).env.keys() | WITHOUT_TORCH.keys()
+    inherited = Sandbox(Path()).env.keys()
     differ = {"TORCHELASTIC_ERROR_FILE"}
     for rank in range(3):
         expected, actual = (report(directory, rank) for directory, _ in runs)
@@ -120,51 +106,37 @@ def test_log_files_and_console_match_torchrun(runs: list[tuple[Path, Command]]) 
 
 
 @pytest.mark.parametrize("target", ["app.pyc", "--run-path --no-python app.py"])
-def test_bytecode_and_run_path_run_as_main_module(sandbox: Sandbox, target: str) -> None:
-    py_compile.compile(
-        str(sandbox.script("app.py", "print(__name__)")), str(sandbox.directory / "app.pyc")
+def test_target_runs_as_main_module_with_the_launchers_standard_streams(
+    sandbox: Sandbox, target: str
+) -> None:
+    script = sandbox.script("app.py", "print(__name__, input().upper(), end='')")
+    py_compile.compile(str(script), str(script.with_suffix(".pyc")))
+    output = subprocess.check_output(
+        [*REKNIT, "run", *target.split()], input=b"text\n", cwd=sandbox.directory, env=sandbox.env
     )
-    assert sandbox.call("run", *target.split()).out == ["__main__"]
+    assert output == b"__main__ TEXT"
 
 
 def test_no_python_runs_program_from_path_with_pet_variables(sandbox: Sandbox) -> None:
-    env = sandbox.env | {
-        "PET_NO_PYTHON": "1",
-        "PET_STANDALONE": "1",
-        "PET_NPROC_PER_NODE": "2",
-        "PET_RDZV_ID": "unused",
-    }
-    run = sandbox.call("run", "sh", "-c", "echo $RANK $WORLD_SIZE $TORCHELASTIC_RUN_ID", env=env)
-    assert sorted(line[:3] for line in run.out) == ["0 2", "1 2"]
-    assert "unused" not in run.out[0]
-
-
-def test_nproc_per_node_auto_matches_torch(sandbox: Sandbox) -> None:
     from torch.distributed.run import determine_local_world_size
 
-    run = sandbox.call("run", "--nproc-per-node", "auto", "--no-python", "printenv", "WORLD_SIZE")
+    sandbox.env |= {
+        "PET_NO_PYTHON": "1",
+        "PET_STANDALONE": "1",
+        "PET_NPROC_PER_NODE": "auto",
+        "PET_RDZV_ID": "unused",
+    }
+    run = sandbox.call("run", "sh", "-c", "echo $RANK $WORLD_SIZE $TORCHELASTIC_RUN_ID")
     size = determine_local_world_size("auto")
-    assert run.out == [str(size)] * size
+    expected = [[str(rank), str(size)] for rank in range(size)]
+    assert sorted(line.split()[:2] for line in run.out) == sorted(expected)
+    assert "unused" not in run.out[0]
 
 
 def test_max_restarts_allows_repeated_failures(sandbox: Sandbox) -> None:
     script = "echo $TORCHELASTIC_RESTART_COUNT; exit 3"
-    assert sandbox.call(
-        "run", "--max-restarts", "3", "--no-python", "sh", "-c", script, code=1
-    ).out == list("0123")
-
-
-def test_rank_uses_the_launchers_standard_streams(sandbox: Sandbox) -> None:
-    sandbox.script("echo.py", "print(input().upper(), end='')")
-    result = subprocess.run(
-        [*REKNIT, "run", "echo.py"],
-        input=b"text\n",
-        capture_output=True,
-        cwd=sandbox.directory,
-        env=sandbox.env,
-        check=True,
-    )
-    assert result.stdout == b"TEXT"
+    run = sandbox.call("run", "--max-restarts=2", "--no-python", "sh", "-c", script, code=1)
+    assert run.out == ["0", "1", "2"]
 
 
 def start_waiting(sandbox: Sandbox, *flags: str, last: str, wrap: tuple[str, ...] = ()) -> Command:
@@ -193,13 +165,14 @@ def test_stop_signal_is_forwarded_and_stops_the_job(
 
 
 def test_user_signals_and_ignored_sighup_do_not_stop_the_job(sandbox: Sandbox) -> None:
-    run = start_waiting(sandbox, last="SIGUSR2", wrap=("nohup",))
+    run = start_waiting(sandbox, "--nproc-per-node=2", last="SIGUSR2", wrap=("nohup",))
+    until(lambda: len(run.out) == 2, "both ranks")
     run.signal(signal.SIGHUP)
     run.signal(signal.SIGUSR1)
-    run.until("rank received SIGUSR1")
+    until(lambda: len(run.out) >= 4, "the signal on both ranks")
     run.signal(signal.SIGUSR2)
     assert run.wait() == 0, run.shown
-    assert run.out == ["rank is ready", "rank received SIGUSR1", "rank received SIGUSR2"]
+    assert run.out[2:] == ["rank received SIGUSR1"] * 2 + ["rank received SIGUSR2"] * 2
 
 
 def test_single_node_jobs_with_the_same_rdzv_id_are_independent(sandbox: Sandbox) -> None:

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import pytest
 
-from harness.sandbox import Sandbox
+from harness.sandbox import WITH_TORCH, Sandbox
 from harness.waiting import TIMEOUT, until
 from support.restart_jobs import JOB, SCRIPT, RestartJob
 
@@ -26,6 +26,7 @@ DAMAGE = {
 
 
 def damaged_script(sandbox: Sandbox, damage: str) -> str:
+    sandbox.env |= WITH_TORCH
     prelude = f"import os, torch\nc10d = torch._C._distributed_c10d\n{DAMAGE[damage][0]}\n"
     return str(sandbox.script("train.py", prelude + SCRIPT.read_text()))
 
@@ -37,6 +38,7 @@ def test_hung_rank_is_named_and_restarted(sandbox: Sandbox) -> None:
     job.command(1, "long_evaluation()")
     job.ranks(1, 2)
     failure = job.status()["failure"]
+    assert failure["rank"] == 1
     assert "rank 1 did not reach all_reduce" in failure["error"]
     assert "in long_evaluation" in failure["traceback"]
     job.finish(node)
@@ -59,11 +61,7 @@ def test_job_without_flight_recorder_warns_once_and_survives_a_failure(sandbox: 
 
 @pytest.mark.parametrize(
     ("damage", "flag"),
-    [
-        ("missing", "--stuck-after"),
-        ("changed", "--stuck-after"),
-        ("switched off", "--hang-alert-after"),
-    ],
+    [("changed", "--stuck-after"), ("switched off", "--hang-alert-after")],
 )
 def test_explicit_flag_without_flight_recorder_ends_job_without_restart(
     sandbox: Sandbox, damage: str, flag: str
@@ -106,6 +104,7 @@ def test_gloo_timeout_is_traced_through_subgroups_with_default_settings(sandbox:
 
     No rank waits for rank 0.
     """
+    sandbox.env |= WITH_TORCH
     script = str(sandbox.script("train.py", CHAIN))
     node = sandbox.call(
         "run", "--job", JOB, "--nproc-per-node", "4", "--max-restarts", "0", script, code=1

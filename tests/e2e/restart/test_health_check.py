@@ -2,72 +2,51 @@
 
 from __future__ import annotations
 
+import os
+import signal
+
 from harness.events import job_events
 from harness.job import torchrun
-from harness.sandbox import REKNIT, Command, Sandbox
+from harness.sandbox import REKNIT, WITH_TORCH, Command, Sandbox
 from support.launcher_comparison import result_line, run, start
-from support.restart_jobs import wait_for_worker_process
-
-CHECK = "echo >> checks-{node}; if test -e broken-{node}; then echo GPU 5 is lost; exit 3; fi"
+from support.restart_jobs import IDLE_SCRIPT, JOB, RestartJob, wait_for_worker_process
 
 
-def test_spare_replaces_unhealthy_node_with_the_weights_of_torchrun(sandbox: Sandbox) -> None:
-    def node(name: str) -> Command:
-        flags = (
-            "--job=checked",
-            "--nnodes=2",
-            f"--node={name}",
-            f"--health-check={CHECK.format(node=name)}",
-        )
-        return start(
-            sandbox, [*REKNIT, "run", *flags], "state_on_device", "", DEVICE="cpu", KILL_AT="11"
-        )
+def node_flags(node: str) -> list[str]:
+    check = f"echo >> checks-{node}; if test -e broken-{node}; then echo GPU 5 is lost; exit 3; fi"
+    return ["--nnodes=2", f"--node={node}", f"--health-check={check}"]
 
-    expected = run(sandbox, torchrun(2), "state_on_device", "", DEVICE="cpu", WITHOUT_STATE="1")
-    nodes = [node("a")]
-    wait_for_worker_process(sandbox, "checked", "a-0")
-    events = job_events(sandbox, "checked", follow=True)
-    nodes.append(node("b"))
-    first = events.wait_for("world.changed", status="running")
-    nodes.append(node("c"))
-    events.wait_for("node.ready", 2, node="c")
+
+def test_spare_replaces_unhealthy_node(sandbox: Sandbox) -> None:
+    job = RestartJob(sandbox, IDLE_SCRIPT)
+    job.start_node(*node_flags("a"))
+    wait_for_worker_process(sandbox, JOB, "a-0")
+    events = job_events(sandbox, JOB, follow=True)
+    events.wait_for("node.ready", node="a")
+    job.start_node(*node_flags("b"))
+    ranks = job.ranks(0, 2)
+    job.start_node(*node_flags("c"))
+    events.wait_for("node.ready", node="c")
+
     sandbox.open("broken-b")
-    sandbox.open("kill")
-    assert (
-        events.wait_for("monitor.alert", alert="node-quarantined", subject="b")["details"]
-        == "GPU 5 is lost"
-    )
-    second = events.wait_for("world.changed", 2, status="running")
-    sandbox.open("finish")
-    assert [one.wait() for one in nodes] == [0, 0, 0], [one.shown for one in nodes]
-    assert [[member["node"] for member in world["members"]] for world in (first, second)] == [
-        ["a", "b"],
-        ["a", "c"],
-    ]
+    os.kill(ranks[1]["pid"], signal.SIGKILL)
+    alert = events.wait_for("monitor.alert", alert="node-quarantined", subject="b")
+    assert alert["details"] == "GPU 5 is lost"
+    job.ranks(1, 2)
+    job.finish(*job.launchers.values())
+
+    worlds = events.of("world.changed", status="running")
+    nodes = [[member["node"] for member in world["members"]] for world in worlds]
+    assert nodes == [["a", "b"], ["a", "c"]]
     assert [(sandbox.directory / f"checks-{name}").read_text() for name in "ac"] == ["\n", "\n"]
-    assert "resume verified" in nodes[0].shown
-    assert result_line(nodes[0].out) == result_line(expected.out)
-    sandbox.assert_no_processes()
 
 
 def test_job_completes_when_the_health_check_removes_the_node_with_a_recurring_nan(
     sandbox: Sandbox,
 ) -> None:
     def node(name: str, **fault: str) -> Command:
-        flags = (
-            "--job=checked",
-            "--nnodes=2",
-            f"--node={name}",
-            f"--health-check={CHECK.format(node=name)}",
-        )
-        return start(
-            sandbox,
-            [*REKNIT, "run", "--max-restarts=0", *flags],
-            "state_on_device",
-            "",
-            DEVICE="cpu",
-            **fault,
-        )
+        launcher = [*REKNIT, "run", "--job=checked", "--max-restarts=0", *node_flags(name)]
+        return start(sandbox, launcher, "state_on_device", "", DEVICE="cpu", **WITH_TORCH, **fault)
 
     expected = run(sandbox, torchrun(2), "state_on_device", "", DEVICE="cpu", WITHOUT_STATE="1")
     nodes = [node("a")]

@@ -24,11 +24,13 @@ def late():
     print("thread finished")
 
 if __name__ == "__main__":
-    print(sys.argv, sys.path[0], sys.orig_argv[1:], __file__, __package__, __spec__ and __spec__.name)
-    print(sorted(globals()))
-    print(multiprocessing.current_process().name, multiprocessing.get_start_method(), len(threading.enumerate()))
-    print([signal.getsignal(n) for n in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGCHLD)])
-    print(signal.pthread_sigmask(signal.SIG_BLOCK, []), signal.set_wakeup_fd(-1), sys.stdout.write_through)
+    print(sys.argv, sys.path[0], sys.orig_argv[1:])
+    print(__file__, __package__, __spec__ and __spec__.name, sorted(globals()))
+    print(multiprocessing.current_process().name, multiprocessing.get_start_method())
+    print(len(threading.enumerate()), sys.stdout.write_through)
+    for name in "SIGINT", "SIGTERM", "SIGHUP", "SIGUSR1", "SIGCHLD":
+        print(signal.getsignal(signal.Signals[name]))
+    print(signal.pthread_sigmask(signal.SIG_BLOCK, []), signal.set_wakeup_fd(-1))
     print("torch" in sys.modules, "numpy" in sys.modules, sys.stdin.read())
     if __spec__ is None or __spec__.name == "probe":
         context = multiprocessing.get_context("spawn")

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import shutil
 
-import pytest
-
 from harness.sandbox import WITH_TORCH, Sandbox, kill_control_plane
 from harness.step_log import StepLog
 from support.runs.state_steps import (
@@ -17,7 +15,6 @@ from support.runs.state_steps import (
 from support.runs.step_notes import wait_until_training_together
 
 
-@pytest.mark.slow
 def test_healthy_ranks_restart_without_repeating_a_step(sandbox: Sandbox) -> None:
     sandbox.call("up")
     arguments = "--job=t", "--nproc-per-node=2", str(STATE_SCRIPT), str(sandbox.directory)

@@ -29,7 +29,8 @@ SCRIPT = """
 import json, os, sys, time
 preloaded = sorted({"torch", "pools"} & sys.modules.keys())
 import pools
-seen = {"pid": os.getpid(), "preloaded": preloaded, "cpus": [pools.cpus, sorted(os.sched_getaffinity(0))]}
+cpus = [pools.cpus, sorted(os.sched_getaffinity(0))]
+seen = {"pid": os.getpid(), "preloaded": preloaded, "cpus": cpus}
 name = f"{os.environ['TORCHELASTIC_RESTART_COUNT']}-{os.environ['RANK']}"
 with open(name, "w") as file:
     json.dump(seen, file)

@@ -11,7 +11,7 @@ import psutil
 import pytest
 
 from harness.hosts import Host, Hosts, NoHosts
-from harness.sandbox import WITHOUT_TORCH, Command, Sandbox
+from harness.sandbox import WITH_TORCH, WITHOUT_TORCH, Command, Sandbox
 from harness.waiting import until
 from reknit.config.home import Home
 from reknit.config.torchrun_flags import Rendezvous
@@ -52,8 +52,6 @@ def port() -> int:
 
 
 def on_host(sandbox: Sandbox, host: Host, flags: str, secret: str = SECRET) -> Command:
-    if not (sandbox.directory / "ddp.py").exists():
-        sandbox.script("ddp.py", DDP)
     env = {
         "REKNIT_HOME": f"{sandbox.home}-{host.name}",
         "GLOO_SOCKET_IFNAME": "eth0",
@@ -62,7 +60,7 @@ def on_host(sandbox: Sandbox, host: Host, flags: str, secret: str = SECRET) -> C
     return sandbox.start(
         "run",
         *flags.split(),
-        "ddp.py",
+        "train.py",
         env=sandbox.env | env | {"REKNIT_SECRET": secret},
         wrap=host.wrap,
     )
@@ -77,7 +75,7 @@ def on_loopback(sandbox: Sandbox, port: int, gate: str, *flags: str, home: str =
 
 
 def outputs(*nodes: Command) -> list[list[str]]:
-    assert [node.wait(120) for node in nodes] == [0] * len(nodes), "\n\n".join(
+    assert [node.wait() for node in nodes] == [0] * len(nodes), "\n\n".join(
         node.shown for node in nodes
     )
     return [sorted(node.out) for node in nodes]
@@ -85,6 +83,8 @@ def outputs(*nodes: Command) -> list[list[str]]:
 
 def test_rdzv_endpoint_runs_ddp_on_two_hosts(sandbox: Sandbox, hosts: list[Host]) -> None:
     """The node that does not host the broker starts first."""
+    sandbox.env |= WITH_TORCH
+    sandbox.script("train.py", DDP)
     flags = f"--nnodes 2 --rdzv-backend c10d --rdzv-endpoint {hosts[0].address}"
     second = on_host(sandbox, hosts[1], flags)
     second.until(f"{hosts[0].address}:29400")
@@ -96,6 +96,7 @@ def test_rdzv_endpoint_runs_ddp_on_two_hosts(sandbox: Sandbox, hosts: list[Host]
 
 
 def test_rdzv_endpoint_is_rejected_without_secret(sandbox: Sandbox, hosts: list[Host]) -> None:
+    sandbox.script("train.py", "")
     for host in hosts:
         node = on_host(
             sandbox,
@@ -110,14 +111,12 @@ def test_rdzv_endpoint_is_rejected_without_secret(sandbox: Sandbox, hosts: list[
 def test_static_rendezvous_orders_nodes_and_rejects_wrong_secret(
     sandbox: Sandbox, hosts: list[Host]
 ) -> None:
+    sandbox.script("train.py", "import os; print(os.environ['RANK'], os.environ['WORLD_SIZE'])")
     flags = f"--nnodes 2 --master_addr {hosts[1].address} --master_port 1234 --node_rank"
     first = on_host(sandbox, hosts[1], f"{flags} 0")
     wrong = on_host(sandbox, hosts[0], f"{flags} 1", secret="wrong")
     assert wrong.wait() == 77
-    assert outputs(first, on_host(sandbox, hosts[0], f"{flags} 1")) == [
-        ["0 2 1.5 False"],
-        ["1 2 1.5 False"],
-    ]
+    assert outputs(first, on_host(sandbox, hosts[0], f"{flags} 1")) == [["0 2"], ["1 2"]]
 
 
 def test_static_rendezvous_allows_different_arguments_and_sizes(
@@ -183,7 +182,7 @@ def test_node_beyond_maximum_replaces_a_node_that_leaves(sandbox: Sandbox, port:
     )
     leaving.until("of 2 gate")
     spare = on_loopback(sandbox, port, "gate", "--node=spare")
-    until(lambda: sandbox.pids("/spare-0"), "the spare's idle process", 60, 0.2)
+    until(lambda: sandbox.pids("/spare-0"), "the spare's idle process", every=0.2)
     leaving.signal(signal.SIGTERM)
     until(lambda: spare.out, "the spare runs a rank")
     sandbox.open("gate")
@@ -198,15 +197,14 @@ def test_node_gives_up_when_broker_is_absent_for_join_timeout(sandbox: Sandbox, 
 
 def test_node_fails_when_host_does_not_return(sandbox: Sandbox, port: int) -> None:
     host = on_loopback(sandbox, port, "gate", "--rdzv-conf=is_host=1", "--node=host")
-    until(lambda: sandbox.pids("/host-0"), "the host's idle process", 60, 0.2)
+    until(lambda: sandbox.pids("/host-0"), "the host's idle process", every=0.2)
     other = on_loopback(sandbox, port, "gate", "--rdzv-conf=is_host=0,join_timeout=2", home="-b")
     other.until("of 2 gate")
     host.signal(signal.SIGKILL)
-    assert other.wait(120) == 69, other.shown
+    assert other.wait() == 69, other.shown
     assert f":{port}" in "\n".join(other.err[-5:]), other.shown
 
 
-@pytest.mark.slow
 def test_node_whose_agent_keeps_dying_reports_the_cause_while_the_job_continues(
     sandbox: Sandbox, port: int
 ) -> None:
@@ -224,7 +222,7 @@ def test_node_whose_agent_keeps_dying_reports_the_cause_while_the_job_continues(
                     process.kill()
         return other.process.poll() is not None
 
-    until(kill_agent, "the launcher's exit")
+    until(kill_agent, "the launcher's exit", every=0.1)
     assert other.wait() == 1, other.shown
     assert any("agent" in line and "may continue on host" in line for line in other.err), (
         other.shown
@@ -244,7 +242,7 @@ def test_jobs_with_the_same_rdzv_id_and_state_directory_are_independent(
         other_port = probe.getsockname()[1]
     nodes = start_job(port) + start_job(other_port)
     for node in nodes:
-        node.until("of 2 gate", 120)
+        node.until("of 2 gate")
     sandbox.open("gate")
     assert sorted(outputs(*nodes)) == [["rank 0 of 2 gate"]] * 2 + [["rank 1 of 2 gate"]] * 2
 
@@ -277,7 +275,7 @@ def test_ring_mode_rejects_a_node_whose_arguments_differ(sandbox: Sandbox, port:
         "import reknit, signal\nfor _ in reknit.lease('work', range(4)):\n    signal.pause()\n",
     )
     first = on_loopback(sandbox, port, "x", "--ring")
-    first.until("ring mode", 120)
+    first.until("ring mode")
     second = on_loopback(sandbox, port, "y", "--ring")
-    assert second.wait(120) == 2, second.shown
+    assert second.wait() == 2, second.shown
     assert "argument 1" in second.shown

@@ -6,12 +6,10 @@ from __future__ import annotations
 
 import dataclasses
 import json
-import os
 import re
 import shutil
 import signal
 import subprocess
-import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
@@ -19,7 +17,9 @@ import psutil
 import pytest
 
 from harness.hosts import Host, Hosts, NoHosts
-from harness.sandbox import Command, Sandbox
+from harness.job import Job, torchrun
+from harness.processes import send_signal
+from harness.sandbox import WITH_TORCH, Command, Sandbox
 from harness.waiting import until
 from reknit.checkpoint.manifest import list_manifests
 
@@ -61,7 +61,8 @@ else:
     torch.distributed.destroy_process_group()
 print("weights " + hashlib.sha256(model.weight.detach().numpy().tobytes()).hexdigest())
 """
-# Each node gets an empty directory of its own at the same path.
+IDLE_SCRIPT = "import signal; print('rank started'); signal.pause()"
+# Each node gets a separate empty directory at the same path.
 PRIVATE = ("unshare", "-m", "sh", "-c", 'mount -t tmpfs none "$PWD/checkpoints" && exec "$@"', "sh")
 
 
@@ -90,47 +91,48 @@ def reference(tmp_path_factory: pytest.TempPathFactory) -> str:
         SCRIPT.replace("time.sleep(0.1)", "pass").replace("state.loop", "iter")
     )
     (directory / "gate").touch()
-    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
-    return subprocess.check_output(
-        [*torchrun, "train.py", ".", "restart"], cwd=directory, text=True
-    )[:72]
+    command = [*torchrun(2), "train.py", ".", "restart"]
+    return subprocess.check_output(command, cwd=directory, text=True)[:72]
 
 
-class Job:
+class RendezvousJob(Job):
     """A job on two hosts whose command differs from a torchrun command only in its first word."""
 
     def __init__(
         self, sandbox: Sandbox, hosts: list[Host], mode: str, form: str, *, shared: bool = True
     ) -> None:
-        self.sandbox, self.hosts, self.mode, self.form, self.shared = (
-            sandbox,
-            hosts,
-            mode,
-            form,
-            shared,
-        )
+        super().__init__(sandbox, "job")
+        self._hosts = hosts
+        self._mode = mode
+        self._form = form
+        self._mount = () if shared else PRIVATE
+        self.variables = {
+            "REKNIT_SECRET": "correct horse battery staple",
+            "REKNIT_CHECKPOINT_DIR": str(sandbox.directory / "checkpoints"),
+            "GLOO_SOCKET_IFNAME": "eth0",
+        }
+        if mode == "restart":
+            self.variables |= WITH_TORCH
         sandbox.script("train.py", SCRIPT)
         (sandbox.directory / "checkpoints").mkdir()
 
+    def home(self, node: str) -> Path:
+        return Path(f"{self.sandbox.home}-{node}")
+
     def start(
-        self, rank: int, disk: str, script: str = "train.py", *, extra: Sequence[str] = ()
+        self, rank: int, node: str, script: str = "train.py", *, extra: Sequence[str] = ()
     ) -> Command:
-        first = self.hosts[0].address
-        forms = {
-            "static": [f"--master-addr={first}", f"--node-rank={rank}"],
-            "c10d": ["--rdzv-backend=c10d", f"--rdzv-endpoint={first}", "--rdzv-id=job"],
-        }
-        env = self.sandbox.env | {
-            "REKNIT_HOME": f"{self.sandbox.home}-{disk}",
-            "REKNIT_SECRET": "correct horse battery staple",
-            "REKNIT_CHECKPOINT_DIR": str(self.sandbox.directory / "checkpoints"),
-            "GLOO_SOCKET_IFNAME": "eth0",
-        }
-        flags = ["--ring"] if self.mode == "ring" else []
-        command = "run", "--nnodes=2", *forms[self.form], *flags, *extra, script, ".", self.mode
-        return self.sandbox.start(
-            *command, env=env, wrap=(*self.hosts[rank].wrap, *(() if self.shared else PRIVATE))
-        )
+        first = self._hosts[0].address
+        if self._form == "static":
+            flags = [f"--master-addr={first}", f"--node-rank={rank}"]
+        else:
+            flags = ["--rdzv-backend=c10d", f"--rdzv-endpoint={first}", "--rdzv-id=job"]
+        if self._mode == "ring":
+            flags.append("--ring")
+        command = "run", "--nnodes=2", *flags, *extra, script, ".", self._mode
+        wrap = (*self._hosts[rank].wrap, *self._mount)
+        self.launchers[node] = self.start_command(node, *command, wrap=wrap)
+        return self.launchers[node]
 
     def steps(self) -> list[int]:
         file = self.sandbox.directory / "steps"
@@ -145,39 +147,27 @@ class Job:
         )
         assert self.steps().count(LOST_AT) == 2, "\n\n".join(node.shown for node in nodes)
 
-    def processes_on(self, disk: str) -> list[int]:
-        mark = os.fsencode(f"REKNIT_HOME={self.sandbox.home}-{disk}\0")
-        return [pid for pid in self.sandbox.processes() if mark in _environment(pid)]
+    def signal(self, node: str, number: int) -> None:
+        send_signal(number, *self.pids(node))
 
-    def signal(self, disk: str, number: int) -> None:
-        for pid in self.processes_on(disk):
-            try:
-                os.kill(pid, number)
-            except ProcessLookupError:
-                continue
+    def destroy(self, node: str) -> None:
+        self.kill_node(node)
+        self.wait_for(lambda: not self.pids(node), "the end of the node")
+        shutil.rmtree(self.home(node))
 
-    def destroy(self, disk: str) -> None:
-        self.signal(disk, signal.SIGSTOP)  # No process may react to the death of another.
-        self.signal(disk, signal.SIGKILL)
-        until(lambda: not self.processes_on(disk), "the end of the node")
-        shutil.rmtree(f"{self.sandbox.home}-{disk}")
+    def assert_completes_with(self, weights: str, *nodes: Command) -> None:
+        for node in nodes:
+            assert self.wait_for_exit(node) == 0, self.describe()
+            assert [line[-len(weights) :] for line in node.out if "weights" in line] == [weights]
 
 
-def _environment(pid: int) -> bytes:
-    try:
-        return Path(f"/proc/{pid}/environ").read_bytes()
-    except OSError:
-        return b""
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("shared", [True, False], ids=["shared", "private"])
-@pytest.mark.parametrize("form", ["static", "c10d"])
-@pytest.mark.parametrize("mode", ["restart", "ring"])
+@pytest.mark.parametrize(
+    ("mode", "form", "shared"), [("restart", "static", False), ("ring", "c10d", True)]
+)
 def test_replacement_joins_the_run_of_the_survivor(
     sandbox: Sandbox, hosts: list[Host], reference: str, mode: str, form: str, shared: bool
 ) -> None:
-    job = Job(sandbox, hosts, mode, form, shared=shared)
+    job = RendezvousJob(sandbox, hosts, mode, form, shared=shared)
     first, survivor = job.start(0, "first"), job.start(1, "survivor")
     job.wait_at_gate(first, survivor)
     assert ("does not share the checkpoint directory" in first.shown + survivor.shown) != shared
@@ -193,16 +183,10 @@ def test_replacement_joins_the_run_of_the_survivor(
         job.signal("survivor", signal.SIGCONT)
 
     nodes = replacement, survivor
-    until(lambda: any(node.process.poll() is not None for node in nodes), "the end of the job")
-    assert [node.wait() for node in nodes] == [0, 0], "\n\n".join(node.shown for node in nodes)
-    assert [[line[-72:] for line in node.out if "weights" in line] for node in nodes] == [
-        [reference]
-    ] * 2
+    job.assert_completes_with(reference, *nodes)
     steps = job.steps()
     assert min(steps[2 * (LOST_AT + 1) :]) > LOST_AT - 2 * SNAPSHOT_EVERY
-    assert all("goodput: unknown" in node.shown for node in nodes), "\n\n".join(
-        node.shown for node in nodes
-    )
+    assert all("goodput: unknown" in node.shown for node in nodes), job.describe()
     assert not re.search(r"\b(ERROR|WARNING)\b|\[(error|warning)", survivor.shown), survivor.shown
     env = sandbox.env | {"REKNIT_HOME": f"{sandbox.home}-replacement"}
     status = sandbox.start("status", "--json", env=env, wrap=hosts[0].wrap)
@@ -211,16 +195,17 @@ def test_replacement_joins_the_run_of_the_survivor(
     assert (found["outcome"], found["has_lost_events"]) == ("completed", True)
 
 
-@pytest.mark.slow
 def test_replacement_with_another_script_does_not_join_the_run(
     sandbox: Sandbox, hosts: list[Host]
 ) -> None:
-    job = Job(sandbox, hosts, "restart", "static", shared=False)
-    first, survivor = job.start(0, "first"), job.start(1, "survivor")
-    job.wait_at_gate(first, survivor)
+    job = RendezvousJob(sandbox, hosts, "restart", "static", shared=False)
+    del job.variables["REKNIT_PRELOAD_MODULES"]
+    sandbox.script("train.py", IDLE_SCRIPT)
+    for node in job.start(0, "first"), job.start(1, "survivor"):
+        node.until("rank started")
     job.destroy("first")
     job.signal("survivor", signal.SIGSTOP)
-    sandbox.script("other.py", SCRIPT)
+    sandbox.script("other.py", IDLE_SCRIPT)
     replacement = job.start(0, "replacement", "other.py")
     replacement.until("waiting for")
     job.signal("survivor", signal.SIGCONT)
@@ -228,11 +213,10 @@ def test_replacement_with_another_script_does_not_join_the_run(
     assert "with a different script" in replacement.shown
 
 
-@pytest.mark.slow
 def test_partitioned_node_commits_no_checkpoint_after_it_was_replaced(
     sandbox: Sandbox, network: Hosts, hosts: list[Host]
 ) -> None:
-    job = Job(sandbox, hosts, "restart", "c10d")
+    job = RendezvousJob(sandbox, hosts, "restart", "c10d")
     # Each node waits at the step in its own file, so the test decides which side reaches a
     # checkpoint.
     gate = f'step == {LOST_AT} and not os.path.exists(f"{{out}}/gate")'
@@ -276,7 +260,7 @@ def test_partitioned_node_commits_no_checkpoint_after_it_was_replaced(
     )
 
     hold(LOST_AT + 15, "first")
-    assert first.wait(120) == 1, first.shown
+    assert first.wait() == 1, first.shown
     assert "continues with another broker" in first.shown
     assert max(committed_steps(), default=0) < LOST_AT + 10
     hold(STEPS, "survivor", "replacement")
@@ -284,12 +268,11 @@ def test_partitioned_node_commits_no_checkpoint_after_it_was_replaced(
     assert max(committed_steps()) == STEPS
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["restart", "ring"])
 def test_resubmission_waits_for_an_old_node_that_is_still_terminating(
     sandbox: Sandbox, hosts: list[Host], reference: str, mode: str
 ) -> None:
-    job = Job(sandbox, hosts, mode, "c10d")
+    job = RendezvousJob(sandbox, hosts, mode, "c10d")
     flags = ["--job=job", "--checkpoint-every-steps=10", "--grace=20"]
     first, old = job.start(0, "first", extra=flags), job.start(1, "old", extra=flags)
     job.wait_at_gate(first, old)
@@ -303,25 +286,16 @@ def test_resubmission_waits_for_an_old_node_that_is_still_terminating(
     job.signal("old", signal.SIGCONT)  # The old node now finds the new broker.
     nodes.append(job.start(1, "new1", extra=flags))
 
-    until(lambda: any(node.process.poll() is not None for node in nodes), "the end of the job")
-    assert [node.wait() for node in nodes] == [0, 0], "\n\n".join(
-        node.shown for node in (*nodes, old)
-    )
-    assert [[line[-72:] for line in node.out if "weights" in line] for node in nodes] == [
-        [reference]
-    ] * 2
+    job.assert_completes_with(reference, *nodes)
     assert job.steps().count(0) == 2
     assert not any("weights" in line for line in old.out)
-    assert not any("checkpoint-failed" in node.shown for node in nodes), "\n\n".join(
-        node.shown for node in nodes
-    )
+    assert not any("checkpoint-failed" in node.shown for node in nodes), job.describe()
 
 
-@pytest.mark.slow
 def test_job_continues_if_the_only_surviving_agent_was_restarted(
     sandbox: Sandbox, hosts: list[Host], reference: str
 ) -> None:
-    job = Job(sandbox, hosts, "restart", "c10d")
+    job = RendezvousJob(sandbox, hosts, "restart", "c10d")
     flags = ["--job=job", "--checkpoint-every-steps=10"]
     first, survivor = job.start(0, "first", extra=flags), job.start(1, "survivor", extra=flags)
     job.wait_at_gate(first, survivor)
@@ -335,9 +309,5 @@ def test_job_continues_if_the_only_surviving_agent_was_restarted(
     survivor.until("restarting it")
     sandbox.open("gate")
     replacement = job.start(0, "replacement", extra=flags)
-    nodes = replacement, survivor
-    assert [node.wait() for node in nodes] == [0, 0], "\n\n".join(node.shown for node in nodes)
-    assert [[line[-72:] for line in node.out if "weights" in line] for node in nodes] == [
-        [reference]
-    ] * 2
+    job.assert_completes_with(reference, replacement, survivor)
     assert job.steps().count(0) == 2

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shutil
 
-from harness.sandbox import Sandbox
+from harness.sandbox import WITH_TORCH, Sandbox
 from support.restart_jobs import READY
 
 WITHOUT_STATE = """
@@ -50,6 +50,7 @@ def test_restart_loads_changed_package_without_state(sandbox: Sandbox) -> None:
 
 
 def test_rollback_of_running_job_survives_crash_and_lost_event_log(sandbox: Sandbox) -> None:
+    sandbox.env |= WITH_TORCH
     sandbox.script("train.py", WITH_STATE)
     sandbox.open("faulty")
     command = (*RUN, "--checkpoint-dir", "saved", "--on-resume-mismatch", "stop", "train.py")
@@ -77,6 +78,7 @@ def test_rollback_of_running_job_survives_crash_and_lost_event_log(sandbox: Sand
 
 
 def test_repeated_command_rolls_back_completed_run_once(sandbox: Sandbox) -> None:
+    sandbox.env |= WITH_TORCH
     sandbox.script("train.py", WITH_STATE)
     for gate in "faulty", "finish":
         sandbox.open(gate)
@@ -111,7 +113,9 @@ class Model(lightning.LightningModule):
         return torch.optim.SGD(self.parameters(), 1.0)
 
 model = Model()
-trainer = lightning.Trainer(max_epochs=1, logger=False, enable_checkpointing=False, enable_progress_bar=False)
+trainer = lightning.Trainer(
+    max_epochs=1, logger=False, enable_checkpointing=False, enable_progress_bar=False
+)
 reknit.lightning.attach(trainer)
 trainer.fit(model, torch.utils.data.DataLoader(range(500)))
 print("sum", int(model.total))
@@ -132,6 +136,7 @@ print("sum", state.total)
 
 
 def test_trainer_refuses_skip_and_rolls_back(sandbox: Sandbox) -> None:
+    sandbox.env["REKNIT_PRELOAD_MODULES"] = "lightning,torch._dynamo"
     sandbox.script("train.py", TRAINER)
     run = sandbox.start(
         "run", "--job", "t", "--checkpoint-every-steps", "100", "--keep", "9", "train.py"
@@ -145,6 +150,7 @@ def test_trainer_refuses_skip_and_rolls_back(sandbox: Sandbox) -> None:
 
 
 def test_nodes_roll_back_to_oldest_checkpoint_in_earlier_training(sandbox: Sandbox) -> None:
+    sandbox.env |= WITH_TORCH
     sandbox.script("train.py", TWO_TRAININGS)
     sandbox.open("faulty")
     flags = "--job", "t", "--nnodes", "2:3", "--checkpoint-every-steps", "100", "--keep", "2"

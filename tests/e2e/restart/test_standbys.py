@@ -7,7 +7,6 @@ from __future__ import annotations
 import json
 import os
 import signal
-import subprocess
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +21,8 @@ PACKAGE = """
 import os, random, sys, threading, time
 threading.Thread(target=time.sleep, args=(10**6,), daemon=True).start()
 device = open("/dev/zero", "rb")
-seen = {name: os.environ.get(name) for name in ("RANK", "WORLD_SIZE", "BY_SCRIPT")} | {"argv": sys.argv[1:]}
+seen = {name: os.environ.get(name) for name in ("RANK", "WORLD_SIZE", "BY_SCRIPT")}
+seen["argv"] = sys.argv[1:]
 os.environ["BY_PACKAGE"] = "1"
 random.random()
 if os.path.exists("fail-in-standby") and "MASTER_PORT" not in os.environ:
@@ -39,12 +39,14 @@ random.seed(0)
 import seeded
 dist.init_process_group("gloo")
 seen = {
-    "package": eager.seen, "before": before, "after": os.environ["BY_PACKAGE"], "random": random.random(),
-    "path": sys.path[0], "nice": os.nice(0), "oom": open("/proc/self/oom_score_adj").read(),
+    "package": eager.seen, "before": before, "after": os.environ["BY_PACKAGE"],
+    "random": random.random(), "path": sys.path[0], "nice": os.nice(0),
+    "oom": open("/proc/self/oom_score_adj").read(),
 }
-name = f"{os.environ['OUT']}-{os.environ['TORCHELASTIC_RESTART_COUNT']}-{dist.get_world_size()}-{dist.get_rank()}"
+name = "{OUT}-{TORCHELASTIC_RESTART_COUNT}-{WORLD_SIZE}-{RANK}".format(**os.environ)
+record = {"seen": seen, "hash": hash("text"), "preloaded": preloaded, "pid": os.getpid()}
 with open(f"draft-{name}", "w") as file:
-    json.dump({"seen": seen, "hash": hash("text"), "preloaded": preloaded, "pid": os.getpid()}, file)
+    json.dump(record, file)
 os.rename(f"draft-{name}", name)
 finish = torch.zeros(1)
 while not finish.item():
@@ -53,12 +55,28 @@ while not finish.item():
     dist.all_reduce(finish)
 dist.destroy_process_group()
 """
+SCRIPT_WITHOUT_TORCH = """
+import json, os, sys, time
+preloaded = [name for name in ("harmless", "eager") if name in sys.modules]
+before = os.environ.get("BY_SCRIPT")
+os.environ["BY_SCRIPT"] = os.environ["RANK"]
+import harmless, eager
+seen = {"package": eager.seen, "before": before}
+name = "{OUT}-{TORCHELASTIC_RESTART_COUNT}-{WORLD_SIZE}-{RANK}".format(**os.environ)
+record = {"seen": seen, "hash": hash("text"), "preloaded": preloaded, "pid": os.getpid()}
+with open(f"draft-{name}", "w") as file:
+    json.dump(record, file)
+os.rename(f"draft-{name}", name)
+while not os.path.exists("finish"):
+    time.sleep(0.05)
+"""
 
 
 @pytest.fixture
 def environment(sandbox: Sandbox) -> dict[str, str]:
     (installed := sandbox.directory / "site-packages").mkdir()
     (installed / "eager.py").write_text(PACKAGE)
+    (installed / "harmless.py").touch()
     (installed / "seeded.py").write_text("import random; random.random()")
     sandbox.script("sibling.py", "")
     sandbox.script("train.py", SCRIPT)
@@ -88,7 +106,7 @@ def wait_until_ready(sandbox: Sandbox) -> None:
             "ready"
         }
 
-    until(are_ready, "the standbys", TIMEOUT, 0.5)
+    until(are_ready, "the standbys", every=2.0)
 
 
 def finish(sandbox: Sandbox, job: Command) -> None:
@@ -101,9 +119,7 @@ def test_restarted_ranks_see_what_they_see_under_torchrun(
     sandbox: Sandbox, environment: dict[str, str]
 ) -> None:
     command = [*torchrun(2), "train.py", "--x"]
-    sandbox.commands.append(
-        peer := Command(sandbox, command, environment | {"OUT": "torchrun"}, subprocess.PIPE)
-    )
+    peer = sandbox.spawn(command, env=environment | {"OUT": "torchrun"})
     expected = [rank["seen"] for rank in ranks(sandbox, peer, 0, 2, "torchrun")]
     assert peer.wait(TIMEOUT) == 0, peer.shown
     job = sandbox.start("run", "--nproc-per-node=2", "train.py", "--x", env=environment)
@@ -137,6 +153,7 @@ def test_restarted_ranks_see_what_they_see_under_torchrun(
 def test_standby_is_not_used_with_another_world_size(
     sandbox: Sandbox, environment: dict[str, str]
 ) -> None:
+    sandbox.script("train.py", SCRIPT_WITHOUT_TORCH)
     flags = "run", "--job=resized", "--nnodes=1:2", f"--last-call={TIMEOUT}"
     job = sandbox.start(*flags, "--node=a", "train.py", env=environment)
     until(lambda: sandbox.pids("reknit worker resized/a-0"), "the first node", TIMEOUT, 0.2)
@@ -158,7 +175,7 @@ def test_planned_resizes_use_standbys_for_the_new_ranks(
     sandbox: Sandbox, environment: dict[str, str]
 ) -> None:
     sandbox.script("train.py", SCRIPT.replace('os.environ["BY_SCRIPT"] = os.environ["RANK"]', ""))
-    flags = "run", "--job=resized", "--nnodes=1:2", "--last-call=0"
+    flags = "run", "--job=resized", "--nnodes=1:2", "--last-call=0", "--grow-after=0"
     job = sandbox.start(*flags, "--node=a", "train.py", env=environment)
     job.until(READY)
 
@@ -193,7 +210,8 @@ def test_standby_imports_torch_itself_if_the_script_configures_it(
         "import torch,", 'os.environ["OMP_NUM_THREADS"] = "2"\nimport torch,'
     ).replace(
         "seen = {",
-        'torch.compile(torch.sin, backend="aot_eager")(torch.ones(1))\nseen = {"threads": torch.get_num_threads(),',
+        'torch.compile(torch.sin, backend="aot_eager")(torch.ones(1))\n'
+        'seen = {"threads": torch.get_num_threads(),',
     )
     sandbox.script("train.py", script)
     job = sandbox.start("run", "train.py", env=environment | {"OMP_NUM_THREADS": "1"})
@@ -210,12 +228,13 @@ def test_standby_imports_torch_itself_if_the_script_configures_it(
 def test_import_that_fails_in_a_standby_is_left_to_the_script(
     sandbox: Sandbox, environment: dict[str, str]
 ) -> None:
+    sandbox.script("train.py", SCRIPT_WITHOUT_TORCH)
     sandbox.open("fail-in-standby")
     job = sandbox.start("run", "train.py", env=environment)
     job.until("a standby process cannot import eager: KeyError: 'MASTER_PORT'")
     job.until(READY)
     os.kill(ranks(sandbox, job, 0, 1)[0]["pid"], signal.SIGKILL)
-    assert ranks(sandbox, job, 1, 1)[0]["preloaded"] == ["torch"]
+    assert ranks(sandbox, job, 1, 1)[0]["preloaded"] == ["harmless"]
     finish(sandbox, job)
 
 
@@ -229,6 +248,7 @@ def test_import_that_fails_in_a_standby_is_left_to_the_script(
 def test_standbys_can_be_off(
     sandbox: Sandbox, environment: dict[str, str], setting: dict[str, str], message: str
 ) -> None:
+    sandbox.script("train.py", SCRIPT_WITHOUT_TORCH)
     job = sandbox.start("run", "train.py", env=environment | setting)
     (first,) = ranks(sandbox, job, 0, 1)
     if message:

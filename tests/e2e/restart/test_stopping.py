@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from harness.events import job_events
-from harness.sandbox import Sandbox
+from harness.sandbox import WITH_TORCH, Sandbox
 from harness.waiting import until
 
 FREEZER = Path("/sys/fs/cgroup/freezer")
@@ -63,6 +63,7 @@ Path(f"overlaps-{rank}").write_text(str([pid for pid in previous if psutil.pid_e
 
 def test_blocked_rank_is_killed_while_another_rank_runs_its_handler(sandbox: Sandbox) -> None:
     """Like a rank under NCCL, rank 0 gets no error, because the rank that it waits for is alive."""
+    sandbox.env |= WITH_TORCH
     script = sandbox.script("train.py", BLOCKED)
     sandbox.call("run", "--nproc-per-node=3", "--grace=10000", "--failure-grace=10000", str(script))
     assert (sandbox.directory / "saved").exists()

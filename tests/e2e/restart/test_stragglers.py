@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
-
 from harness.sandbox import Sandbox
 from harness.waiting import TIMEOUT, until
 
@@ -24,7 +22,6 @@ dist.destroy_process_group()
 """
 
 
-@pytest.mark.slow
 def test_slow_rank_is_named_with_its_node_and_stack(sandbox: Sandbox) -> None:
     script = str(sandbox.script("train.py", SCRIPT))
     node = sandbox.start("run", "--job", "slow", "--node", "a", "--nproc-per-node", "3", script)

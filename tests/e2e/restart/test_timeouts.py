@@ -6,10 +6,10 @@ from __future__ import annotations
 
 import psutil
 
-from harness.sandbox import Sandbox
+from harness.sandbox import WITH_TORCH, Sandbox
 from harness.waiting import TIMEOUT, until
 from reknit._utils.errors import MISSING_NODES_EXIT_CODE
-from support.restart_jobs import JOB, RestartJob
+from support.restart_jobs import IDLE_SCRIPT, JOB, RestartJob
 
 SCRIPT = """
 import os, time, torch, torch.distributed as dist, reknit
@@ -26,6 +26,7 @@ dist.destroy_process_group()
 
 
 def test_run_that_has_worked_retries_a_repeated_failure(sandbox: Sandbox) -> None:
+    sandbox.env |= WITH_TORCH
     sandbox.script("train.py", SCRIPT.format(steps=22, fault="assert attempt == 2"))
     run = sandbox.call("run", "--job", JOB, "train.py")
     assert "step 21 of attempt 2" in run.out
@@ -33,13 +34,14 @@ def test_run_that_has_worked_retries_a_repeated_failure(sandbox: Sandbox) -> Non
 
 
 def test_stuck_after_restarts_ranks_that_hang_outside_collectives(sandbox: Sandbox) -> None:
+    sandbox.env |= WITH_TORCH
     sandbox.script("train.py", SCRIPT.format(steps=22, fault="time.sleep(0 if attempt else 9999)"))
     run = sandbox.call("run", "--nproc-per-node=2", "--stuck-after=5", "train.py")
     assert "no rank has completed a step" in run.shown
 
 
 def test_ranks_keep_running_while_a_needed_node_is_suspended(sandbox: Sandbox) -> None:
-    job = RestartJob(sandbox)
+    job = RestartJob(sandbox, IDLE_SCRIPT)
     nodes = [
         job.start_node("--nnodes=2", f"--node={name}", "--unresponsive-timeout=1") for name in "ab"
     ]
@@ -55,6 +57,7 @@ def test_ranks_keep_running_while_a_needed_node_is_suspended(sandbox: Sandbox) -
 
 
 def test_job_saves_and_exits_when_a_needed_node_stays_unresponsive(sandbox: Sandbox) -> None:
+    sandbox.env |= WITH_TORCH
     sandbox.script("train.py", SCRIPT.format(steps=10**6, fault="pass"))
     flags = (
         "run",

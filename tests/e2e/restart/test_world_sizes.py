@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import signal
 
-from harness.sandbox import Command, Sandbox
+from harness.sandbox import WITH_TORCH, Command, Sandbox
 from harness.waiting import TIMEOUT
 from reknit.checkpoint.local_cache import list_checkpoints
 
@@ -62,17 +62,7 @@ def test_job_avoids_reported_and_failed_sizes(sandbox: Sandbox) -> None:
     script = sandbox.script("train.py", WITHOUT_STATE)
 
     def start(node: str) -> Command:
-        flags = (
-            "--nnodes",
-            "1:4",
-            "--last-call",
-            "0",
-            "--max-restarts",
-            "0",
-            "--grow-after",
-            "0",
-            "--no-preload",
-        )
+        flags = "--nnodes=1:4", "--last-call=0", "--max-restarts=0", "--grow-after=0"
         return sandbox.start("run", "--job", JOB, "--node", node, *flags, str(script))
 
     first = start("a")
@@ -93,25 +83,18 @@ def test_job_avoids_reported_and_failed_sizes(sandbox: Sandbox) -> None:
 
 def test_job_fails_when_its_fixed_size_is_unusable(sandbox: Sandbox) -> None:
     script = sandbox.script("train.py", WITHOUT_STATE)
-    node = sandbox.start("run", "--nproc-per-node", "3", "--no-preload", str(script))
+    node = sandbox.start("run", "--nproc-per-node", "3", str(script))
     assert node.wait(TIMEOUT) == 1
     assert "because the batch has 4 samples; --nnodes 1 allows no usable size" in node.shown
 
 
 def test_ranks_read_the_snapshot_from_a_node_that_becomes_a_spare(sandbox: Sandbox) -> None:
     """Each of the three nodes holds two parts, so the remaining rank needs one from the spare."""
+    sandbox.env |= WITH_TORCH
     script = sandbox.script("train.py", WITH_STATE)
 
     def start(node: str) -> Command:
-        flags = (
-            "--nnodes",
-            "1,3",
-            "--last-call",
-            "300",
-            "--no-preload",
-            "--checkpoint-every-steps",
-            "100000",
-        )
+        flags = "--nnodes=1,3", "--last-call=300", "--no-preload", "--checkpoint-every-steps=100000"
         return sandbox.start("run", "--job", JOB, "--node", node, *flags, str(script))
 
     first = start("a")
@@ -133,6 +116,7 @@ def test_final_save_includes_the_parts_on_a_spare(sandbox: Sandbox) -> None:
     """The remaining rank restores the snapshot and fails, so the job saves that snapshot when its
     wait times out.
     """
+    sandbox.env |= WITH_TORCH
     script = sandbox.script("train.py", WITH_STATE + "    assert size == 3\n")
     directory = str(script.parent / "checkpoints")
 
@@ -156,6 +140,7 @@ def test_final_save_includes_the_parts_on_a_spare(sandbox: Sandbox) -> None:
 
 
 def test_scaled_job_returns_when_its_first_optimizer_step_fails(sandbox: Sandbox) -> None:
+    sandbox.env |= WITH_TORCH
     script = sandbox.script("train.py", FAILS_IN_FIRST_UPDATE)
     node = sandbox.start("run", "--job", JOB, "--max-restarts", "0", str(script))
     node.until("has trained")

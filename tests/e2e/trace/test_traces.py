@@ -5,11 +5,11 @@ from __future__ import annotations
 import dataclasses
 import os
 import signal
-from collections.abc import Iterator
 from itertools import groupby
 
 import pytest
 
+from harness.job import Job
 from harness.sandbox import WITHOUT_TORCH, Command, Sandbox
 from harness.waiting import TIMEOUT, until
 from support.runs.probes import GATED_RING, members
@@ -29,15 +29,15 @@ state = reknit.State(model=model, optimizer=optimizer)
 with reknit.join(state) as ring:
     for step in ring.steps(data, micro_batch=4, slots=6, epochs=100_000, seed=0):
         for x, y in step:
-            time.sleep(0.01)  # Makes it likely that a kill interrupts a micro-batch.
+            time.sleep(0.02)  # Makes it likely that a kill interrupts a micro-batch.
             step.backward(torch.nn.functional.mse_loss(model(x), y))
         optimizer.step()
 """
+WORKERS = {"a-0", "a-1", "b-0", "b-1"}
 
 
 @dataclasses.dataclass
 class TracedJob:
-    sandbox: Sandbox
     collector: Collector
     victim: str
     death: list[Span]
@@ -45,44 +45,29 @@ class TracedJob:
 
 
 @pytest.fixture(scope="module")
-def job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TracedJob]:
-    """Three workers train, one is killed and replaced, and the job is interrupted."""
-    sandbox = Sandbox(tmp_path_factory.mktemp("traced"))
-    script = str(sandbox.script("train.py", SCRIPT))
-    with collector() as traces:
-        env = sandbox.env | {
-            "OTEL_EXPORTER_OTLP_ENDPOINT": traces.url,
-            "OTEL_EXPORTER_OTLP_COMPRESSION": "gzip",
-        }
-        try:
-            run = sandbox.start(
-                "run",
-                "--ring",
-                "--job",
-                "t",
-                "--nproc-per-node",
-                "3",
-                "--node",
-                "n",
-                script,
-                env=env,
-            )
-            wait_for_trace(traces, run, "node.started", first_commits=3)
-            victim = kill_last_worker(sandbox)
-            wait_for_trace(traces, run, "worker.died", first_commits=2)
-            wait_for_trace(traces, run, "worker.started", first_commits=3)
-            until(lambda: complete_steps(traces), "a traced step", TIMEOUT, every=0.2)
-            run.signal(signal.SIGINT)
-            assert run.wait(TIMEOUT) == 130, run.shown
-            yield TracedJob(
-                sandbox,
-                traces,
-                victim,
-                trace_of(traces, "worker.died"),
-                trace_of(traces, "worker.started"),
-            )
-        finally:
-            sandbox.clean()
+def job(tmp_path_factory: pytest.TempPathFactory) -> TracedJob:
+    """Four workers train on two hosts, one is killed and replaced, and the job is stopped."""
+    with collector() as traces, Sandbox(tmp_path_factory.mktemp("traced")) as sandbox:
+        sandbox.script("train.py", SCRIPT)
+        job = Job(sandbox, "t")
+        for node in "ab":
+            variables = {
+                "OTEL_EXPORTER_OTLP_ENDPOINT": traces.url,
+                "OTEL_EXPORTER_OTLP_COMPRESSION": "gzip",
+                "OTEL_RESOURCE_ATTRIBUTES": f"host.id=host-{node},ip=10.0.0.{ord(node)}",
+            }
+            flags = "--ring", "--nnodes=2", "--nproc-per-node=2"
+            job.launch(*flags, "train.py", node=node, variables=variables)
+        run = job.launchers["a"]
+        wait_for_trace(traces, run, "node.started", first_commits=4)
+        victim = kill_last_worker(sandbox)
+        wait_for_trace(traces, run, "worker.died", first_commits=3)
+        wait_for_trace(traces, run, "worker.started", first_commits=4)
+        job.wait_for(lambda: complete_steps(traces), "a traced step")
+        job.stop()
+    death = trace_of(traces, "worker.died")
+    join = trace_of(traces, "worker.started")
+    return TracedJob(traces, victim, death, join)
 
 
 def test_death_is_one_trace_that_ends_with_the_survivors_first_commit(job: TracedJob) -> None:
@@ -91,7 +76,7 @@ def test_death_is_one_trace_that_ends_with_the_survivors_first_commit(job: Trace
     (exited,) = (s for s in job.death if s.name == "agent.worker_exited")
     assert "SIGKILL" in exited.error
     assert exited.attributes["reknit.worker"] == job.victim
-    survivors = {"n-0", "n-1", "n-2"} - {job.victim}
+    survivors = WORKERS - {job.victim}
     for name in ("ring.link", "ring.handshake", "ring.first_commit"):
         assert {s.instance for s in job.death if s.name == name} == survivors, describe(job.death)
     commit = next(s for s in job.death if s.name == "ring.first_commit")
@@ -155,48 +140,18 @@ def test_spans_identify_their_job_and_process(job: TracedJob) -> None:
     for span in spans:
         assert {"host.id", "host.name", "host.ip", "ip", "service.version"} <= set(span.resource)
         assert (span.resource["reknit.job"], span.resource["service.namespace"]) == ("t", "reknit")
-    assert {s.instance for s in spans} == {
-        "n",
-        "n-0",
-        "n-1",
-        "n-2",
-        "membership",
-        "shards",
-        "monitor",
-    }
-    assert {s.resource["reknit.node"] for s in spans if s.service == "reknit-worker"} == {"n"}
+    assert {s.instance for s in spans} == {*WORKERS, "a", "b", "membership", "shards", "monitor"}
+    assert {s.resource["reknit.node"] for s in spans if s.service == "reknit-worker"} == {"a", "b"}
 
 
-def test_viewer_does_not_mistake_synchronized_hosts_for_skewed(sandbox: Sandbox) -> None:
+def test_viewer_does_not_mistake_synchronized_hosts_for_skewed(job: TracedJob) -> None:
     """Jaeger moves a span from another host into its parent's interval, which would distort the
     recovery.
     """
-    sandbox.script("train.py", SCRIPT)
-    with collector() as traces:
-        runs = []
-        for node in "ab":
-            env = sandbox.env | {
-                "OTEL_EXPORTER_OTLP_ENDPOINT": traces.url,
-                "OTEL_RESOURCE_ATTRIBUTES": f"host.id=host-{node},ip=10.0.0.{ord(node)}",
-            }
-            size = ("--nnodes", "2", "--nproc-per-node", "2")
-            runs.append(
-                sandbox.start(
-                    "run", "--ring", "--job", "t", *size, "--node", node, "train.py", env=env
-                )
-            )
-        wait_for_trace(traces, runs[0], "node.started", first_commits=4)
-        kill_last_worker(sandbox)
-        wait_for_trace(traces, runs[0], "worker.died", first_commits=3)
-        wait_for_trace(traces, runs[0], "worker.started", first_commits=4)
-        for run in runs:
-            run.signal(signal.SIGINT)
-        for run in runs:
-            run.wait(TIMEOUT)
-        assert {s.host for s in traces.spans} == {"host-a", "host-b"}
-        for spans in incidents(traces):
-            assert not moved(spans, lambda s: s.host), describe(spans)
-            assert not moved(spans, lambda s: s.old_host), describe(spans)
+    assert {s.host for s in job.collector.spans} == {"host-a", "host-b"}
+    for spans in incidents(job.collector):
+        assert not moved(spans, lambda s: s.host), describe(spans)
+        assert not moved(spans, lambda s: s.old_host), describe(spans)
 
 
 def test_job_completes_and_warns_once_when_the_collector_port_is_wrong(sandbox: Sandbox) -> None:
@@ -247,11 +202,11 @@ def incidents(traces: Collector) -> list[list[Span]]:
 
 
 def complete_steps(traces: Collector) -> list[list[Span]]:
-    """Return the traces of the steps in which all three workers took part."""
+    """Return the traces of the steps in which all workers took part."""
     return [
         spans
         for spans in by_trace(traces)
-        if count(spans, "step") and count(spans, "step.reduce") == 3
+        if count(spans, "step") and count(spans, "step.reduce") == len(WORKERS)
     ]
 
 
