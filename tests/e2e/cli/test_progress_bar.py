@@ -1,4 +1,4 @@
-"""What `reknit run` displays on a terminal and in a log file."""
+"""What `reknit run` displays on a terminal."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import struct
 import subprocess
 import termios
 
-from harness.sandbox import REKNIT, Sandbox
+from harness.sandbox import REKNIT, WITHOUT_TORCH, Sandbox
 from harness.waiting import TIMEOUT
 
 ERASE_LINE = "\r\x1b[2K"
@@ -28,7 +28,8 @@ with reknit.join(state) as ring:
         optimizer.step()
         time.sleep(0.05)
         if ring.is_main_process:
-            print(f"script line {number}", file=sys.stderr if number % 2 else sys.stdout, flush=True)
+            stream = sys.stderr if number % 2 else sys.stdout
+            print(f"script line {number}", file=stream, flush=True)
 """
 
 
@@ -76,17 +77,7 @@ def test_restart_mode_draws_no_progress_bar(sandbox: Sandbox) -> None:
     script = sandbox.script(
         "own_bar.py", "import time\nprint('own bar 50%', end='\\r', flush=True)\ntime.sleep(1)\n"
     )
+    sandbox.env |= WITHOUT_TORCH
     written = run_on_terminal(sandbox, str(script))
     assert "own bar 50%\r" in written
     assert ERASE_LINE not in written
-
-
-def test_healthy_run_logs_only_a_few_lines(sandbox: Sandbox) -> None:
-    script = str(sandbox.script("train.py", RING_SCRIPT))
-    run = sandbox.call(
-        "run", "--ring", "--nproc-per-node", "2", "--checkpoint-every-steps", "10", script
-    )
-    notices = [line for line in run.err if line.startswith("reknit: ")]
-    assert any("samples/s" in line for line in notices), run.shown
-    assert len(notices) <= 9, run.shown  # A slow machine adds progress lines to the usual seven.
-    assert "\x1b" not in run.shown

@@ -17,6 +17,7 @@ from support.ipv6 import has_ipv6
 from support.runs.probes import (
     TRAINING,
     committed_steps,
+    events,
     latest_checkpoint_step,
     members,
     poll,
@@ -29,9 +30,8 @@ def run(module_sandbox: Sandbox) -> Command:
     """Three workers, which communicate over IPv6 if it is available."""
     host = ("--host", "::1") if has_ipv6() else ()
     script = str(module_sandbox.script("train.py", TRAINING))
-    run = module_sandbox.start(
-        "run", "--ring", "--job", "t", "--node", "n", "--nproc-per-node", "3", *host, script
-    )
+    flags = ("--job=t", "--node=n", "--nproc-per-node=3", "--checkpoint-every-seconds=86400")
+    run = module_sandbox.start("run", "--ring", *flags, *host, script)
     wait_for_steps(run, 5)
     return run
 
@@ -51,6 +51,12 @@ def test_killed_worker_is_replaced_over_ipv6(sandbox: Sandbox, run: Command) -> 
         "the replacement",
     )
     wait_for_steps(run)
+
+
+def test_request_causes_a_checkpoint(sandbox: Sandbox) -> None:
+    assert not events(sandbox, "t", "checkpoint.committed")
+    sandbox.call("checkpoints", "save", "--job", "t")
+    poll(lambda: events(sandbox, "t", "checkpoint.committed"), "the checkpoint")
 
 
 def test_scale_rejects_more_workers_than_slots(sandbox: Sandbox) -> None:

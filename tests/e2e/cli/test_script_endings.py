@@ -1,7 +1,6 @@
 """The ways in which a ring mode script can end.
 
-Several cases come from public reports: huggingface/transformers#28544 (early stopping),
-Lightning-AI/pytorch-lightning#1455 (a SIGTERM handler) and #2940 (folds),
+Two cases are from public reports: Lightning-AI/pytorch-lightning#1455 (a SIGTERM handler) and
 sdatkinson/neural-amp-modeler#501 (Ctrl-C).
 """
 
@@ -12,8 +11,6 @@ import re
 import signal
 import subprocess
 import sys
-
-import pytest
 
 from harness.sandbox import Command, Sandbox
 from harness.waiting import TIMEOUT, until
@@ -43,54 +40,8 @@ def train(step, seconds=0.0):
 
 def start(sandbox: Sandbox, source: str, workers: int, *options: str) -> Command:
     script = str(sandbox.script("train.py", SETUP + source))
-    return sandbox.start(
-        "run",
-        "--ring",
-        "--job",
-        "t",
-        "--node",
-        "n",
-        "--nproc-per-node",
-        str(workers),
-        *options,
-        script,
-    )
-
-
-# The metric improves until epoch 15. With a patience of 8 epochs and 6 steps per epoch, the last
-# step is 143.
-EARLY_STOPPING = """
-kill = pathlib.Path("kill")
-state = reknit.State(model=model, optimizer=optimizer, best=float("inf"), bad_epochs=0)
-with reknit.join(state) as ring:
-    for step in ring.steps(data, micro_batch=10, slots=4, epochs=60, seed=0):
-        if step.index == 100 and ring.id == "n-1" and kill.exists():
-            kill.unlink()
-            os.kill(os.getpid(), signal.SIGKILL)
-        train(step, 0.1 if step.index >= 100 and ring.id.startswith("n-") else 0.0)
-        if step.ends_epoch:
-            metric = max(0.5, 2 - 0.1 * step.epoch)
-            state.bad_epochs = 0 if metric < state.best else state.bad_epochs + 1
-            state.best = min(state.best, metric)
-            if state.bad_epochs == 8:
-                break
-    weights = b"".join(tensor.numpy().tobytes() for tensor in model.state_dict().values())
-    print("END", step.index, hashlib.sha256(weights).hexdigest(), flush=True)
-"""
-
-
-def test_early_stopping_ends_at_the_same_step_when_a_worker_is_replaced(sandbox: Sandbox) -> None:
-    sandbox.open("kill")
-    run = start(sandbox, EARLY_STOPPING, 2)
-    assert run.wait(TIMEOUT) == 0, run.shown
-    assert not (sandbox.directory / "kill").exists()
-    env = sandbox.env | {"OMP_NUM_THREADS": "1"}
-    baseline = subprocess.check_output(
-        [sys.executable, "train.py"], cwd=sandbox.directory, env=env, text=True
-    )
-    assert baseline.startswith("END 143 ")
-    assert set(re.findall(r"END .*", run.shown)) == {baseline.strip()}
-    assert latest_checkpoint_step(sandbox, "t") == 144
+    flags = ("--ring", "--job=t", "--node=n", f"--nproc-per-node={workers}")
+    return sandbox.start("run", *flags, *options, script)
 
 
 # After its handler has run, n-2 ignores the signal, and the other workers save and leave the loop.
@@ -169,8 +120,16 @@ CTRL_C = """
 try:
     state = reknit.State(model=model, optimizer=optimizer)
     with reknit.join(state) as ring:
-        for step in ring.steps(data, micro_batch=10, slots=4, epochs=100_000, seed=0):
-            train(step, 0.05)
+        for step in ring.steps(data, micro_batch=10, slots=2, epochs=100_000, seed=0):
+            for inputs, labels in step:
+                if step.index == 30 and ring.id == "n-1":
+                    time.sleep(2.0)  # The first worker sends its control message in the meantime.
+                    print("blocked", flush=True)
+                    while not os.path.exists("release"):
+                        time.sleep(0.05)
+                step.backward(F.cross_entropy(model(inputs), labels))
+            optimizer.step()
+            time.sleep(0.05)
             print("training", step.index, flush=True)
 except KeyboardInterrupt:
     print("caught-interrupt", flush=True)
@@ -181,9 +140,12 @@ if ring.is_main_process:
 
 
 def test_code_after_the_loop_runs_when_script_catches_ctrl_c(sandbox: Sandbox) -> None:
-    run = start(sandbox, CTRL_C, 2)
-    run.until("training 3", TIMEOUT)
+    """Ctrl-C between the control messages of two workers must not use up the grace period."""
+    run = start(sandbox, CTRL_C, 2, "--no-shared-memory", "--grace=86400")
+    run.until("] blocked")
     run.signal(signal.SIGINT)
+    poll(lambda: events(sandbox, "t", "worker.leaving"), "the request to leave")
+    sandbox.open("release")
     assert run.wait(TIMEOUT) == 130, run.shown
     # Ctrl-C drains the workers separately, so one can leave before the end.
     assert "caught-interrupt" in run.shown
@@ -193,60 +155,14 @@ def test_code_after_the_loop_runs_when_script_catches_ctrl_c(sandbox: Sandbox) -
     assert latest_checkpoint_step(sandbox, "t") == last_step + 1
 
 
-SLOW_LAST_WORKER = """
-with reknit.join(reknit.State(model=model, optimizer=optimizer)) as ring:
-    for step in ring.steps(data, micro_batch=10, slots=2, epochs=100_000, seed=0):
-        for inputs, labels in step:
-            if step.index == 30 and ring.id == "n-1":
-                time.sleep(2.0)  # The first worker sends its control message in the meantime.
-                print("blocked", flush=True)
-                while not os.path.exists("release"):
-                    time.sleep(0.05)
-            step.backward(F.cross_entropy(model(inputs), labels))
-        optimizer.step()
-        print("training", step.index, flush=True)
-        time.sleep(0.05)
-"""
-
-
-def test_ctrl_c_between_the_control_messages_of_two_workers_does_not_use_up_the_grace_period(
-    sandbox: Sandbox,
-) -> None:
-    run = start(sandbox, SLOW_LAST_WORKER, 2, "--no-shared-memory", "--grace", "86400")
-    run.until("] blocked", TIMEOUT)
-    run.signal(signal.SIGINT)
-    poll(lambda: events(sandbox, "t", "worker.leaving"), "the request to leave")
-    (sandbox.directory / "release").touch()
-    assert run.wait(TIMEOUT) == 130, run.shown
-    last_step = max(map(int, re.findall(r"\] training (\d+)", run.shown)))
-    assert latest_checkpoint_step(sandbox, "t") == last_step + 1
-
-
 def test_stop_interrupts_the_script_on_every_worker(sandbox: Sandbox) -> None:
+    sandbox.open("release")
     run = start(sandbox, CTRL_C, 2)
     run.until("training 3", TIMEOUT)
     sandbox.call("stop", "--job", "t")
     run.wait(TIMEOUT)
     assert run.shown.count("caught-interrupt") == 2, run.shown
     assert (sandbox.directory / "final.pt").exists()
-
-
-FOLDS = """
-for fold in range(3):
-    state = reknit.State(model=model, optimizer=optimizer)
-    with reknit.join(state) as ring:
-        for step in ring.steps(data, micro_batch=10, slots=4, seed=fold):
-            train(step)
-        if ring.is_main_process:
-            print("FOLD", fold, flush=True)
-"""
-
-
-def test_second_join_fails_the_command_with_a_hint(sandbox: Sandbox) -> None:
-    run = start(sandbox, FOLDS, 2)
-    assert run.wait(TIMEOUT) == 1, run.shown
-    assert re.findall(r"FOLD (\d)", run.shown) == ["0"]
-    assert "--job fold$fold" in run.shown
 
 
 FAILS_AFTER_TRAINING = """
@@ -299,7 +215,6 @@ print("after the loop", flush=True)
 """
 
 
-@pytest.mark.slow
 def test_run_fails_when_final_weights_contain_nan(sandbox: Sandbox) -> None:
     run = start(sandbox, ENDS_WITH_NAN, 1)
     assert run.wait(TIMEOUT) == 1, run.shown

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from harness.sandbox import Sandbox
+from support.ring_jobs import finish, start_ring
 
 SCRIPT = """
 import time
@@ -19,6 +20,7 @@ with reknit.join(state) as ring:
         for x, y in step:
             step.backward(torch.nn.functional.mse_loss(model(x), y))
         optimizer.step()
+        time.sleep(0.1)
         if step.index == 19 and late_in_loop:
             time.sleep(1)
 if late_after_loop:
@@ -26,13 +28,19 @@ if late_after_loop:
 """
 
 
-def test_run_completes_without_failures_when_workers_finish_late(sandbox: Sandbox) -> None:
+def test_run_completes_quietly_when_workers_finish_late(sandbox: Sandbox) -> None:
     sandbox.script("train.py", SCRIPT)
-    sandbox.call("run", "--ring", "--job=t", "--node=n", "--nproc-per-node=4", "train.py")
-    assert not {row["event"]["kind"] for row in sandbox.json("events")} & {
-        "ring.broken",
-        "worker.failed",
-    }
+    run = start_ring(sandbox, 4, "--checkpoint-every-steps=5", "train.py")
+    finish(run)
+    sandbox.assert_no_processes()
+
+    kinds = {row["event"]["kind"] for row in sandbox.json("events")}
+    assert kinds.isdisjoint({"ring.broken", "worker.failed"})
     ledger = sandbox.json("ledger", "verify")
     assert (ledger["ok"], ledger["outcome"], ledger["steps"]) == (True, "completed", 20)
-    sandbox.assert_no_processes()
+
+    notices = [line for line in run.err if line.startswith("reknit: ")]
+    progress = [line for line in notices if "samples/s" in line]
+    assert progress, run.shown
+    assert len(notices) - len(progress) <= 7, run.shown
+    assert "\x1b" not in run.shown

@@ -39,7 +39,7 @@ AHEAD = {"a": 0, "b": 600, "c": -420}  # seconds
 JSZ = (
     "import http.client as h; c = h.HTTPConnection('127.0.0.1', 8222); c.request('GET', "
     "'/jsz?streams=1'); print(c.getresponse().read().decode())"
-)  # noqa: E501
+)
 
 
 @pytest.fixture

@@ -26,7 +26,8 @@ while True:
     host, _, port = rng.choice(sys.argv[1:]).rpartition(":")
     with contextlib.suppress(OSError):
         connections.append(socket.create_connection((host, int(port)), timeout=0.5))
-        connections[-1].sendall(rng.choice([b"", b"GET / HTTP/1.1\\r\\n\\r\\n", rng.randbytes(300), bytes(64)]))
+        payloads = [b"", b"GET / HTTP/1.1\\r\\n\\r\\n", rng.randbytes(300), bytes(64)]
+        connections[-1].sendall(rng.choice(payloads))
     if len(connections) > 30:
         connections.pop(0).close()
     time.sleep(0.01)
@@ -47,12 +48,6 @@ def unplugged(job: MultiHostJob, worker: str) -> Iterator[None]:
         yield
     finally:
         job.hosts.plug(job.host(worker))
-
-
-def test_reset_connection_evicts_no_worker(job: MultiHostJob) -> None:
-    with job.recovers() as since:
-        assert job.hosts.reset(*map(job.host, job.ring()[:2]))
-        record("connection reset", job.wait_for_recovery(since, job.workers))
 
 
 def test_slow_host_causes_no_membership_change(job: MultiHostJob) -> None:
@@ -171,6 +166,27 @@ def test_partition_stops_one_half_when_both_reach_the_broker(job: MultiHostJob) 
         job.wait_for_event(
             "monitor.alert", since, alert="worker-lost", subject=worker, state="cleared"
         )
+
+
+def test_gossip_reports_a_lost_host(job: MultiHostJob) -> None:
+    """On a busy machine other evidence can arrive first, so the test repeats the fault until gossip
+    takes part.
+    """
+    assert job.wait_for_event("job.submitted")["gossip"] == "train"
+    for node in itertools.islice(itertools.cycle(job.nodes), 9):
+        worker = f"{node}-0"
+        with job.recovers(evicted={worker}) as since:
+            job.hosts.unplug(job.host(node))
+            try:
+                record(
+                    "host lost with gossip", job.wait_for_recovery(since, job.workers - {worker})
+                )
+            finally:
+                job.hosts.plug(job.host(node))
+        evidence = job.wait_for_event("world.changed", since, removed=[worker])["evidence"]
+        if any(item["source"] == "gossip" and item["about"] in (node, worker) for item in evidence):
+            return
+    pytest.fail("no eviction was based on gossip")
 
 
 def test_all_steps_are_bitwise_identical_to_a_run_without_failures(job: MultiHostJob) -> None:

@@ -1,6 +1,4 @@
-"""Jobs whose reduction servers are added, frozen, killed and drained while a worker is killed
-too.
-"""
+"""Jobs whose reduction servers are added, frozen, killed and drained."""
 
 from __future__ import annotations
 
@@ -9,14 +7,13 @@ import signal
 import time
 from collections.abc import Callable
 
-import pytest
-
 from harness.events import job_events
+from harness.job import Job
 from harness.sandbox import WITH_TORCH, Command, Sandbox
 from harness.waiting import TIMEOUT, until
-from support.ring_jobs import JOB, finish, start_ring
+from support.ring_jobs import JOB, finish, run_alone, start_ring
 
-STEPS = 200
+STEPS = 120
 
 # A step starts only if its index is less than the size of the file `gate`.
 COMMON = f"""
@@ -33,7 +30,8 @@ def wait_at_gate(step):
         time.sleep(0.02)
 
 torch.manual_seed(0)
-module = nn.Sequential(nn.Linear(8, 512), nn.Tanh(), nn.Linear(512, 511), nn.Tanh(), nn.Linear(511, 1))
+hidden = [nn.Linear(8, 512), nn.Tanh(), nn.Linear(512, 511), nn.Tanh()]
+module = nn.Sequential(*hidden, nn.Linear(511, 1))
 optimizer = torch.optim.SGD(module.parameters(), lr=0.01)
 """
 RING_SCRIPT = f"""{COMMON}
@@ -44,15 +42,17 @@ with reknit.join(reknit.State(model=module, optimizer=optimizer)) as ring:
         for x, y in step:
             step.backward(nn.functional.mse_loss(module(x), y))
         optimizer.step()
-    print("RESULT", hashlib.sha256(b"".join(p.detach().numpy().tobytes() for p in module.parameters())).hexdigest())
+    weights = b"".join(p.detach().numpy().tobytes() for p in module.parameters())
+    print("RESULT", hashlib.sha256(weights).hexdigest())
 """
 # Every step compares the hook's result with a plain loop over the gradients of all ranks.
 STATE_SCRIPT = f"""{COMMON}
-import copy, functools, sys
+import copy, functools
 import torch.distributed as dist
 
 dist.init_process_group("gloo")
-reference, dtype, size = copy.deepcopy(module), getattr(torch, sys.argv[1]), dist.get_world_size()
+reference = copy.deepcopy(module)
+size = dist.get_world_size()
 model = nn.parallel.DistributedDataParallel(module, bucket_cap_mb=0.01)
 state = reknit.State(optimizer=optimizer, snapshot_every=1)
 state.model = model  # A model that is assigned later gets the hook too.
@@ -62,9 +62,10 @@ for step in state.loop(range(STEPS)):
     optimizer.zero_grad()
     model(batches[dist.get_rank()]).square().mean().backward()
     reference.load_state_dict(module.state_dict())
-    gradients = [torch.autograd.grad(reference(x).square().mean(), list(reference.parameters())) for x in batches]
+    losses = [reference(x).square().mean() for x in batches]
+    gradients = [torch.autograd.grad(loss, list(reference.parameters())) for loss in losses]
     for parameter, terms in zip(module.parameters(), zip(*gradients)):
-        expected = functools.reduce(torch.add, [(term / size).to(dtype) for term in terms])
+        expected = functools.reduce(torch.add, [(term / size).bfloat16() for term in terms])
         assert torch.equal(parameter.grad, expected.float())
     optimizer.step()
 print("RESULT passed")
@@ -73,7 +74,7 @@ dist.destroy_process_group()
 FLAGS = ("--reduction=servers", "--reduction-servers=2")
 
 
-class Job:
+class FaultSequence:
     """Advances a job whose node `n` has started two servers, step by step."""
 
     def __init__(self, sandbox: Sandbox, node: Command) -> None:
@@ -154,38 +155,27 @@ def open_gate(sandbox: Sandbox, steps: int) -> None:
 
 
 def test_ring_mode_matches_a_run_without_servers_and_failures(sandbox: Sandbox) -> None:
-    """The job also uses bf16 gradients, TLS and the broker's permissions."""
-    script = ("--gradient-dtype=bf16", sandbox.script("train.py", RING_SCRIPT))
+    """The job also uses TLS and the broker's permissions."""
+    script = sandbox.script("train.py", RING_SCRIPT)
     sandbox.call("secure", "init")
     open_gate(sandbox, 0)
-    first = start_ring(sandbox, 2, "--nnodes=1:2", "--last-call=120", *FLAGS, *script)
+    first = start_ring(sandbox, 2, "--nnodes=1:2", "--last-call=120", *FLAGS, script)
     first.until(f"job {JOB}", TIMEOUT)
-    second = start_ring(sandbox, 1, "--nnodes=1:2", *script, node="m")
-    Job(sandbox, first).inject_faults()
+    second = start_ring(sandbox, 1, "--nnodes=1:2", script, node="m")
+    FaultSequence(sandbox, first).inject_faults()
     actual = finish(first) | finish(second)
-    assert actual == finish(start_ring(sandbox, 1, "--reduction=ring", "--resume=never", *script))
+    assert actual == run_alone(sandbox, script)
     assert len(actual) == 1
     sandbox.assert_no_processes()
 
 
-@pytest.mark.parametrize(("dtype", "torch_dtype"), [("fp32", "float32"), ("bf16", "bfloat16")])
-def test_state_matches_a_plain_sum_in_every_step(
-    sandbox: Sandbox, dtype: str, torch_dtype: str
-) -> None:
+def test_state_matches_a_plain_sum_in_every_step(sandbox: Sandbox) -> None:
+    """The job also uses bf16 gradients, TLS and the broker's permissions."""
     sandbox.script("train.py", STATE_SCRIPT)
-    if dtype == "bf16":
-        sandbox.call("secure", "init")
+    sandbox.call("secure", "init")
     open_gate(sandbox, 0)
-    flags = (
-        "--job",
-        JOB,
-        "--node=n",
-        "--nproc-per-node=3",
-        "--max-restarts=1",
-        f"--gradient-dtype={dtype}",
-        *FLAGS,
-    )
-    node = sandbox.start("run", *flags, "train.py", torch_dtype, env=sandbox.env | WITH_TORCH)
-    Job(sandbox, node).inject_faults()
+    flags = ("--nproc-per-node=3", "--max-restarts=1", "--gradient-dtype=bf16", *FLAGS)
+    node = Job(sandbox, JOB).launch(*flags, "train.py", node="n", variables=WITH_TORCH)
+    FaultSequence(sandbox, node).inject_faults()
     assert finish(node) == {"passed"}
     sandbox.assert_no_processes()

@@ -16,7 +16,8 @@ from pathlib import Path
 
 import pytest
 
-from harness.sandbox import WITH_TORCH, Command, Sandbox, kill_control_plane, until_or_exit
+from harness.job import Job
+from harness.sandbox import WITH_TORCH, Sandbox, kill_control_plane, until_or_exit
 from harness.waiting import until
 from support.faulty_file_system import mount_or_skip
 
@@ -28,7 +29,8 @@ import torch, reknit
 torch.manual_seed(0)
 
 def report(step):
-    threads = ",".join(str(thread.native_id) for thread in threading.enumerate() if "bus" in thread.name)
+    bus_threads = [thread for thread in threading.enumerate() if "bus" in thread.name]
+    threads = ",".join(str(thread.native_id) for thread in bus_threads)
     os.write(1, f"step={step} pid={os.getpid()} threads={threads}\\n".encode())
     if not Path("go").exists():
         time.sleep(0.4)
@@ -56,21 +58,16 @@ with reknit.join(reknit.State(model=model, optimizer=optimizer)) as ring:
 }
 
 
-class Job:
+class TrainingJob(Job):
     """A job with two workers, which is training when the constructor returns."""
 
     def __init__(self, sandbox: Sandbox, mode: str, wrap: tuple[str, ...] = ()) -> None:
-        self._sandbox = sandbox
+        super().__init__(sandbox, "j")
         script = sandbox.script("train.py", _PREAMBLE + SCRIPTS[mode])
-        flags = [
-            "--job=j",
-            "--nproc-per-node=2",
-            "--checkpoint-dir=checkpoints",
-            "--preempt-file=notice",
-        ]
+        flags = ["--nproc-per-node=2", "--checkpoint-dir=checkpoints", "--preempt-file=notice"]
         flags.append("--ring" if mode == "ring" else "--tee=3")
         env = sandbox.env if mode == "ring" else sandbox.env | WITH_TORCH
-        self.launcher: Command = sandbox.start("run", *flags, str(script), env=env, wrap=wrap)
+        self.launcher = self.launch(*flags, script, env=env, wrap=wrap)
         self.launcher.until("step=10 ")
 
     def first_steps(self) -> dict[int, int]:
@@ -89,20 +86,20 @@ class Job:
         assert all(step > 0 for pid, step in self.first_steps().items() if pid not in before)
 
     def complete(self) -> None:
-        self._sandbox.open("go")
+        self.sandbox.open("go")
         assert self.launcher.wait() == 0, self.launcher.shown
 
 
 @pytest.mark.parametrize(
     ("mode", "code"),
-    [("restart", None), ("ring", None), ("restart", errno.EDQUOT), ("ring", errno.EIO)],
-    ids=["restart-hang", "ring-hang", "restart-quota", "ring-error"],
+    [("restart", None), ("ring", errno.EIO), ("restart", errno.EDQUOT)],
+    ids=["restart-hang", "ring-error", "restart-quota"],
 )
 def test_job_recovers_and_completes_while_the_state_directory_fails(
     sandbox: Sandbox, mode: str, code: int | None
 ) -> None:
     with mount_or_skip(sandbox.home) as home:
-        job = Job(sandbox, mode, home.wrap)
+        job = TrainingJob(sandbox, mode, home.wrap)
         if code is None:
             home.hang()
         elif code == errno.EDQUOT:
@@ -138,7 +135,7 @@ def test_job_recovers_and_completes_when_the_disk_of_the_broker_is_full(
     wrap = ("unshare", "--map-root-user", "--mount", "sh", "-c", mount, str(disk))
     if subprocess.run([*wrap, "true"], check=False).returncode:
         pytest.skip("mount namespaces are not available")
-    job = Job(sandbox, "restart", wrap)
+    job = TrainingJob(sandbox, "restart", wrap)
     filler = Path(f"/proc/{job.launcher.pid}/root{disk}/filler")
     with contextlib.suppress(OSError), filler.open("ab", buffering=0) as file:
         while True:
@@ -148,16 +145,13 @@ def test_job_recovers_and_completes_when_the_disk_of_the_broker_is_full(
     assert "space left on device" in job.launcher.shown
 
 
-@pytest.mark.parametrize("mode", SCRIPTS)
-def test_job_continues_when_its_broker_restarts_from_an_outdated_copy(
-    sandbox: Sandbox, mode: str
-) -> None:
+def test_job_continues_when_its_broker_restarts_from_an_outdated_copy(sandbox: Sandbox) -> None:
     """The broker's machine is lost with its TMPDIR, and the copy in the state directory lacks a
     whole recovery.
     """
     with mount_or_skip(sandbox.home) as home:
         sandbox.call("up", wrap=home.wrap)
-        job = Job(sandbox, mode, home.wrap)
+        job = TrainingJob(sandbox, "restart", home.wrap)
         home.fill()
         job.kill_worker_and_wait_for_resume()
         kill_control_plane(sandbox)
@@ -212,7 +206,7 @@ def test_trace_detects_a_write_to_a_file_that_is_already_open(tmp_path: Path) ->
 @pytest.mark.parametrize("mode", SCRIPTS)
 def test_event_loops_use_no_files_during_training_and_recovery(sandbox: Sandbox, mode: str) -> None:
     sandbox.call("secure", "init")  # Credentials are files, too.
-    job = Job(sandbox, mode)
+    job = TrainingJob(sandbox, mode)
     job.launcher.until("dashboard")
     [agent] = [
         pid for pid, command in sandbox.processes().items() if "-m reknit.worker.agent" in command

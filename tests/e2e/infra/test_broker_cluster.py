@@ -6,16 +6,15 @@ The tests share the job and run in order.
 from __future__ import annotations
 
 import asyncio
-import dataclasses
 import signal
 import time
 from collections.abc import Iterator
 
-import psutil
 import pytest
 
+from harness.job import Job
 from harness.processes import send_signal
-from harness.sandbox import Command, Sandbox
+from harness.sandbox import Sandbox
 from harness.step_log import Step, StepLog
 from harness.waiting import TIMEOUT, until
 from reknit.deploy.control_plane import SERVICES
@@ -24,20 +23,16 @@ from support.runs.step_notes import SCRIPT, assert_matches_baseline, wait_until_
 from support.runs.timings import record
 
 
-@dataclasses.dataclass
-class ClusterJob:
+class ClusterJob(Job):
     """A job whose nodes `a` and `b` have one worker each."""
 
-    sandbox: Sandbox
-    cluster: Cluster
-    notes: StepLog
-    launchers: dict[str, Command]
+    def __init__(self, sandbox: Sandbox, cluster: Cluster) -> None:
+        super().__init__(sandbox, "t")
+        self.cluster = cluster
+        self.notes = StepLog(sandbox.directory)
 
     def latest_step(self, worker: str) -> Step:
-        return max(
-            (step for step in self.notes.read() if step.worker == worker),
-            key=lambda step: step.time,
-        )
+        return self.notes.latest_by_worker()[worker]
 
     def fail(self, *pids: int, leader: bool, workers_afterwards: int) -> None:
         """Kill a broker and the given processes, wait until training continues, and restart the
@@ -68,30 +63,17 @@ def job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterJob]:
     sandbox = Sandbox(tmp_path_factory.mktemp("job"))
     sandbox.env["REKNIT_NATS_SYSTEM_PASSWORD"] = "p-two"
     sandbox.script("train.py", SCRIPT)
-    notes = StepLog(sandbox.directory)
-    with Cluster(tmp_path_factory.mktemp("brokers")) as cluster:
+    with Cluster(tmp_path_factory.mktemp("brokers")) as cluster, sandbox:
         asyncio.run(cluster.formed())
         nats = f"--nats=nats://reknit:p-one@{cluster.endpoint.url.replace('nats://', '')}"
-        flags = (
-            nats,
-            "--ring",
-            "--job=t",
-            "--nnodes=1:2",
-            "--last-call=0",
-            "--checkpoint-every-steps=20",
-        )
-        launchers = {}
-        try:
-            for service in SERVICES:
-                sandbox.start("service", service, nats)
-            for node in "ab":
-                launchers[node] = sandbox.start(
-                    "run", *flags, f"--node={node}", "train.py", ".", "0.05", "99999", "-1"
-                )
-                wait_until_training_together(notes, len(launchers), TIMEOUT)
-            yield ClusterJob(sandbox, cluster, notes, launchers)
-        finally:
-            sandbox.clean()
+        for service in SERVICES:
+            sandbox.start("service", service, nats)
+        job = ClusterJob(sandbox, cluster)
+        flags = (nats, "--ring", "--nnodes=1:2", "--last-call=0", "--checkpoint-every-steps=20")
+        for node in "ab":
+            job.launch(*flags, "train.py", ".", "0.1", "99999", "-1", node=node)
+            wait_until_training_together(job.notes, len(job.launchers))
+        yield job
 
 
 def test_membership_is_unchanged_when_the_leader_dies(job: ClusterJob) -> None:
@@ -116,15 +98,9 @@ def test_job_resumes_when_all_workers_die_with_the_leader(job: ClusterJob) -> No
 
 def test_training_continues_when_a_node_dies_with_the_leader(job: ClusterJob) -> None:
     """The surviving node needs a membership change, which has to wait for the election."""
-    launcher = psutil.Process(job.launchers["b"].pid)
     asyncio.run(job.cluster.wait_until_replicated())
     before, killed_at = job.latest_step("a-0"), time.time()
-    job.fail(
-        launcher.pid,
-        *(child.pid for child in launcher.children(recursive=True)),
-        leader=True,
-        workers_afterwards=1,
-    )
+    job.fail(*job.pids("b"), leader=True, workers_afterwards=1)
     assert job.latest_step("a-0").pid == before.pid
     resumed_at = min(step.time for step in job.notes.read() if step.generation > before.generation)
     record("leader and a node killed", resumed_at - killed_at)

@@ -21,7 +21,7 @@ import yaml
 
 from harness.sandbox import Sandbox
 from harness.waiting import TIMEOUT, until
-from support.runs.tiny import TINY
+from support.runs.probes import TRAINING
 
 INFRA = Path(__file__).parents[3] / "infra"
 DASHBOARD = json.loads((INFRA / "grafana" / "dashboard.json").read_text())
@@ -79,10 +79,8 @@ def query(http: httpx.Client, expression: str) -> list[dict[str, Any]]:
 
 def test_prometheus_scrapes_a_run(sandbox: Sandbox) -> None:
     installed("prometheus")
-    sandbox.script("train.py", TINY)
-    run = sandbox.start(
-        "run", "--ring", "--job=digits", "--nproc-per-node=2", "train.py", "gate", "100000"
-    )
+    sandbox.script("train.py", TRAINING)
+    run = sandbox.start("run", "--ring", "--job=digits", "--nproc-per-node=2", "train.py")
     monitor = until(
         lambda: re.search(r"http://([^/\s]+)/", run.shown), "the dashboard's address", TIMEOUT, 0.1
     )

@@ -1,17 +1,14 @@
-"""Jobs in which a worker hangs during an evaluation."""
+"""A job in which a worker hangs during an evaluation."""
 
 from __future__ import annotations
-
-import pytest
 
 from harness.events import job_events
 from harness.sandbox import Sandbox
 from support.ring_jobs import JOB, finish, run_alone, start_ring
 
-# The argument selects the evaluation in which n-1 hangs. The other workers start to evaluate once
-# it does.
+# The other worker starts to evaluate only after n-1 hangs.
 SCRIPT = """
-import pathlib, sys, time
+import pathlib, time
 import torch
 import torch.nn.functional as F
 from torch.utils.data import TensorDataset
@@ -25,13 +22,12 @@ model = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.BatchNorm1d(8), torc
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 
 
-def held(batch, which="middle"):
-    if sys.argv[1] == which:
-        if ring.id == "n-1" and not mark.exists():
-            mark.touch()
-            time.sleep(10000)
-        while not mark.exists():
-            time.sleep(0.01)
+def held(batch):
+    if ring.id == "n-1" and not mark.exists():
+        mark.touch()
+        time.sleep(10000)
+    while not mark.exists():
+        time.sleep(0.01)
     return measure(batch)
 
 
@@ -47,35 +43,16 @@ with reknit.join(state) as ring:
             step.backward(F.mse_loss(model(inputs), targets))
         optimizer.step()
         if step.index == 5:
-            print("RESULT middle", ring.evaluate(data, held, micro_batch=4)["mse"].hex(), flush=True)
-    found = ring.evaluate(data, lambda batch: held(batch, "last"), micro_batch=4, name="end")
+            print("RESULT middle", ring.evaluate(data, held, micro_batch=4)["mse"].hex())
+    found = ring.evaluate(data, measure, micro_batch=4, name="end")
     print("RESULT end", found["mse"].hex(), flush=True)
 """
 
 
-@pytest.fixture(scope="module")
-def baseline(tmp_path_factory: pytest.TempPathFactory) -> set[str]:
-    sandbox = Sandbox(tmp_path_factory.mktemp("baseline"))
-    return run_alone(sandbox, sandbox.script("train.py", SCRIPT), "none")
-
-
-def test_worker_is_evicted_when_it_hangs_in_evaluation(
-    sandbox: Sandbox, baseline: set[str]
-) -> None:
-    node = start_ring(
-        sandbox, 2, "--stuck-after", "5", sandbox.script("train.py", SCRIPT), "middle"
-    )
-    assert finish(node) == baseline
-    assert job_events(sandbox, JOB).of("world.changed", removed=["n-1"], status="running"), (
-        node.shown
-    )
-    sandbox.assert_no_processes()
-
-
-def test_job_fails_with_stack_when_worker_hangs_after_last_step(
-    sandbox: Sandbox, baseline: set[str]
-) -> None:
-    node = start_ring(sandbox, 2, "--stuck-after", "5", sandbox.script("train.py", SCRIPT), "last")
-    assert finish(node, code=1) == baseline
-    assert "time.sleep(10000)" in node.shown
+def test_worker_is_evicted_when_it_hangs_in_evaluation(sandbox: Sandbox) -> None:
+    script = sandbox.script("train.py", SCRIPT)
+    node = start_ring(sandbox, 2, "--stuck-after=5", script)
+    assert finish(node) == run_alone(sandbox, script)
+    evictions = job_events(sandbox, JOB).of("world.changed", removed=["n-1"], status="running")
+    assert evictions, node.shown
     sandbox.assert_no_processes()

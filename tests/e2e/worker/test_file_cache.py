@@ -16,7 +16,7 @@ DATA = "data = TensorDataset(torch.randn(499, 16), torch.randint(0, 4, (499,)))"
 REMOTE = '''
 
 class Remote(torch.utils.data.Dataset):
-    """The same samples, each in a file of its own."""
+    """The same samples, each in a separate file."""
 
     def __len__(self):
         return 499
@@ -42,15 +42,15 @@ def test_files_of_lost_node_are_read_from_other_nodes(sandbox: Sandbox, tmp_path
         assert DATA in SCRIPT
         job = LocalJob(sandbox, "remote", script=SCRIPT.replace(DATA, DATA + REMOTE))
         job.up()
-        for name in "abc":
+        for name in "ab":
             env = {"SOURCE": source.url, "REKNIT_DATA_DIR": str(tmp_path / f"disk-{name}")}
-            job.start_node(name, "--ring", "--nnodes", "2:3", "--last-call", "60", env=env)
-        job.wait_until_training({"a-0", "b-0", "c-0"})
+            job.start_node(name, "--ring", "--nnodes", "1:2", "--last-call", "60", env=env)
+        job.wait_until_training({"a-0", "b-0"})
         job.go()
         until(lambda: max(s.step for s in job.steps()) > 2 * STEPS_PER_EPOCH, "two epochs", TIMEOUT)
         assert len(source.reads) == 499
         read = source.total
-        job.kill_node("c")
+        job.kill_node("b")
         killed_at = max(s.step for s in job.steps())
         until(
             lambda: max(s.step for s in job.steps()) > killed_at + 3 * STEPS_PER_EPOCH,

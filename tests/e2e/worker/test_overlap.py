@@ -38,13 +38,15 @@ with reknit.join(state) as ring:
         for x, y in step:
             hidden = model[:6](x)
             if ring.id == "n-1" and step.index >= 14 and not os.path.exists("died"):
-                hidden.register_hook(die)  # The gradients of the later layers are already being reduced.
+                # The gradients of the later layers are already being reduced.
+                hidden.register_hook(die)
             step.backward(nn.functional.cross_entropy(model[6:](hidden), y))
             if step.index == 20:
-                model[-1].weight.grad.data.mul_(0.5)  # This does not change the tensor's version counter.
+                # This does not change the tensor's version counter.
+                model[-1].weight.grad.data.mul_(0.5)
         optimizer.step()
-    digest = xxhash.xxh3_64_hexdigest(b"".join(tensor.numpy().tobytes() for tensor in model.state_dict().values()))
-    print("RESULT", digest, flush=True)
+    weights = b"".join(tensor.numpy().tobytes() for tensor in model.state_dict().values())
+    print("RESULT", xxhash.xxh3_64_hexdigest(weights), flush=True)
 """
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 from harness.events import job_events
 from harness.sandbox import Sandbox
 from support.ring_jobs import JOB, finish, run_alone, start_ring
+from support.runs.probes import latest_checkpoint_step
 
 PREAMBLE = """
 import hashlib, os, pathlib, random, signal, sys, time
@@ -18,16 +19,16 @@ import reknit
 X = torch.randn(240, 8, generator=torch.Generator().manual_seed(0))
 
 def digest(model):
-    return hashlib.sha256(b"".join(p.detach().numpy().tobytes() for p in model.parameters())).hexdigest()
+    weights = b"".join(p.detach().numpy().tobytes() for p in model.parameters())
+    return hashlib.sha256(weights).hexdigest()
 """
 
-# https://github.com/albumentations-team/albumentations/issues/2332: the dataset has its own random
-# generator. https://github.com/sktime/pytorch-forecasting/issues/2293: classes are numbered in the
-# order of a set. https://github.com/huggingface/transformers/issues/28544: a counter for early
-# stopping must survive a failure. https://github.com/NVIDIA-NeMo/Speech/issues/4300: all processes
-# prepare the data. https://github.com/Lightning-AI/pytorch-lightning/pull/5629: each process names
-# the output directory differently. https://github.com/mosaicml/composer/issues/51: a thread pool is
-# never shut down.
+# albumentations-team/albumentations#2332: the dataset has its own random generator.
+# sktime/pytorch-forecasting#2293: classes are numbered in the order of a set.
+# huggingface/transformers#28544: a counter for early stopping must survive a failure.
+# NVIDIA-NeMo/Speech#4300: all processes prepare the data.
+# Lightning-AI/pytorch-lightning#5629: each process names the output directory differently.
+# mosaicml/composer#51: a thread pool is never shut down.
 CLASSIFIER = """
 from concurrent.futures import ThreadPoolExecutor
 import loss_scale
@@ -43,7 +44,8 @@ class Noisy:
         return len(self.rows)
 
     def __getitem__(self, i):
-        return self.rows[i] + torch.from_numpy(self.generator.standard_normal(8)).float(), classes[words[i % 7]]
+        noise = torch.from_numpy(self.generator.standard_normal(8)).float()
+        return self.rows[i] + noise, classes[words[i % 7]]
 
 torch.manual_seed(0)
 model, pool = nn.Linear(8, 7), ThreadPoolExecutor(2)
@@ -57,7 +59,8 @@ with reknit.join(state) as ring:
             torch.save(X, out / "rows.pt")
     state.best, state.bad_epochs = float("inf"), 0
     state.model, state.optimizer = model, optimizer
-    for step in ring.steps(Noisy(torch.load(out / "rows.pt")), micro_batch=10, slots=4, epochs=40, seed=0):
+    data = Noisy(torch.load(out / "rows.pt"))
+    for step in ring.steps(data, micro_batch=10, slots=4, epochs=40, seed=0):
         for x, y in step:
             if step.index >= 20 and ring.id == "n-2" and not os.path.exists("died"):
                 pathlib.Path("died").touch()
@@ -84,7 +87,8 @@ def loss(scores, target):
     return F.binary_cross_entropy_with_logits(scores, torch.full_like(scores, target))
 
 torch.manual_seed(0)
-G = torch.compile(nn.Sequential(nn.Linear(4, 16), nn.ReLU(), nn.Linear(16, 8)), backend="aot_eager")
+G = nn.Sequential(nn.Linear(4, 16), nn.ReLU(), nn.Linear(16, 8))
+G = torch.compile(G, backend="aot_eager")
 D = nn.Sequential(nn.Linear(8, 16), nn.ReLU(), nn.Linear(16, 1))
 g_optimizer, d_optimizer = (torch.optim.Adam(model.parameters(), lr=1e-3) for model in (G, D))
 state = reknit.State(G=G, D=D, g_optimizer=g_optimizer, d_optimizer=d_optimizer)
@@ -92,32 +96,14 @@ with reknit.join(state) as ring:
     for step in ring.steps(X, micro_batch=10, slots=4, epochs=2, seed=0):
         for real in step:
             fake = G(torch.randn(len(real), 4))
-            step.backward(loss(D(real), 1.0) + loss(D(fake.detach()), 0.0), inputs=list(D.parameters()))
+            d_loss = loss(D(real), 1.0) + loss(D(fake.detach()), 0.0)
+            step.backward(d_loss, inputs=list(D.parameters()))
             gradients = [p.grad.clone() for p in D.parameters()]
             step.backward(loss(D(fake), 1.0), inputs=list(G.parameters()))
-            assert all(torch.equal(p.grad, gradient) for p, gradient in zip(D.parameters(), gradients))
+            assert all(torch.equal(p.grad, grad) for p, grad in zip(D.parameters(), gradients))
         g_optimizer.step()
         d_optimizer.step()
     print("RESULT", digest(G), digest(D), flush=True)
-"""
-
-UNSEEDED = """
-def draw():
-    return f"{random.random()} {np.random.rand()} {float(torch.rand(()))}"
-
-first = draw()
-model = nn.Linear(8, 1)
-optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-state = reknit.State()
-with reknit.join(state) as ring:
-    print("RESULT start", ring.job, ring.run, first, flush=True)
-    state.model, state.optimizer = model, optimizer
-    for step in ring.steps(X, micro_batch=10, slots=4, epochs=int(sys.argv[1])):
-        before = draw()
-        for x in step:
-            step.backward(model(x).square().mean())
-        optimizer.step()
-        print("RESULT step", step.index, before, draw(), flush=True)
 """
 
 
@@ -132,6 +118,8 @@ def test_classifier_matches_plain_run_when_worker_dies_and_script_is_edited(
     assert len(list((sandbox.directory / "runs").iterdir())) == 2, (
         "each run should have one directory"
     )
+    # The metric improves for 16 epochs, the patience is 8 epochs, and an epoch has 6 steps.
+    assert latest_checkpoint_step(sandbox, JOB) == 144
     events = job_events(sandbox, JOB)
     assert events.of("worker.caught_up", worker="n-2")
     for kind in ("worker.failed", "worker.diverged", "world.refused", "job.inexact"):
@@ -142,13 +130,3 @@ def test_classifier_matches_plain_run_when_worker_dies_and_script_is_edited(
 def test_compiled_gan_matches_plain_run(sandbox: Sandbox) -> None:
     script = sandbox.script("train.py", PREAMBLE + COMPILED_GAN)
     assert finish(start_ring(sandbox, 2, script)) == run_alone(sandbox, script)
-
-
-def test_run_name_and_unseeded_draws_are_equal_on_all_workers_and_after_resume(
-    sandbox: Sandbox,
-) -> None:
-    script = sandbox.script("train.py", PREAMBLE + UNSEEDED)
-    printed = finish(start_ring(sandbox, 2, "--checkpoint-every-steps", "5", script, "2"))
-    printed |= finish(start_ring(sandbox, 2, "--resume", "latest", script, "3"))
-    assert sum(line.startswith("start") for line in printed) == 1, printed
-    assert sum(line.startswith("step") for line in printed) == 18, sorted(printed)

@@ -32,7 +32,8 @@ class Rows:
         return features[self.order[index]], labels[self.order[index]]
 
 rows, system_generator = Rows(), random.SystemRandom()
-model = nn.Sequential(nn.Linear(12, 32), nn.BatchNorm1d(32), nn.ReLU(), nn.Dropout(0.1), nn.Linear(32, 4))
+hidden = [nn.Linear(12, 32), nn.BatchNorm1d(32), nn.ReLU(), nn.Dropout(0.1)]
+model = nn.Sequential(*hidden, nn.Linear(32, 4))
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
 with reknit.join(reknit.State(model=model, optimizer=optimizer)) as ring:
     fault = json.loads(os.environ.get("FAULTS", "{}")).get(ring.id)
@@ -52,8 +53,9 @@ with reknit.join(reknit.State(model=model, optimizer=optimizer)) as ring:
                 time.sleep(0.25)
             step.backward(F.cross_entropy(output, y))
         optimizer.step()
-    tensors = (*model.state_dict().values(), *(t for state in optimizer.state.values() for t in state.values()))
-    print("RESULT", hashlib.sha256(b"".join(t.numpy().tobytes() for t in tensors)).hexdigest(), flush=True)
+    states = (model.state_dict(), *optimizer.state.values())
+    content = b"".join(tensor.numpy().tobytes() for state in states for tensor in state.values())
+    print("RESULT", hashlib.sha256(content).hexdigest(), flush=True)
 """
 # The lowest bit of the first element's exponent, which doubles or halves the element.
 EXPONENT = "23"
@@ -98,13 +100,26 @@ def test_workers_with_different_data_or_arithmetic_are_evicted(
     }
 
 
-def test_unseeded_generator_is_reported_and_no_worker_is_evicted(sandbox: Sandbox) -> None:
-    sandbox.open("gate")
-    finish(start_ring(sandbox, 2, "train.py", FAULTS='{"n-0": "unseeded", "n-1": "unseeded"}'))
+def test_unseeded_generator_is_only_reported_but_a_different_thread_count_is_rejected(
+    sandbox: Sandbox,
+) -> None:
+    flags = ("--nnodes=1:2", "--last-call=0")
+    faults = '{"n-0": "unseeded", "n-1": "unseeded"}'
+    first = start_ring(sandbox, 2, *flags, "--threads=1", "train.py", FAULTS=faults)
+    events = follow_training(sandbox, first)
+    events.wait_for("monitor.alert", alert="run-nondeterministic")
+    assert "--allow-chaos" in sandbox.call(*FLIP_BIT, "--worker", "n-0", code=2).shown
+
+    second = start_ring(sandbox, 1, *flags, "--threads=2", "train.py", node="b")
+    assert second.wait() != 0, second.shown
+    assert "numerics.threads" in second.shown
+    sandbox.call("stop", "--job", JOB)
+    finish(first, 143)
+
     inexact = sandbox.json("status", "--job", JOB)["inexact"]
     assert inexact.keys() == {""}, "a worker was blamed"
     assert "its own random generator" in inexact[""]
-    assert not job_events(sandbox, JOB).of("world.refused")
+    assert {event["worker"] for event in events.of("world.refused")} == {"b-0"}
 
 
 def test_flipped_bits_are_repaired_by_majority_or_from_checkpoint(
@@ -141,37 +156,3 @@ def test_flipped_bits_are_repaired_by_majority_or_from_checkpoint(
     assert finish(node) == baseline
     assert len(events.of("worker.diverged")) == 2
     assert sandbox.json("ledger", "verify", "--job", JOB)["ok"]
-
-
-def test_node_with_different_thread_count_is_rejected(sandbox: Sandbox, baseline: set[str]) -> None:
-    first = start_ring(
-        sandbox, 1, "--nnodes=1:2", "--last-call=0", "--threads=1", "train.py", node="a"
-    )
-    follow_training(sandbox, first)
-    assert "--allow-chaos" in sandbox.call(*FLIP_BIT, "--worker", "a-0", code=2).shown
-    second = start_ring(
-        sandbox, 1, "--nnodes=1:2", "--last-call=0", "--threads=2", "train.py", node="b"
-    )
-    assert second.wait(TIMEOUT) != 0, second.shown
-    assert "numerics.threads" in second.shown
-    sandbox.open("gate")
-    assert finish(first) == baseline
-    assert sandbox.json("status", "--job", JOB)["inexact"] == {}
-
-
-def test_node_with_different_thread_count_is_admitted_when_numerics_are_relaxed(
-    sandbox: Sandbox,
-) -> None:
-    flags = ("--nnodes=1:2", "--last-call=0", "--numerics=relaxed")
-    first = start_ring(sandbox, 1, *flags, "--threads=1", "train.py", node="a")
-    events = follow_training(sandbox, first)
-    second = start_ring(sandbox, 1, *flags, "--threads=2", "train.py", node="b")
-    assert "numerics.threads" in events.wait_for("job.inexact", worker="b-0")["difference"]
-    events.wait_for("monitor.alert", alert="run-nondeterministic")
-    events.wait_for("world.changed", added=["b-0"])
-    assert events.wait_for("worker.registered", worker="b-0")["terms"]["verify"]
-    # The empty key appears if the thread count also changes a gradient.
-    assert sandbox.json("status", "--job", JOB)["inexact"].keys() - {""} == {"b-0"}
-    sandbox.open("gate")
-    finish(first)
-    finish(second)

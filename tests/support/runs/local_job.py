@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Mapping
 
 from harness.job import Job
@@ -9,6 +10,7 @@ from harness.sandbox import Command, Sandbox
 from harness.step_log import Step, StepLog
 from support.runs.step_notes import (
     SCRIPT,
+    SLOTS,
     STEPS_PER_EPOCH,
     assert_matches_baseline,
 )
@@ -49,45 +51,26 @@ class LocalJob(Job):
         """Return all steps that have been completed so far."""
         return self._step_log.read()
 
-    def wait_until_training(
-        self, workers: Collection[str], slots: Collection[str] | None = None
-    ) -> None:
-        """Wait until exactly these workers are members, and each has completed a step in the latest
-        generation.
-
-        Args:
-            workers: The expected members.
-            slots: The members that must have computed micro-batches. The default is all members.
-        """
+    def wait_until_training(self, workers: Collection[str]) -> None:
+        """Wait until exactly these workers share the micro-batches of new steps."""
+        earlier = len(self.steps())
 
         def is_training() -> bool:
-            worlds = self.worlds()
-            if not worlds or {m["worker"] for m in worlds[-1]["members"]} != set(workers):
-                return False
-            stepped = {s.worker for s in self.steps() if s.generation == worlds[-1]["generation"]}
-            computing = {
-                s.worker
-                for s in self.steps()
-                if s.generation == worlds[-1]["generation"] and s.slots
-            }
-            return stepped >= set(workers) and computing >= set(workers if slots is None else slots)
+            slots: Counter[tuple[int, int]] = Counter()
+            owners: Counter[tuple[int, int]] = Counter()
+            for record in self.steps()[earlier:]:
+                if record.slots and record.worker in workers:
+                    slots[record.generation, record.step] += record.slots
+                    owners[record.generation, record.step] += 1
+            return any((slots[step], owners[step]) == (SLOTS, len(workers)) for step in slots)
 
-        self.wait_for(lambda: self.steps() and is_training(), f"{sorted(workers)} train")
-
-    def pid(self, worker: str) -> int:
-        """Return the pid of the process that completed the worker's latest step."""
-        return self._step_log.latest_by_worker()[worker].pid
+        self.wait_for(is_training, f"{sorted(workers)} to train together")
 
     # Controlling the job
 
     def go(self) -> None:
         """Let the scripts run at full speed."""
         (self.directory / "go").touch()
-
-    def stop(self) -> None:
-        """Stop the run gracefully with `reknit stop`, and wait for all launchers to exit."""
-        self.go()
-        super().stop()
 
     def check(self) -> int:
         """Compare every step with a failure-free run, verify the sample ledger, and return the

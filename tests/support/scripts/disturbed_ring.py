@@ -8,6 +8,9 @@ from pathlib import Path
 import torch
 
 import reknit
+from reknit.worker.state import schedule
+
+schedule.OUTAGE_TIMEOUT = float(os.environ.get("OUTAGE_TIMEOUT", schedule.OUTAGE_TIMEOUT))
 
 
 def read_data() -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from harness.sandbox import Sandbox
+from harness.sandbox import WITH_TORCH, Sandbox
 
 # Each run also trains plain copies of its models, which load the previous run's copies with torch's
 # own functions. All ranks use the same batch, so averaging their gradients is exact.
@@ -34,7 +34,9 @@ def train(model, optimizer):
     optimizer.step()
 
 
-wrappers = [lambda model: model] * 2 if is_ring else [nn.parallel.DistributedDataParallel, fully_shard]
+wrappers = [nn.parallel.DistributedDataParallel, fully_shard]
+if is_ring:
+    wrappers = [lambda model: model] * 2
 pairs = [build(name, wrap) for name, wrap in zip(names, wrappers)]
 state = reknit.State(
     replicated=pairs[0][0], first=pairs[0][1], sharded=pairs[1][0], second=pairs[1][1], steps=0
@@ -63,10 +65,11 @@ for name, (model, _) in zip(names, pairs):
         optimizer.param_groups[0]["lr"] = 0.01 * (run + 1)
     for _ in range(3):
         train(plain, optimizer)
-    actual = [one.full_tensor() if hasattr(one, "full_tensor") else one for one in model.parameters()]
+    actual = [p.full_tensor() if hasattr(p, "full_tensor") else p for p in model.parameters()]
     torch.testing.assert_close(actual, list(plain.parameters()), rtol=0, atol=0)
     if os.environ.get("RANK", "0") == "0":
-        torch.save({"model": plain.state_dict(), "optimizer": optimizer.state_dict()}, f"{name}{run}.pt")
+        saved = {"model": plain.state_dict(), "optimizer": optimizer.state_dict()}
+        torch.save(saved, f"{name}{run}.pt")
 if not is_ring:
     dist.destroy_process_group()
 """
@@ -76,15 +79,7 @@ def test_ring_mode_initializes_ddp_and_fsdp_which_initialize_ring_mode(sandbox: 
     sandbox.script("train.py", SCRIPT)
     for run, flag in enumerate(("--ring", "--nproc-per-node=2", "--ring")):
         source = ("--init-from", f"saved/job{run - 1}") if run else ()
-        flags = (
-            flag,
-            "--job",
-            f"job{run}",
-            "--checkpoint-dir",
-            "saved",
-            "--max-restarts",
-            "0",
-            *source,
-        )
-        shown = sandbox.call("run", *flags, "train.py", str(run)).shown
+        flags = (flag, f"--job=job{run}", "--checkpoint-dir=saved", "--max-restarts=0", *source)
+        variables = {} if flag == "--ring" else WITH_TORCH
+        shown = sandbox.call("run", *flags, "train.py", str(run), variables=variables).shown
         assert ("loaded the state of second for 4 of 4 parameters" in shown) == bool(run)

@@ -8,15 +8,21 @@ import sys
 import torch
 
 from harness.sandbox import Sandbox
+from support.ring_jobs import results
 from support.runs.probes import events
 
 SCRIPT = """
-import sys
+import random, sys
+import numpy as np
 import torch
 from torch.optim.swa_utils import AveragedModel
 from torch.utils.data import TensorDataset
 import reknit
 
+def draw():
+    return f"{random.random()} {np.random.rand()} {float(torch.rand(()))}"
+
+unseeded = draw()
 epochs, result, *weights = sys.argv[1:]
 torch.manual_seed(0)
 data = TensorDataset(torch.randn(64, 4), torch.randn(64, 1))
@@ -27,11 +33,14 @@ average = AveragedModel(model)
 optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
 state = reknit.State(model=model, optimizer=optimizer, average=average)
 with reknit.join(state) as ring:
+    print("RESULT start", ring.job, ring.run, unseeded, flush=True)
     for step in ring.steps(data, micro_batch=8, slots=4, epochs=int(epochs), seed=0):
+        before = draw()
         for x, y in step:
             step.backward(torch.nn.functional.mse_loss(model(x), y))
         optimizer.step()
         average.update_parameters(model)
+        print("RESULT step", step.index, before, draw(), flush=True)
     ring.save([model.state_dict(), average.state_dict()], result)
 """
 
@@ -50,19 +59,19 @@ def test_init_from_matches_loading_in_the_script_and_is_not_needed_to_resume(
     )
 
     run = ("run", "--ring", "--job", "t", "--nproc-per-node", "2")
-    sandbox.call(*run, "--init-from", "w.pt", "train.py", "2", "unused.pt")
+    first = sandbox.call(*run, "--init-from", "w.pt", "train.py", "2", "unused.pt")
     (submitted,) = events(sandbox, "t", "job.submitted")
     assert (submitted["init_from"], len(submitted["init_digest"])) == (str(weights), 32)
     weights.unlink()
-    sandbox.call(*run, "--resume", "latest", "train.py", "3", "actual.pt")
+    resumed = sandbox.call(*run, "--resume", "latest", "train.py", "3", "actual.pt")
     actual, expected = (
         torch.load(sandbox.directory / name) for name in ("actual.pt", "expected.pt")
     )
     torch.testing.assert_close(actual, expected, rtol=0, atol=0)
 
-    assert (
-        "w.pt"
-        in sandbox.call(
-            "run", "--job", "u", "--init-from", "w.pt", "train.py", "2", "x.pt", code=2
-        ).shown
-    )
+    # The run's name and unseeded random numbers are equal on all workers and after the resume.
+    printed = results(first.shown) | results(resumed.shown)
+    assert sorted(line.split()[0] for line in printed) == ["start"] + ["step"] * 6, printed
+
+    rejected = sandbox.call("run", "--job=u", "--init-from=w.pt", "train.py", "2", "x.pt", code=2)
+    assert "w.pt" in rejected.shown

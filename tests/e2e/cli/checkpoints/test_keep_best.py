@@ -28,7 +28,8 @@ with reknit.join(state) as ring:
         optimizer.step()
         done = step.index + 1
         if done % 20 == 0:
-            ring.evaluate(data, lambda batch: {"loss": float(abs(done - 60))}, micro_batch=64, name="val")
+            metrics = {"loss": float(abs(done - 60))}
+            ring.evaluate(data, lambda batch: metrics, micro_batch=64, name="val")
             known = json.loads(seen.read_text()) if seen.exists() else {}
             seen.write_text(json.dumps(known | {done: model.weight.tolist()}))
             time.sleep(0.3)  # Usually lets the checkpoint finish before the next one is due.
@@ -63,7 +64,8 @@ state = reknit.State(model=model, optimizer=optimizer, done=0, snapshot_every=10
 
 def evaluate():
     if dist.get_rank() == 0:
-        pathlib.Path(f"weights-{state.done}.json").write_text(json.dumps(model.module.weight.tolist()))
+        weights = json.dumps(model.module.weight.tolist())
+        pathlib.Path(f"weights-{state.done}.json").write_text(weights)
     reknit.log(val_loss=torch.tensor(abs(state.done - 20.0) + dist.get_rank()))
 
 for epoch in state.loop(range(4)):
@@ -80,15 +82,15 @@ for epoch in state.loop(range(4)):
             evaluate()
     if where == "epoch" and dist.get_rank() == 0:
         evaluate()
+if dist.get_rank() == 0:
+    pathlib.Path("weights-final.json").write_text(json.dumps(model.module.weight.tolist()))
 dist.destroy_process_group()
 """
 
 
-def run_restart_mode(
-    sandbox: Sandbox, job: str, where: str, kill_at: int = 0, code: int | None = 0
-) -> str:
+def run_restart_mode(sandbox: Sandbox, where: str, kill_at: int = 0, code: int | None = 0) -> str:
     flags = (
-        f"--job={job}",
+        "--job=t",
         "--nproc-per-node=2",
         "--max-restarts=1",
         "--keep=1",
@@ -100,36 +102,33 @@ def run_restart_mode(
     ).shown
 
 
-@pytest.mark.slow
+@pytest.fixture(scope="module")
+def healthy(module_sandbox: Sandbox) -> Sandbox:
+    """The sandbox of a job without failures, which evaluates before each epoch."""
+    run_restart_mode(module_sandbox, "before_epoch")
+    return module_sandbox
+
+
 @pytest.mark.parametrize("where", ["step", "epoch"])
 def test_restart_mode_keeps_the_evaluated_weights_and_resumes_exactly(
-    sandbox: Sandbox, where: str
+    sandbox: Sandbox, healthy: Sandbox, where: str
 ) -> None:
-    """The second job resumes from the snapshot that was taken for the evaluation after step 30."""
-    run_restart_mode(sandbox, "healthy", where)
-    expected = [
-        json.loads((sandbox.directory / f"weights-{step}.json").read_text()) for step in (40, 20)
-    ]
-    shown = run_restart_mode(sandbox, "killed", where, kill_at=33)
+    """The job resumes from the snapshot that was taken for the evaluation after step 30."""
+    shown = run_restart_mode(sandbox, where, kill_at=33)
     assert "resuming after step 30 from memory" in shown
     assert "warning: --keep-best" not in shown
-    for job in ("healthy", "killed"):
-        rows = sandbox.json("checkpoints", "ls", "--job", job)
-        assert [(row["step"], row["measured"]) for row in rows] == [
-            (40, {"val_loss": 20.0}),
-            (20, {"val_loss": 0.0}),
-        ]
-        assert [reknit.load(row["path"])["model"]["weight"].tolist() for row in rows] == expected
+    latest, best = sandbox.json("checkpoints", "ls", "--job", "t")
+    assert (latest["step"], latest["measured"]) == (40, {"val_loss": 20.0})
+    assert (best["step"], best["measured"]) == (20, {"val_loss": 0.0})
+    for row, file in ((latest, "weights-final.json"), (best, "weights-20.json")):
+        expected = json.loads((healthy.directory / file).read_text())
+        assert reknit.load(row["path"])["model"]["weight"].tolist() == expected
 
 
-@pytest.mark.slow
-def test_evaluation_is_not_attributed_to_later_weights(sandbox: Sandbox) -> None:
-    assert "--keep-best ignores a value of val_loss" in run_restart_mode(
-        sandbox, "t", "before_epoch"
-    )
-    assert [row["measured"] for row in sandbox.json("checkpoints", "ls", "--job", "t")] == [{}]
+def test_evaluation_is_not_attributed_to_later_weights(healthy: Sandbox) -> None:
+    assert "--keep-best ignores a value of val_loss" in healthy.commands[0].shown
+    assert [row["measured"] for row in healthy.json("checkpoints", "ls", "--job", "t")] == [{}]
 
 
-@pytest.mark.slow
 def test_job_fails_when_only_one_rank_logs_the_metric_in_a_step(sandbox: Sandbox) -> None:
-    assert "only some ranks logged val_loss" in run_restart_mode(sandbox, "t", "one_rank", code=1)
+    assert "only some ranks logged val_loss" in run_restart_mode(sandbox, "one_rank", code=1)

@@ -9,6 +9,8 @@ from typing import Any
 import msgspec
 import psutil
 
+from harness.events import job_events
+from harness.processes import kill
 from harness.sandbox import WITHOUT_TORCH, Command, Sandbox
 from harness.waiting import TIMEOUT
 from reknit.checkpoint.manifest import Manifest, StoredFile, list_manifests, write_manifest
@@ -125,23 +127,10 @@ def test_damaged_record_is_an_error_unless_resume_never_is_given(sandbox: Sandbo
 def test_same_run_restarts_at_step_0_when_launcher_was_killed_without_a_checkpoint(
     sandbox: Sandbox,
 ) -> None:
-    """After the restart, the job is stopped with a spare present, which must not delay the final
-    checkpoint.
-    """
+    """Afterward, the spare replaces a worker. A spare must not delay the final checkpoint."""
     sandbox.script("train.py", TRAINING)
-    command = (
-        "run",
-        "--ring",
-        "--job",
-        "t",
-        "--node",
-        "n",
-        "--nproc-per-node",
-        "2",
-        "--spares",
-        "1",
-        "train.py",
-    )
+    flags = ("--ring", "--job=t", "--node=n", "--nproc-per-node=2", "--spares=1")
+    command = ("run", *flags, "train.py")
     first = sandbox.start(*command)
     wait_for_steps(first)
     poll(lambda: events(sandbox, "t", "shards.committed"), "steps in the event log")
@@ -161,6 +150,20 @@ def test_same_run_restarts_at_step_0_when_launcher_was_killed_without_a_checkpoi
     assert {worker for world in worlds for worker in world["removed"]} == killed.keys()
     poll(lambda: len(members(sandbox, "t")) == 3, "the spare")
     poll(lambda: sandbox.json("status", "--job", "t")["state"] == "running", "a healthy job")
+
+    by_role = {member["role"]: member for member in members(sandbox, "t").values()}
+    victim = by_role["active"]
+    log = job_events(sandbox, "t", follow=True)
+    kill(victim["pid"])
+
+    def roles() -> dict[str, str]:
+        latest = log.of("world.changed")[-1]
+        return {member["worker"]: member["role"] for member in latest["members"]}
+
+    log.wait_for("worker.exited", pid=victim["pid"])
+    poll(lambda: roles().get(victim["worker"]) == "spare", "the replacement to be the spare")
+    assert roles()[by_role["spare"]["worker"]] == "active"
+    wait_for_steps(second, 2)
 
     sandbox.call("stop", "--job", "t")
     assert second.wait(TIMEOUT) == 143, second.shown

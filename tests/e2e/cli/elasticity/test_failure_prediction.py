@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from harness.sandbox import Sandbox, until_or_exit
-from harness.waiting import TIMEOUT, until
+from harness.sandbox import WITH_TORCH, Sandbox, until_or_exit
 from support.runs.local_job import LocalJob
 from support.runs.state_steps import assert_each_step_ran_once, long_state_script
 from support.runs.step_notes import SCRIPT
 
 LIMIT_MIB = 900
+FLAGS = ("--nnodes=2", "--predict-failures=act")
+MEMORY_LIMIT = {"REKNIT_MEMORY_LIMIT": str(LIMIT_MIB)}
 LEAK = f'''
 import ctypes
 import signal
@@ -35,15 +36,7 @@ def test_leaking_worker_is_replaced_without_interrupting_a_step(sandbox: Sandbox
     job = LocalJob(sandbox, "j", script=LEAKY)
     job.up()
     for node in "ab":
-        job.start_node(
-            node,
-            "--ring",
-            "--nnodes",
-            "2",
-            "--predict-failures",
-            "act",
-            env={"REKNIT_MEMORY_LIMIT": str(LIMIT_MIB)},
-        )
+        job.start_node(node, "--ring", *FLAGS, env=MEMORY_LIMIT)
     until_or_exit(
         sandbox.commands,
         lambda: any(step.worker == "a-1" for step in job.steps()),
@@ -52,10 +45,7 @@ def test_leaking_worker_is_replaced_without_interrupting_a_step(sandbox: Sandbox
     job.wait_until_training({"a-1", "b-0"})
     (drain,) = job.events("job.drain")
     assert (drain["target"], drain["replace"], drain["alert"]) == ("a-0", True, "memory-low/a-0/1")
-    assert [
-        event["code"]
-        for event in until(lambda: job.events("worker.exited"), "a-0 to exit", TIMEOUT)
-    ] == [0]
+    assert job.wait_for_event("worker.exited")["code"] == 0
     assert job.events("ring.broken") == []
     assert all(world["planned"] for world in job.worlds()[1:])
     job.stop()
@@ -73,14 +63,7 @@ def test_leaking_rank_is_restarted_without_repeating_a_step(sandbox: Sandbox) ->
     )
     job.up()
     for node in "ab":
-        job.start_node(
-            node,
-            "--nnodes",
-            "2",
-            "--predict-failures",
-            "act",
-            env={"REKNIT_MEMORY_LIMIT": str(LIMIT_MIB)},
-        )
+        job.start_node(node, *FLAGS, env=MEMORY_LIMIT | WITH_TORCH)
     until_or_exit(
         sandbox.commands, lambda: len({step.pid for step in job.steps()}) == 4, "the restart", 0.5
     )

@@ -12,9 +12,7 @@ from support.runs.step_notes import SCRIPT
 
 FLAGS = ("--ring", "--nnodes", "2:3")
 SLOW_SCRIPT = SCRIPT.replace("time.sleep(pace)", "time.sleep(5 * pace)")
-"""Without ``LocalJob.go``, 60 epochs take over two minutes, so the run does not complete before it is
-interrupted.
-"""
+"""Without ``LocalJob.go``, 60 epochs take over two minutes, so the test can interrupt the run."""
 
 
 def test_job_loses_no_step_when_all_nodes_are_terminated_and_a_late_node_exits(
