@@ -1,11 +1,20 @@
-"""Restart mode regains control of its ranks after a separate control plane has lost its disk."""
+"""A job continues after a shared broker has deleted or lost its events."""
 
 from __future__ import annotations
 
+import asyncio
 import shutil
+import time
+
+import msgspec
 
 from harness.sandbox import WITH_TORCH, Sandbox, kill_control_plane
 from harness.step_log import StepLog
+from reknit.config.child_process_env import Endpoint
+from reknit.events import JobExpired
+from reknit.job.run import expiry
+from reknit.services.membership.job_expiry import expire_jobs
+from support.buses import joined
 from support.runs.state_steps import (
     STATE_SCRIPT,
     assert_resumed_exactly,
@@ -15,20 +24,37 @@ from support.runs.state_steps import (
 from support.runs.step_notes import wait_until_training_together
 
 
-def test_healthy_ranks_restart_without_repeating_a_step(sandbox: Sandbox) -> None:
-    sandbox.call("up")
-    arguments = "--job=t", "--nproc-per-node=2", str(STATE_SCRIPT), str(sandbox.directory)
-    job, steps = (
-        sandbox.start("run", *arguments, env=sandbox.env | WITH_TORCH),
-        StepLog(sandbox.directory),
-    )
-    ranks = wait_until_training_together(steps, 2)
+async def expire(sandbox: Sandbox) -> None:
+    endpoint = msgspec.json.decode((sandbox.home / "up/endpoint.json").read_text(), type=Endpoint)
+    async with joined(endpoint) as bus:
+        await expire_jobs(bus, time.time() + expiry.PERIOD)
+        assert {type(received.event) for received in await bus.backlog(areas=("job", "world"))} == {
+            JobExpired
+        }
+
+
+def restart_control_plane_without_its_events(sandbox: Sandbox) -> None:
     kill_control_plane(sandbox)
     for path in (sandbox.home / "up" / "broker").iterdir():
         if path.is_dir():  # The files hold the broker's port and credentials.
             shutil.rmtree(path)
     sandbox.call("up")
 
+
+def test_job_repeats_no_step_when_its_events_expire_or_are_lost(sandbox: Sandbox) -> None:
+    sandbox.call("up")
+    command = "run", "--job=t", "--nproc-per-node=2", str(STATE_SCRIPT), str(sandbox.directory)
+    steps = StepLog(sandbox.directory)
+    job = sandbox.start(*command, env=sandbox.env | WITH_TORCH)
+    ranks = wait_until_training_together(steps, 2)
+    sandbox.call("stop", "--job=t")
+    job.wait()
+    asyncio.run(expire(sandbox))
+
+    job = sandbox.start(*command, env=sandbox.env | WITH_TORCH)
+    ranks = wait_for_restart(steps, ranks)
+
+    restart_control_plane_without_its_events(sandbox)
     wait_for_restart(steps, ranks)
     sandbox.open("go")
     assert job.wait() == 0, job.shown
