@@ -134,7 +134,10 @@ def install(environment: Environment, directory: Path) -> None:
 
 
 def installed_versions(environment: Environment, directory: Path) -> str:
-    code = "import importlib.metadata as m, sys; print(*(f'{name} {m.version(name)}' for name in sys.argv[1:]))"
+    code = (
+        "import importlib.metadata as m, sys; "
+        "print(*(f'{name} {m.version(name)}' for name in sys.argv[1:]))"
+    )
     return subprocess.check_output(
         [directory / "bin" / "python", "-c", code, *environment.packages], text=True
     ).strip()

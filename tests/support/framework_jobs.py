@@ -1,12 +1,13 @@
-"""Runs the scripts of training frameworks with and without the lines that reknit adds, on three
-ranks.
-"""
+"""Runs the scripts of training frameworks with and without the lines that reknit adds."""
 
 from __future__ import annotations
 
 import importlib.util
 import json
 import re
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +19,8 @@ from harness.waiting import TIMEOUT
 from support.launcher_comparison import SCRIPTS
 
 RANKS = 3
+# PyArrow would start a thread on import, which is unsafe in a process that forks.
+_WITHOUT_THREADS = {"JE_ARROW_MALLOC_CONF": "background_thread:false"}
 
 
 def require(package: str) -> None:
@@ -27,10 +30,14 @@ def require(package: str) -> None:
 
 
 def preloading(modules: str) -> dict[str, str]:
-    """Return the environment with which the agent imports modules once, instead of once for each
-    rank and restart.
-    """
-    return {name: f"{modules},{value}" for name, value in WITH_TORCH.items()}
+    """Return the environment with which the agent imports modules once for all of its ranks."""
+    common = f"{WITH_TORCH['REKNIT_PRELOAD_MODULES']},reknit.worker.state.api"
+    return {"REKNIT_PRELOAD_MODULES": f"{modules},{common}", **_WITHOUT_THREADS}
+
+
+def script_source(name: str) -> str:
+    """Return the source of a script in `torchrun_scripts`."""
+    return (SCRIPTS / f"{name}.py").read_text()
 
 
 def without_reknit(source: str) -> str:
@@ -64,6 +71,36 @@ def run_source(
     command = sandbox.spawn([*launcher, sandbox.script(f"{out}.py", source), *args], env=env)
     assert command.wait(3 * TIMEOUT) == code, command.shown
     return command
+
+
+@dataclass(frozen=True)
+class Reference:
+    """A torchrun job that runs a script without the lines that end with `# reknit`."""
+
+    source: str
+    ranks: int = RANKS
+    variables: Mapping[str, str] = field(default_factory=dict)
+    args: Sequence[str] = ()
+
+
+def run_references(directory: Path, modules: str, references: Mapping[str, Reference]) -> Path:
+    """Run torchrun jobs in order, and return their common working directory.
+
+    Args:
+        modules: Comma-separated modules, which are imported once for all jobs and ranks.
+        references: The jobs by their variable `OUT`. The output of each is in `$OUT.stdout`.
+    """
+    with Sandbox(directory) as sandbox:
+        jobs = []
+        for out, reference in references.items():
+            script = sandbox.script(f"reference-{out}.py", without_reknit(reference.source))
+            arguments = [f"--nproc-per-node={reference.ranks}", str(script), *reference.args]
+            jobs.append([arguments, {"OUT": out, **reference.variables}])
+
+        runner = script_source("preloaded_torchrun")
+        arguments = [f"{modules},torch._dynamo", json.dumps(jobs)]
+        run_source(sandbox, [sys.executable], runner, "references", *arguments, **_WITHOUT_THREADS)
+    return directory
 
 
 def results(directory: Path) -> list[Any]:

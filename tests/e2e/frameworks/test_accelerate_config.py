@@ -1,6 +1,4 @@
-"""With `--accelerate-config`, the ranks have the environment that `accelerate launch` gives
-them.
-"""
+"""With `--accelerate-config`, the ranks have the environment of `accelerate launch`."""
 
 from __future__ import annotations
 
@@ -20,13 +18,18 @@ SCRIPT = """
 import json, os, pathlib, sys
 if sys.argv[1] == "restarted" and os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
     sys.exit(1)
-prefixes = "ACCELERATE_", "FSDP_", "PARALLELISM_", "NCCL_", "OMP_", "KMP_AFFINITY", "CUDA_VISIBLE", "WORLD_SIZE"
-variables = {"WORLD_SIZE": "1"} | {name: value for name, value in os.environ.items() if name.startswith(prefixes)}
+prefixes = "ACCELERATE_", "FSDP_", "PARALLELISM_", "NCCL_", "OMP_"
+prefixes += "KMP_AFFINITY", "CUDA_VISIBLE", "WORLD_SIZE"
+variables = {"WORLD_SIZE": "1"}
+variables |= {name: value for name, value in os.environ.items() if name.startswith(prefixes)}
 pathlib.Path(f"{sys.argv[1]}-{os.environ.get('RANK', 0)}").write_text(json.dumps(variables))
 """
 CONFIGS = {
     "single": "distributed_type: 'NO'\nuse_cpu: true\ndynamo_config: {dynamo_backend: EAGER}",
-    "fsdp": "distributed_type: FSDP\nnum_processes: 2\nfsdp_config: {fsdp_version: 2, fsdp_offload_params: true}",
+    "fsdp": (
+        "distributed_type: FSDP\nnum_processes: 2\n"
+        "fsdp_config: {fsdp_version: 2, fsdp_offload_params: true}"
+    ),
     "deepspeed": "distributed_type: DEEPSPEED\nnum_processes: 2\ndeepspeed_config: {zero_stage: 3}",
 }
 

@@ -11,8 +11,11 @@ import pytest
 from harness.job import reknit_run
 from harness.sandbox import Sandbox
 from support.documentation import recipe
-from support.framework_jobs import require, run_source
-from support.launcher_comparison import SCRIPTS
+from support.framework_jobs import (
+    require,
+    run_source,
+    script_source,
+)
 
 PAGE = "docs/how-to/change-a-run.md"
 HEADINGS = {
@@ -28,7 +31,7 @@ def test_resume_applies_the_rate_and_warns_about_the_weight_decay(
     sandbox: Sandbox, framework: str
 ) -> None:
     require(framework)
-    source = (SCRIPTS / "changed_rate.py").read_text()
+    source = script_source("changed_rate")
     code = recipe(PAGE, "Change the learning rate") + recipe(PAGE, HEADINGS[framework])
     launcher = reknit_run(1, "--job=changed", "--max-restarts=0", "--no-preload")
     failed = run_source(

@@ -2,30 +2,43 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 from harness.job import reknit_run, torchrun
 from harness.sandbox import Sandbox
 from support.framework_jobs import (
     RANKS,
+    Reference,
     preloading,
     require,
     results,
+    run_references,
     run_source,
     run_with_failures,
-    without_reknit,
+    script_source,
 )
-from support.launcher_comparison import SCRIPTS
 
 
-def test_engines_resume_bitwise_identically_and_reject_a_resize(sandbox: Sandbox) -> None:
+@pytest.fixture(scope="module")
+def references(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    require("deepspeed")
+    names = ("engines", "accelerate", "trainer")
+    jobs = {name: Reference(script_source(f"deepspeed_{name}")) for name in names}
+    return run_references(
+        tmp_path_factory.mktemp("torchrun"), "deepspeed,transformers.trainer", jobs
+    )
+
+
+def test_engines_resume_bitwise_identically_and_reject_a_resize(
+    sandbox: Sandbox, references: Path
+) -> None:
     """Snapshots are due after every third micro-batch, so some must wait for the end of an
     accumulation.
     """
-    require("deepspeed")
-    source = (SCRIPTS / "deepspeed_engines.py").read_text()
-    run_source(sandbox, torchrun(RANKS), without_reknit(source), "expected")
-    expected = results(sandbox.directory / "expected")
+    source = script_source("deepspeed_engines")
+    expected = results(references / "engines")
     for stage in (1, 2, 3):
         assert 0 < expected[0][f"stage{stage}_fp16"]["skipped_steps"] < 12
 
@@ -44,12 +57,10 @@ def test_engines_resume_bitwise_identically_and_reject_a_resize(sandbox: Sandbox
     ("framework", "module"), [("accelerate", "accelerate"), ("trainer", "transformers.trainer")]
 )
 def test_engine_of_a_framework_resumes_bitwise_identically(
-    sandbox: Sandbox, framework: str, module: str
+    sandbox: Sandbox, references: Path, framework: str, module: str
 ) -> None:
     """Accelerate sets the accumulation boundary itself, and calls `engine.step()` only there."""
-    require("deepspeed")
-    source = (SCRIPTS / f"deepspeed_{framework}.py").read_text()
-    run_source(sandbox, torchrun(RANKS), without_reknit(source), "expected")
+    source = script_source(f"deepspeed_{framework}")
 
     job = run_source(
         sandbox,
@@ -61,11 +72,9 @@ def test_engine_of_a_framework_resumes_bitwise_identically(
     )
 
     assert job.shown.count("from memory, repeating") == 3, job.shown
-    assert results(sandbox.directory / "actual") == results(sandbox.directory / "expected"), (
-        job.shown
-    )
+    assert results(sandbox.directory / "actual") == results(references / framework), job.shown
 
 
 def test_state_rejects_what_it_cannot_save(sandbox: Sandbox) -> None:
     require("deepspeed")
-    run_source(sandbox, torchrun(1), (SCRIPTS / "deepspeed_mistakes.py").read_text(), "mistakes")
+    run_source(sandbox, torchrun(1), script_source("deepspeed_mistakes"), "mistakes")

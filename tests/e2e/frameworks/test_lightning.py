@@ -15,37 +15,29 @@ from typing import Any
 
 import pytest
 
-from harness.job import reknit_run, torchrun
-from harness.sandbox import WITH_TORCH, Command, Sandbox
+from harness.job import reknit_run
+from harness.sandbox import Command, Sandbox
 from harness.waiting import TIMEOUT, until
-from support.launcher_comparison import SCRIPTS, run_in_sequence, start
+from support.framework_jobs import Reference, preloading, run_references, script_source
+from support.launcher_comparison import start
 
 SCRIPT = "lightning_attached"
 BATCH_SIZE, BATCHES, WORKERS = 4, 13, 2
 
 
 @pytest.fixture(scope="module")
-def reference(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
-    """The output directory of each case under torchrun, with three ranks and without any line of
-    reknit.
-    """
-    source = tmp_path_factory.mktemp("source")
-    lines = (SCRIPTS / f"{SCRIPT}.py").read_text().splitlines()
-    (source / f"{SCRIPT}.py").write_text(
-        "\n".join(line for line in lines if not line.endswith("# reknit"))
+def references(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    source = script_source(SCRIPT)
+    cases = ("ddp", "fsdp", "manual", "resize")
+    jobs = {case: Reference(source, variables={"CASE": case}) for case in cases}
+    return run_references(
+        tmp_path_factory.mktemp("torchrun"), "lightning.pytorch,pytorch_lightning", jobs
     )
-    cases = {f"{SCRIPT}:{case}": {"CASE": case} for case in ("ddp", "fsdp", "manual", "resize")}
-    outcomes = run_in_sequence(
-        tmp_path_factory.mktemp("torchrun"), torchrun(3), cases, source=source
-    )
-    return {name.partition(":")[2]: outcome.out for name, outcome in outcomes.items()}
 
 
 def launch(sandbox: Sandbox, case: str, ranks: int = 3, **variables: str) -> Command:
-    # Importing Lightning takes longer than the training, so the agent does it once for all ranks
-    # and attempts.
-    package = "pytorch_lightning" if case == "manual" else "lightning.pytorch"
-    preload = {name: f"{modules},{package}" for name, modules in WITH_TORCH.items()}
+    # The script imports `lightning` in every case.
+    preload = preloading("lightning,pytorch_lightning" if case == "manual" else "lightning")
     launcher = reknit_run(ranks, "--job=lightning", "--max-restarts=10", f"--grace={TIMEOUT}")
     return start(sandbox, launcher, SCRIPT, "out", CASE=case, **preload, **variables)
 
@@ -92,7 +84,7 @@ def assert_same_results(sandbox: Sandbox, expected: Path) -> None:
 
 
 def test_ddp_resumes_exactly_after_kills_and_a_planned_stop(
-    sandbox: Sandbox, reference: dict[str, Path]
+    sandbox: Sandbox, references: Path
 ) -> None:
     """The script has loader workers, accumulation, plateau schedulers, early stopping and two
     `ModelCheckpoint`s.
@@ -102,9 +94,9 @@ def test_ddp_resumes_exactly_after_kills_and_a_planned_stop(
 
     out = sandbox.directory / "out"
     assert records(out, "starts") == ["0:0", "0:8", "0:8", "0:12", "1:10", "1:10", "1:12"]
-    [result] = records(reference["ddp"], "result")
+    [result] = records(references / "ddp", "result")
     assert result["step"] < 9 * 7, "the reference must stop early"
-    assert_same_results(sandbox, reference["ddp"])
+    assert_same_results(sandbox, references / "ddp")
     # The third attempt resumes at batch 8 and ends the epoch. It may load one earlier batch for
     # each worker.
     loaded = records(out, "loaded")
@@ -114,16 +106,16 @@ def test_ddp_resumes_exactly_after_kills_and_a_planned_stop(
 
 
 def test_fsdp2_resumes_exactly_from_a_stream_without_a_length(
-    sandbox: Sandbox, reference: dict[str, Path]
+    sandbox: Sandbox, references: Path
 ) -> None:
     """The resumes are in mid-epoch, at the last batch of an epoch, and at its first batch."""
     complete(sandbox, "fsdp", KILL_AT="0:5,0:end,1:1,2:3")
     assert records(sandbox.directory / "out", "starts") == ["0:0", "0:2", "0:10", "0:12", "2:0"]
-    assert_same_results(sandbox, reference["fsdp"])
+    assert_same_results(sandbox, references / "fsdp")
 
 
 def test_manual_optimization_resumes_exactly_with_pytorch_lightning(
-    sandbox: Sandbox, reference: dict[str, Path]
+    sandbox: Sandbox, references: Path
 ) -> None:
     """The script carries gradients across batches, reloads its loader, and has a sampler that
     Lightning wraps.
@@ -132,7 +124,7 @@ def test_manual_optimization_resumes_exactly_with_pytorch_lightning(
     # An epoch ends inside an accumulation, so the next snapshot follows the first optimizer step of
     # the next epoch.
     assert records(sandbox.directory / "out", "starts") == ["0:0", "0:3", "0:9", "1:6", "2:9"]
-    assert_same_results(sandbox, reference["manual"])
+    assert_same_results(sandbox, references / "manual")
 
 
 def samples_by_step(out: Path) -> dict[int, list[int]]:
@@ -143,9 +135,7 @@ def samples_by_step(out: Path) -> dict[int, list[int]]:
     return {step: sorted(indices) for step, indices in steps.items()}
 
 
-def test_resize_keeps_the_global_batch_or_is_rejected(
-    sandbox: Sandbox, reference: dict[str, Path]
-) -> None:
+def test_resize_keeps_the_global_batch_or_is_rejected(sandbox: Sandbox, references: Path) -> None:
     stop(sandbox, "resize", "1:3")
     rejected = launch(sandbox, "resize", 2, ACCUMULATION="4")
     assert rejected.wait(TIMEOUT) != 0, rejected.shown
@@ -154,11 +144,11 @@ def test_resize_keeps_the_global_batch_or_is_rejected(
 
     out = sandbox.directory / "out"
     assert records(out, "starts") == ["0:0", "1:6", "1:9"]
-    expected = samples_by_step(reference["resize"])
+    expected = samples_by_step(references / "resize")
     assert {
         step: sorted(set(indices)) for step, indices in samples_by_step(out).items()
     } == expected
-    [result], [uninterrupted] = records(out, "result"), records(reference["resize"], "result")
+    [result], [uninterrupted] = records(out, "result"), records(references / "resize", "result")
     assert (result["step"], result["lr"]) == (uninterrupted["step"], uninterrupted["lr"])
     # The gradients are added in another order.
     for name, values in uninterrupted["weights"].items():

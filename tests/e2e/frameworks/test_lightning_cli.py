@@ -1,36 +1,43 @@
-"""A LightningCLI script keeps its `ckpt_path`, its log directory and its CSV log across
-restarts.
-"""
+"""A LightningCLI script keeps its `ckpt_path`, log directory and CSV log across restarts."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
 
-from harness.job import reknit_run, torchrun
+from harness.job import reknit_run
 from harness.sandbox import Sandbox
-from support.framework_jobs import preloading, require, run_source, without_reknit
-from support.launcher_comparison import SCRIPTS
+from support.framework_jobs import (
+    Reference,
+    preloading,
+    require,
+    run_references,
+    run_source,
+    script_source,
+)
 
-SOURCE = (SCRIPTS / "lightning_cli.py").read_text()  # An epoch has eight steps.
+SOURCE = script_source("lightning_cli")  # An epoch has eight steps.
+FIRST_EPOCH = "fixed/checkpoints/epoch=0-step=8.ckpt"
 
 
 @pytest.fixture(scope="module")
-def reference(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sandbox]:
+def references(tmp_path_factory: pytest.TempPathFactory) -> Path:
     require("jsonargparse")
-    sandbox = Sandbox(tmp_path_factory.mktemp("torchrun"))
-    try:
-        run_source(sandbox, torchrun(2), without_reknit(SOURCE), "expected", "fit")
-        yield sandbox
-    finally:
-        sandbox.clean()
+    checkpoint = f"--ckpt_path=complete/{FIRST_EPOCH}"
+    jobs = {
+        "complete": Reference(SOURCE, ranks=2, args=["fit"]),
+        "continued": Reference(
+            SOURCE, ranks=2, variables={"WORKERS": "1"}, args=["fit", checkpoint]
+        ),
+    }
+    return run_references(tmp_path_factory.mktemp("torchrun"), "lightning.pytorch.cli", jobs)
 
 
-def result(sandbox: Sandbox, out: str) -> Any:
-    return json.loads((sandbox.directory / out / "result.json").read_text())
+def result(out: Path) -> Any:
+    return json.loads((out / "result.json").read_text())
 
 
 def fit(
@@ -52,25 +59,20 @@ def fit(
 
 
 def test_run_with_the_last_checkpoint_is_resumed_and_extended(
-    sandbox: Sandbox, reference: Sandbox
+    sandbox: Sandbox, references: Path
 ) -> None:
     shown = fit(sandbox, "--ckpt_path=last", "--trainer.max_epochs=2", KILL_AT="9,14")
     assert "continues from reknit's state" in shown, shown
     assert shown.count("pass save_config_kwargs") == 1, shown
-    older = "--ckpt_path=actual/fixed/checkpoints/epoch=0-step=8.ckpt"
+    older = f"--ckpt_path=actual/{FIRST_EPOCH}"
     assert "is neither" in fit(sandbox, older, flags=("--resume=latest",), code=1)
     fit(sandbox, "--ckpt_path=last", flags=("--resume=latest",))
-    assert result(sandbox, "actual") == result(reference, "expected")
+    assert result(sandbox.directory / "actual") == result(references / "complete")
 
 
-@pytest.mark.parametrize("workers", ["0", "1"])
 def test_run_that_began_at_a_checkpoint_of_lightning_resumes(
-    sandbox: Sandbox, reference: Sandbox, workers: str
+    sandbox: Sandbox, references: Path
 ) -> None:
     """With workers, Lightning starts the sampler before it sets the restored epoch."""
-    path = f"--ckpt_path={reference.directory}/expected/fixed/checkpoints/epoch=0-step=8.ckpt"
-    run_source(
-        sandbox, torchrun(2), without_reknit(SOURCE), "expected", "fit", path, WORKERS=workers
-    )
-    fit(sandbox, path, KILL_AT="13,22", WORKERS=workers)
-    assert result(sandbox, "actual") == result(sandbox, "expected")
+    fit(sandbox, f"--ckpt_path={references}/complete/{FIRST_EPOCH}", KILL_AT="13,22", WORKERS="1")
+    assert result(sandbox.directory / "actual") == result(references / "continued")

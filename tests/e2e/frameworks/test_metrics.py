@@ -10,7 +10,7 @@ import pytest
 
 import reknit
 from harness.sandbox import Sandbox
-from support.framework_jobs import require
+from support.framework_jobs import preloading, require
 
 COMMON = """
 import json, pathlib
@@ -41,8 +41,8 @@ class Model(lightning.LightningModule):
         return torch.optim.SGD(self.parameters(), lr=0.01)
 
 trainer = lightning.Trainer(
-    accelerator="cpu", devices=2, strategy="ddp", max_epochs=3, val_check_interval=5, limit_val_batches=1,
-    logger=False, enable_checkpointing=False, enable_progress_bar=False,
+    accelerator="cpu", devices=2, strategy="ddp", max_epochs=3, val_check_interval=5,
+    limit_val_batches=1, logger=False, enable_checkpointing=False, enable_progress_bar=False,
 )
 reknit.lightning.attach(trainer)
 loader = torch.utils.data.DataLoader(data, batch_size=4)
@@ -61,8 +61,9 @@ class Model(torch.nn.Module):
 
 data = [sample | {"labels": 0} for sample in data]
 arguments = transformers.TrainingArguments(
-    "out", use_cpu=True, num_train_epochs=3, per_device_train_batch_size=4, eval_strategy="steps", eval_steps=5,
-    logging_steps=1, save_strategy="no", disable_tqdm=True, report_to=[],
+    "out", use_cpu=True, num_train_epochs=3, per_device_train_batch_size=4,
+    eval_strategy="steps", eval_steps=5, logging_steps=1,
+    save_strategy="no", disable_tqdm=True, report_to=[],
 )
 trainer = transformers.Trainer(
     Model(), arguments, train_dataset=data, eval_dataset=data,
@@ -72,15 +73,16 @@ reknit.transformers.attach(trainer)
 trainer.train()
 """,
 }
+MODULES = {"lightning": "lightning", "transformers": "transformers.trainer"}
 CHECK = 'assert recorder.latest()["loss"].step == 29, recorder.latest()'
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("framework", SCRIPTS)
 def test_trainer_reports_its_loss_and_keeps_the_best_evaluation(
     sandbox: Sandbox, framework: str
 ) -> None:
     require(framework)
+    sandbox.env |= preloading(MODULES[framework])
     script = sandbox.script("train.py", COMMON + SCRIPTS[framework] + CHECK)
     flags = (
         "--job=t",

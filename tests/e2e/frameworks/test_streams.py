@@ -19,7 +19,8 @@ from litdata.streaming import Cache
 
 if os.environ["RANK"] == "0" and not os.path.exists("data"):
     os.mkdir("data")
-    world_size = os.environ.pop("WORLD_SIZE")  # The cache would wait for the chunks of the other ranks.
+    # The cache would wait for the chunks of the other ranks.
+    world_size = os.environ.pop("WORLD_SIZE")
     cache = Cache("data", chunk_size=10)
     for index in range(240):
         cache[index] = index
@@ -29,7 +30,8 @@ if os.environ["RANK"] == "0" and not os.path.exists("data"):
 
 dist.init_process_group("gloo")
 rank, size = dist.get_rank(), dist.get_world_size()
-loader = StreamingDataLoader(StreamingDataset("data", shuffle=True, drop_last=True), batch_size=12 // size)
+dataset = StreamingDataset("data", shuffle=True, drop_last=True)
+loader = StreamingDataLoader(dataset, batch_size=12 // size)
 steps = []
 epochs, batches = range(2), loader
 if os.environ["OUT"] == "actual":
@@ -86,9 +88,11 @@ class Model(lightning.LightningModule):
         return torch.optim.SGD(self.parameters(), lr=0.01)
 
 state = reknit.State(seen=[], snapshot_every=1)
-accumulation = reknit.accumulation_steps(global_batch_size=2, micro_batch_size=1)  # The stream has no batch_size.
+# The stream has no batch_size.
+accumulation = reknit.accumulation_steps(global_batch_size=2, micro_batch_size=1)
 trainer = lightning.Trainer(
-    accelerator="cpu", strategy="ddp", devices=size, max_epochs=2, barebones=True, accumulate_grad_batches=accumulation
+    accelerator="cpu", strategy="ddp", devices=size, max_epochs=2, barebones=True,
+    accumulate_grad_batches=accumulation,
 )
 reknit.lightning.attach(trainer, state, resizable=os.environ["RESIZABLE"] == "True")
 trainer.fit(Model(), Stream())

@@ -16,8 +16,8 @@ from support.framework_jobs import (
     results,
     run_source,
     run_with_failures,
+    script_source,
 )
-from support.launcher_comparison import SCRIPTS
 
 CONFIGURATION = """
 [model]
@@ -64,7 +64,7 @@ def write_inputs(directory: Path) -> None:
 def test_recipe_resumes_bitwise_identically_and_rejects_a_resize(sandbox: Sandbox) -> None:
     require("torchtitan")
     write_inputs(sandbox.directory)
-    source, args = (SCRIPTS / "torchtitan_llama.py").read_text(), ("--job.config-file", "job.toml")
+    source, args = script_source("torchtitan_llama"), ("--job.config-file", "job.toml")
     run_source(sandbox, torchrun(RANKS), source, "expected", *args)
     # The recipe must extend the script's trainer, which runs on CPUs.
     lines = recipe("docs/how-to/torchtitan.md", "Extend the trainer")

@@ -10,10 +10,15 @@ from pathlib import Path
 
 import pytest
 
-from harness.job import reknit_run, torchrun
+from harness.job import reknit_run
 from harness.sandbox import Sandbox
-from support.framework_jobs import preloading, run_source, without_reknit
-from support.launcher_comparison import SCRIPTS
+from support.framework_jobs import (
+    Reference,
+    preloading,
+    run_references,
+    run_source,
+    script_source,
+)
 
 
 def records(out: Path) -> dict[str, set[int]]:
@@ -29,10 +34,9 @@ def test_trainers_keep_their_samples_validations_and_weights(sandbox: Sandbox) -
 
     With one rank, Accelerate does not use DDP.
     """
-    source = (SCRIPTS / "trainers_resized.py").read_text()
-    variables = preloading("lightning.pytorch,transformers.trainer")
-    # The forkserver must not have threads.
-    variables["JE_ARROW_MALLOC_CONF"] = "background_thread:false"
+    source = script_source("trainers_resized")
+    modules = "lightning.pytorch,transformers.trainer"
+    variables = preloading(modules)
     for ranks, kill in ((2, "limited:2"), (4, "dropped:3"), (1, "")):
         launcher = reknit_run(ranks, "--job=resized", "--max-restarts=0")
         job = run_source(
@@ -42,7 +46,7 @@ def test_trainers_keep_their_samples_validations_and_weights(sandbox: Sandbox) -
         assert ("changed the Trainer's gradient accumulation" in job.shown) == (ranks != 2), (
             job.shown
         )
-    run_source(sandbox, torchrun(2), without_reknit(source), "expected")
+    run_references(sandbox.directory, modules, {"expected": Reference(source, ranks=2)})
 
     actual = sandbox.directory / "actual"
     expected = sandbox.directory / "expected"

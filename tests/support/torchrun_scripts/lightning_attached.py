@@ -17,7 +17,7 @@ from reknit.worker.process import agent_channel  # reknit
 
 CASE, RANK, RANKS = os.environ["CASE"], int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
 L = importlib.import_module("pytorch_lightning" if CASE == "manual" else "lightning.pytorch")
-OUT = Path("out").absolute()
+OUT = Path(os.environ["OUT"]).absolute()
 OUT.mkdir(exist_ok=True)
 BATCH_SIZE, SAMPLES = 4, 3 * 13 * 4
 

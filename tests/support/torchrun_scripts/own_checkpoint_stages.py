@@ -53,7 +53,7 @@ class TrainTarget(Target, transformers.TrainerCallback):
 
 pl.seed_everything(0)
 data = torch.randn(16, 4)
-output = Path(os.environ["OUTPUT"])
+output = Path(os.environ["OUT"])
 output.mkdir(exist_ok=True)
 results = []
 

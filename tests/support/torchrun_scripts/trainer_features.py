@@ -14,8 +14,7 @@ from torch.distributed.tensor import DTensor
 FEATURES, OUT, RANK = os.environ["FEATURES"].split(), Path(os.environ["OUT"]), int(os.environ["RANK"])
 KILLS = os.environ.get("KILLS", "").split()
 OUT.mkdir(exist_ok=True)
-if not dist.is_initialized():
-    dist.init_process_group("gloo")
+dist.init_process_group("gloo")
 hf.set_seed(0)
 # Older versions of the Trainer load their own checkpoints to the device `cpu:0`, which torch.load does not know.
 torch.serialization.register_package(0, lambda _: None, lambda storage, location: storage if location == "cpu:0" else None)
@@ -72,7 +71,6 @@ changes = {
     "unseedable": dict(accelerator_config={"use_seedable_sampler": False}),
     "stream": dict(max_steps=18),
     "stateful": dict(accelerator_config={"dispatch_batches": False}),
-    "changed": dict(gradient_accumulation_steps=4),
     "constant": dict(lr_scheduler_type="constant", max_steps=int(os.environ.get("STEPS", 18))),
     "save": dict(save_strategy="steps", save_steps=2),
     "eval": dict(
