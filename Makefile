@@ -59,11 +59,11 @@ demo: $(READY)  ## Survive a kill and a NaN in restart mode, and a kill in ring 
 test: setup  ## Run the tests, without those marked slow
 	$(BIN)/pytest -n auto --maxprocesses 8 --dist loadfile --no-loadscope-reorder
 
-test-slow: setup  ## Run only the tests marked slow
-	$(BIN)/pytest -m slow
+test-slow: setup  ## Run only the tests marked slow, except those of test-schedulers
+	$(BIN)/pytest -m 'slow and not scheduler'
 
-test-all: setup  ## Run all tests, including those marked slow
-	$(BIN)/pytest -m '' -n auto --maxprocesses 8 --dist loadfile --no-loadscope-reorder
+test-all: setup  ## Run all tests, including the slow ones, except those of test-schedulers
+	$(BIN)/pytest -m 'not scheduler' -n auto --maxprocesses 8 --dist loadfile --no-loadscope-reorder
 
 # Only the files with GPU tests are collected, because importing all tests takes long.
 GPU_TESTS ?= $(sort $(shell grep -rlF --include='test_*.py' pytest.mark.gpu tests))
@@ -131,7 +131,7 @@ $(VENV)/.ray: $(READY)
 	@touch $@
 
 test-schedulers: setup $(VENV)/.ray  ## Install Ray, and test under Slurm, Ray and Kubernetes; see CONTRIBUTING.md
-	$(BIN)/pytest -m slow --no-skips tests/e2e/infra/test_slurm.py tests/e2e/infra/test_ray.py tests/e2e/infra/test_kubernetes.py
+	$(BIN)/pytest -m scheduler --no-skips tests/e2e/infra
 
 # The default of PYTHON is a list of candidates, so the interpreter of .venv is tested unless PYTHON is given.
 test-wheel: setup  ## Install the wheel in a new environment of PYTHON, and follow the quickstart there

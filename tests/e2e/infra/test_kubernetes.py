@@ -1,6 +1,4 @@
-"""Runs infra/kubernetes and the Kubernetes provider against a real API server and its
-controllers.
-"""
+"""Runs infra/kubernetes and the Kubernetes provider against a real control plane."""
 
 from __future__ import annotations
 
@@ -21,6 +19,8 @@ from reknit.services.monitor.providers import kubernetes as provider
 from reknit.services.monitor.providers.provider import ProviderRequest
 from support.runs.step_notes import SCRIPT, assert_matches_baseline, wait_until_training_together
 from support.servers.kubernetes import JOBS, SPACE, Kubernetes, cluster, is_ready
+
+pytestmark = pytest.mark.scheduler
 
 INFRA = Path(__file__).parents[3] / "infra"
 
@@ -130,8 +130,9 @@ def test_job_survives_the_loss_of_pod_0_and_a_suspension(kube: Kubernetes, manif
             argument.replace("--nnodes=2:4", "--nnodes=2") for argument in container["args"]
         ]
     notes, name = apply(kube, 100, job), job["metadata"]["name"]
+    known: set[str] = set()
 
-    def wait_for_new_pod_0(*known: str) -> tuple[str, str]:
+    def wait_for_new_pod_0() -> tuple[str, str]:
         def running() -> list[dict[str, Any]]:
             pods = kube.pods(f"app={name},batch.kubernetes.io/job-completion-index=0")
             return [
@@ -141,14 +142,16 @@ def test_job_survives_the_loss_of_pod_0_and_a_suspension(kube: Kubernetes, manif
             ]
 
         (pod,) = until(running, "a new pod 0", every=0.3)
+        known.add(pod["metadata"]["uid"])
         wait_until_training_together(notes, 2)
         return pod["metadata"]["name"], pod["metadata"]["uid"]
 
-    pod, deleted = wait_for_new_pod_0()
-    kube.kubectl("delete", "pod", pod)
-    _, killed = wait_for_new_pod_0(deleted)
-    kube.processes[killed].kill()
-    _, suspended = wait_for_new_pod_0(deleted, killed)
+    pod, uid = wait_for_new_pod_0()
+    if manifest == "standalone.yaml":  # With workers.yaml, a deletion is the same as an eviction.
+        kube.kubectl("delete", "pod", pod)
+        _, uid = wait_for_new_pod_0()
+    kube.processes[uid].kill()
+    wait_for_new_pod_0()
     kube.kubectl("patch", "job", name, "-p", '{"spec": {"suspend": true}}')
     until(
         lambda: all(p["status"]["phase"] != "Running" for p in kube.pods(f"app={name}")),
@@ -157,7 +160,7 @@ def test_job_survives_the_loss_of_pod_0_and_a_suspension(kube: Kubernetes, manif
     )
     reached = max(notes.read(), key=lambda step: step.time)
     kube.kubectl("patch", "job", name, "-p", '{"spec": {"suspend": false}}')
-    wait_for_new_pod_0(deleted, killed, suspended)
+    wait_for_new_pod_0()
     assert min(step.step for step in notes.read() if step.time > reached.time) == reached.step + 1
     assert_completes(kube, notes)
 

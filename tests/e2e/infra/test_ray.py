@@ -31,6 +31,8 @@ from support.runs.state_steps import (
 )
 from support.runs.step_notes import SCRIPT, assert_matches_baseline, wait_until_training_together
 
+pytestmark = pytest.mark.scheduler
+
 PROGRAM = Path(__file__).parents[3] / "infra" / "ray" / "reknit_on_ray.py"
 RAY = Path(sys.executable).with_name("ray")
 MEMORY = 80 << 20
@@ -115,9 +117,9 @@ def start(sandbox: Sandbox) -> Iterator[Start]:
         pytest.skip(str(error))
 
 
-def train(start: Start, epochs: int) -> Command:
+def train(start: Start, epochs: int, nodes: str) -> Command:
     run = ["--ring", "--last-call=120", "train.py", "steps", 0.15, epochs, -1]
-    return start(sys.executable, PROGRAM, "--job=t", "--nnodes=1:2", "--", *run)
+    return start(sys.executable, PROGRAM, "--job=t", f"--nnodes={nodes}", "--", *run)
 
 
 def raylet(notes: StepLog, worker: str) -> psutil.Process:
@@ -142,7 +144,7 @@ def kill_machine(machine: psutil.Process) -> None:
 
 
 def test_autoscaler_replaces_drained_and_lost_nodes(start: Start, sandbox: Sandbox) -> None:
-    notes, driver = StepLog(sandbox.directory / "steps"), train(start, 40)
+    notes, driver = StepLog(sandbox.directory / "steps"), train(start, 40, nodes="1:2")
     try:
         drained, lost = wait_until_training_together(notes, 2)
         drain_machine(start, raylet(notes, drained))
@@ -178,9 +180,9 @@ def test_job_exits_with_the_driver_and_the_same_command_resumes(
     sandbox.call("secure", "init")
     notes = StepLog(sandbox.directory / "steps")
     for number, code in ((signal.SIGTERM, 143), (signal.SIGKILL, -9)):
-        before, driver = {s.step for s in notes.read()}, train(start, 100)
+        before, driver = {s.step for s in notes.read()}, train(start, 100, nodes="1")
         try:
-            workers = wait_until_training_together(notes, 2)
+            workers = wait_until_training_together(notes, 1)
             assert min(s.step for s in notes.read() if s.worker in workers) == len(before)
             assert (sandbox.home / "ray/t/secure/keys/ray.json").exists()
             driver.signal(number)

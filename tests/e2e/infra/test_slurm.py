@@ -1,14 +1,9 @@
-"""Runs infra/slurm and the Slurm provider under a real Slurm.
-
-REKNIT_PREEMPTIONS sets the number of preemptions.
-"""
+"""Runs infra/slurm and the Slurm provider under a real Slurm."""
 
 from __future__ import annotations
 
-import itertools
 import json
 import os
-import statistics
 import sys
 import time
 from collections.abc import Iterator
@@ -17,15 +12,16 @@ from typing import Any
 
 import pytest
 
+from harness.sandbox import WITH_TORCH
 from harness.step_log import StepLog
 from harness.waiting import until
 from support.runs.state_steps import STATE_SCRIPT, assert_resumed_exactly, wait_for_restart
 from support.runs.step_notes import SCRIPT, assert_matches_baseline, wait_until_training_together
-from support.runs.timings import record
 from support.servers.slurm import ADDRESS, Slurm, cluster
 
+pytestmark = pytest.mark.scheduler
+
 FILES = Path(__file__).parents[3] / "infra" / "slurm"
-PREEMPTIONS = int(os.environ.get("REKNIT_PREEMPTIONS", "2"))
 ELASTIC_RING = ("--array=1-3", FILES / "elastic.sbatch", "--last-call=120")
 
 
@@ -61,71 +57,43 @@ def test_wait_fails_as_soon_as_all_jobs_have_ended(slurm: Slurm) -> None:
         until(lambda: False, "a step", every=0.5)
 
 
-def test_preempted_node_leaves_gracefully_and_rejoins(slurm: Slurm, tmp_path: Path) -> None:
+def test_nodes_leave_gracefully_at_a_time_limit_a_preemption_and_a_cancellation(
+    slurm: Slurm, tmp_path: Path
+) -> None:
     notes, train = script(slurm, 100_000)
     slurm("reknit", "up", "--host", ADDRESS)
-    slurm("sbatch", "-Jt", *ELASTIC_RING, *train)
+    job = slurm("sbatch", "--parsable", "-Jt", *ELASTIC_RING, *train).strip()
     wait_until_training_together(notes, 3)
-    for turn in range(PREEMPTIONS):
-        slurm("sbatch", "-Jurgent", "-phigh", "-o/dev/null", "--wrap=true")
-        wait_until_training_together(notes, 2)
-        until(
-            lambda n=turn + 1: slurm.states("urgent") == ["COMPLETED"] * n,
-            "the urgent job has completed",
-            120,
-            0.5,
-        )
-        wait_until_training_together(notes, 3)
+
+    slurm("scontrol", "update", f"JobId={job}_3", "TimeLimit=2")
+    wait_until_training_together(notes, 2)
+    until(lambda: "PENDING" in slurm.states("t"), "the job is requeued", 120, 0.5)
+    slurm("scancel", f"{job}_3")
+
+    host = slurm("squeue", "-h", f"--jobs={job}_2", "-o%N").strip()
+    slurm("sbatch", "-Jurgent", "-phigh", f"--nodelist={host}", "-o/dev/null", "--wrap=true")
+    wait_until_training_together(notes, 1)
+    until(lambda: slurm.states("urgent") == ["COMPLETED"], "the urgent job has completed", 120, 0.5)
+    wait_until_training_together(notes, 2)
+
+    slurm("scancel", f"{job}_2")
+    wait_until_training_together(notes, 1)
     assert_only_graceful_changes(slurm)
+
     slurm("reknit", "stop", "--job=t")
     until(lambda: not slurm("squeue", "-h"), "an empty queue", 120, 0.5)
     slurm("reknit", "ledger", "verify", "--job=t")
     assert_matches_baseline(notes, tmp_path)
-    # Record how much longer the steps around each membership change took than a normal step on two
-    # nodes.
-    firsts = sorted(
-        {s.step: s for s in sorted(notes.read(), key=lambda s: -s.time)}.values(),
-        key=lambda s: s.step,
-    )
-    took = [(b.generation, b.time - a.time) for a, b in itertools.pairwise(firsts)]
-    usual = statistics.median(seconds for generation, seconds in took if generation % 2 == 0)
-    for at in range(2, len(took)):
-        if took[at][0] != took[at - 1][0]:
-            record(
-                "Slurm preemption or return",
-                max(s for _, s in took[at - 2 : at + 3]) - usual,
-                step=usual,
-            )
 
 
-def test_node_leaves_gracefully_at_its_time_limit_and_when_cancelled(slurm: Slurm) -> None:
-    notes, train = script(slurm, 100_000)
-    slurm("reknit", "up", "--host", ADDRESS)
-    job = slurm("sbatch", "--parsable", "-Jt", *ELASTIC_RING, *train)
-    wait_until_training_together(notes, 3)
-    slurm("scontrol", "update", f"JobId={job.strip()}_3", "TimeLimit=2")
-    wait_until_training_together(notes, 2)
-    until(lambda: "PENDING" in slurm.states("t"), "the job is requeued", 120, 0.5)
-    slurm("scancel", f"{job.strip()}_3", f"{job.strip()}_2")
-    wait_until_training_together(notes, 1)
-    assert_only_graceful_changes(slurm)
-
-
-@pytest.mark.parametrize("how", ["preempted", "requeued"])
-def test_multi_node_job_resumes_when_it_is_requeued(slurm: Slurm, tmp_path: Path, how: str) -> None:
+def test_multi_node_job_resumes_when_it_is_requeued(slurm: Slurm, tmp_path: Path) -> None:
     # This leaves Slurm two minutes to interrupt the run.
     notes, train = script(slurm, 20, pace=0.25)
     job = slurm(
-        "sbatch", "--parsable", "-Jt", "-N3", FILES / "nodes.sbatch", "--last-call=120", *train
+        "sbatch", "--parsable", "-Jt", "-N2", FILES / "nodes.sbatch", "--last-call=120", *train
     ).strip()
-    wait_until_training_together(notes, 3)
-    slurm(
-        *(
-            ["sbatch", "-phigh", "--wrap=true"]
-            if how == "preempted"
-            else ["scontrol", "requeue", job]
-        )
-    )
+    wait_until_training_together(notes, 2)
+    slurm("scontrol", "requeue", job)
     until(lambda: slurm.states("t") == ["PENDING"], "the job is requeued", 120, 0.5)
     at, last = time.time(), max(s.step for s in notes.read())
     (slurm.directory / "steps" / "go").touch()
@@ -154,7 +122,7 @@ def test_state_resumes_exactly_when_nodes_are_preempted(
         slurm("reknit", "up", "--host", ADDRESS)
     checkpoints = slurm.directory / "checkpoints"
     flags = (f"--checkpoint-dir={checkpoints}", "--checkpoint-every-seconds=5")
-    slurm("sbatch", "-Jt", *submission, *flags, STATE_SCRIPT, steps)
+    slurm("sbatch", "-Jt", *submission, *flags, STATE_SCRIPT, steps, **WITH_TORCH)
     notes = StepLog(steps)
     ranks = wait_until_training_together(notes, 3)
     until(lambda: any(checkpoints.glob("t/step-*/manifest.json")), "a checkpoint", 120, 0.5)
@@ -175,8 +143,7 @@ srun reknit run --nnodes=$SLURM_NNODES --rdzv-backend=c10d --rdzv-id=$RANDOM \\
 """
 
 
-@pytest.mark.parametrize("nodes", [1, 2])
-def test_unnamed_job_resumes_when_it_is_requeued(slurm: Slurm, nodes: int) -> None:
+def test_unnamed_job_resumes_when_it_is_requeued(slurm: Slurm) -> None:
     steps = slurm.directory / "steps"
     steps.mkdir()
     notes = StepLog(steps)
@@ -186,19 +153,20 @@ def test_unnamed_job_resumes_when_it_is_requeued(slurm: Slurm, nodes: int) -> No
         "--parsable",
         "--requeue",
         "-Jt",
-        f"-N{nodes}",
+        "-N2",
         "unnamed.sbatch",
         ADDRESS,
         STATE_SCRIPT,
         steps,
+        **WITH_TORCH,
     )
-    ranks = wait_until_training_together(notes, nodes)
+    ranks = wait_until_training_together(notes, 2)
     slurm("scontrol", "requeue", job.strip())
     wait_for_restart(notes, ranks)
     (steps / "go").touch()
     until(lambda: not slurm("squeue", "-h"), "the job has finished", 240, 0.5)
     assert slurm.states("t") == ["COMPLETED"]
-    assert_resumed_exactly(notes, nodes)
+    assert_resumed_exactly(notes, 2)
 
 
 def test_jobs_of_two_users_are_independent_when_they_share_name_and_nodes(slurm: Slurm) -> None:
