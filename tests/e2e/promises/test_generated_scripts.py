@@ -1,6 +1,6 @@
-"""Generated training scripts that contain every valid pair of choices.
+"""A sample of generated training scripts that together contain every valid pair of choices.
 
-Set SCRIPT_SEED to try other scripts.
+SCRIPT_COUNT sets the size of the sample, and SCRIPT_SEED generates other scripts.
 """
 
 from __future__ import annotations
@@ -10,36 +10,58 @@ import os
 import pytest
 
 from harness.sandbox import Sandbox
-from support.generated_scripts.cases import Case, generate
+from support.generated_scripts.cases import CHOICES, Case, generate
 from support.generated_scripts.comparison import assert_resumes_exactly, run_references
 from support.launcher_comparison import Outcome
 
-CASES = generate(int(os.environ.get("SCRIPT_SEED", "0")))
-SAMPLE = [
-    next(case for case in CASES if (case.parallelism, case.interruption) == pair)
-    for pair in (("ddp", "sigterm_one"), ("fsdp", "sigkill"), ("pipeline", "exception"))
-]
-"""The cases that `make test` runs."""
+pytestmark = pytest.mark.slow
+
+COUNT = int(os.environ.get("SCRIPT_COUNT", "8"))
+REQUIRED_PAIRS = (
+    {("parallelism", "fsdp"), ("evaluation", "periodic")},
+    {("parallelism", "fsdp"), ("accumulation", "across_steps_no_sync")},
+    {("parallelism", "ddp"), ("interruption", "sigterm_one")},
+    {("optimizer", "flattened"), ("declared_first", "model")},
+)
+"""The combinations that serve as regression tests, and that every sample therefore starts with."""
+
+
+def choices_of(case: Case) -> set[tuple[str, str]]:
+    return {(name, getattr(case, name)) for name in CHOICES}
+
+
+def most_novel(candidates: list[Case], sample: list[Case]) -> Case:
+    """Return the candidate with the most choices that the sample lacks."""
+    covered = {choice for case in sample for choice in choices_of(case)}
+    remaining = [case for case in candidates if case not in sample]
+    return max(remaining, key=lambda case: len(choices_of(case) - covered))
 
 
 @pytest.fixture(scope="module")
-def references(
-    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
-) -> dict[str, Outcome]:
-    selected = [
-        item.callspec.params["case"] for item in request.session.items if item.path == request.path
-    ]
-    return run_references(tmp_path_factory.mktemp("torchrun"), selected)
+def cases() -> list[Case]:
+    generated = generate(int(os.environ.get("SCRIPT_SEED", "0")))
+    assert len(generated) >= COUNT, f"SCRIPT_COUNT can be at most {len(generated)} with this seed"
+    # An interruption in the first epoch may precede the first snapshot.
+    generated.sort(key=lambda case: case.epoch == "first")
+    sample: list[Case] = []
+    for pair in REQUIRED_PAIRS:
+        first = next(case for case in generated if pair <= choices_of(case))
+        if first not in sample:
+            sample.append(first)
+    while len(sample) < COUNT:
+        sample.append(most_novel(generated, sample))
+    return sample[:COUNT]
 
 
-@pytest.mark.parametrize(
-    "case",
-    [
-        pytest.param(case, id=case.name, marks=() if case in SAMPLE else pytest.mark.slow)
-        for case in CASES
-    ],
-)
+@pytest.fixture(scope="module")
+def references(tmp_path_factory: pytest.TempPathFactory, cases: list[Case]) -> dict[str, Outcome]:
+    return run_references(tmp_path_factory.mktemp("torchrun"), cases)
+
+
+@pytest.mark.parametrize("index", range(COUNT))
 def test_interrupted_script_gives_result_of_torchrun(
-    sandbox: Sandbox, references: dict[str, Outcome], case: Case
+    sandbox: Sandbox, cases: list[Case], references: dict[str, Outcome], index: int
 ) -> None:
+    case = cases[index]
+    print(case.name)
     assert_resumes_exactly(sandbox, case, references[case.name])

@@ -29,16 +29,10 @@ def results(directory: Path) -> list[Json]:
 
 
 def run_torchrun(directory: Path, script: str, ranks: int) -> list[Json]:
-    command = [
-        sys.executable,
-        "-m",
-        "torch.distributed.run",
-        "--standalone",
-        f"--nproc-per-node={ranks}",
-        script,
-    ]
-    env = Sandbox(directory).env | {"OMP_NUM_THREADS": "1", "WITHOUT_STATE": "1"}
-    subprocess.run(command, cwd=directory, env=env, check=True, timeout=TIMEOUT)
+    variables = {"OMP_NUM_THREADS": "1", "WITHOUT_STATE": "1", "PYTHONPATH": str(Path(script).parent)}
+    with Sandbox(directory) as sandbox:
+        job = sandbox.spawn([*torchrun(ranks), script], variables=variables)
+        assert job.wait() == 0, job.shown
     assert len(results(directory)) == ranks
     return results(directory)
 
@@ -77,6 +71,7 @@ def test_multi_node_torchrun_command_gives_the_results_of_torchrun(
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
     flags = ("--nnodes=2", "--nproc-per-node=1", "--master-addr=127.0.0.1", f"--master-port={port}")
+    sandbox.env |= WITH_TORCH
 
     def start_node(rank: int, secret: str) -> Command:
         env = sandbox.env | {

@@ -9,8 +9,6 @@ from harness.sandbox import Sandbox
 from support.launcher_comparison import Outcome, run_in_sequence, run_with_kill
 from support.saved_files import saved_files
 
-pytestmark = pytest.mark.slow
-
 EXAMPLES = ("example_powersgd", "example_local_sgd")
 # If CUDA is available, the PowerSGD hook assumes that the gradients use it.
 CPU_ONLY = {"CUDA_VISIBLE_DEVICES": ""}
@@ -42,9 +40,7 @@ def test_example_resumes_bitwise_identically_when_killed_after_warmup(
 def test_local_sgd_ranks_end_with_equal_weights_and_different_momentum(
     under_torchrun: dict[str, Outcome],
 ) -> None:
-    """If the ranks had identical states, the test above would not show that each rank's own state
-    is restored.
-    """
+    """Otherwise the test above would not show that each rank's own state is restored."""
     first, second = saved_files(under_torchrun["example_local_sgd"].out).values()
     differing = {path for path in first if first[path] != second[path]}
     assert differing

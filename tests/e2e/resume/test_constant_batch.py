@@ -11,9 +11,22 @@ import torch
 from harness.job import reknit_run, torchrun
 from harness.sandbox import WITH_TORCH, Command, Sandbox
 from harness.waiting import TIMEOUT
+from support.framework_jobs import preloading
 from support.launcher_comparison import run, start
 
 SCRIPT = "constant_batch"
+FORMS = "inner,outer,ddp,fsdp,accelerate,accelerate-inner,fabric"
+RESIZES = {6: 3, 9: 1, 11: 2, 21: 1, 23: 3, 37: 2, 47: 1, 57: 2, 67: 1}
+"""The world size that is requested during an optimizer step. Each form has ten step numbers."""
+
+Weights = dict[str, list[torch.Tensor]]
+
+
+@pytest.fixture(scope="module")
+def expected(tmp_path_factory: pytest.TempPathFactory) -> Weights:
+    with Sandbox(tmp_path_factory.mktemp("torchrun")) as sandbox:
+        run(sandbox, torchrun(1), SCRIPT, "expected", FORMS=f"running,{FORMS}", REFERENCE="1")
+    return torch.load(sandbox.directory / "expected.pt")
 
 
 def train(
@@ -28,40 +41,33 @@ def train(
     return job
 
 
-def assert_matches_torchrun(sandbox: Sandbox, forms: str) -> None:
-    run(sandbox, torchrun(1), SCRIPT, "expected", FORMS=forms, REFERENCE="1")
-    actual, expected = (
-        torch.load(sandbox.directory / f"{name}.pt") for name in ("actual", "expected")
-    )
-    torch.testing.assert_close(actual, expected, rtol=0, atol=1e-9)
+def assert_matches(sandbox: Sandbox, expected: Weights, forms: str) -> None:
+    actual = torch.load(sandbox.directory / "actual.pt")
+    selected = {form: expected[form] for form in forms.split(",")}
+    torch.testing.assert_close(actual, selected, rtol=0, atol=1e-9)
 
 
-@pytest.mark.parametrize(
-    ("forms", "attempts"),
-    [
-        pytest.param("inner,outer", [(2, 6), (3, 9), (1, 11), (2, None)], id="enumerate"),
-        pytest.param("ddp,fsdp", [(1, 1), (2, 3), (3, 17), (2, None)], id="whole-steps"),
-        pytest.param("accelerate,accelerate-inner", [(2, 7), (1, 17), (2, None)], id="accelerate"),
-        pytest.param("fabric", [(2, 7), (1, None)], id="fabric"),
-    ],
-)
-def test_resizes_give_weights_of_fixed_size(
-    sandbox: Sandbox, forms: str, attempts: list[tuple[int, int]]
-) -> None:
-    for number, (ranks, stop) in enumerate(attempts):
-        job = train(sandbox, forms, ranks, stop)
-        assert not number or "the world size changed" in job.shown, job.shown
-        assert "reknit: warning" not in job.shown, job.shown
-        assert "changed the global batch" not in job.shown, job.shown
-    assert_matches_torchrun(sandbox, forms)
+def test_resizes_give_weights_of_fixed_size(sandbox: Sandbox, expected: Weights) -> None:
+    sandbox.env |= preloading("torch.distributed.fsdp,accelerate")
+    launcher = reknit_run(2, "--job=batch", "--max-restarts=0", "--grow-after=0", "--no-preload")
+    job = start(sandbox, launcher, SCRIPT, "actual", FORMS=FORMS, WAIT=" ".join(map(str, RESIZES)))
+    for update, ranks in RESIZES.items():
+        job.until(f"waiting in update {update}.")
+        sandbox.call("scale", str(ranks), "--job=batch")
+
+    assert job.wait() == 0, job.shown
+    assert job.shown.count("the world size changed") >= len(RESIZES), job.shown
+    assert "reknit: warning" not in job.shown, job.shown
+    assert "changed the global batch" not in job.shown, job.shown
+    assert_matches(sandbox, expected, FORMS)
 
 
-def test_short_update_of_running_counter_is_discarded(sandbox: Sandbox) -> None:
+def test_short_update_of_running_counter_is_discarded(sandbox: Sandbox, expected: Weights) -> None:
     train(sandbox, "running", 2, 1)
     refused = train(sandbox, "running", 1)
     assert "only 6 of 12 micro-batches" in refused.shown
     train(sandbox, "running", 1, CONVERT="1")
-    assert_matches_torchrun(sandbox, "running")
+    assert_matches(sandbox, expected, "running")
 
 
 def test_parameters_that_differ_between_ranks_keep_size(sandbox: Sandbox) -> None:

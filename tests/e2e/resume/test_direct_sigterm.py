@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable
 import pytest
 
 from harness.job import reknit_run, torchrun
+from harness.processes import send_signal
 from harness.sandbox import WITH_TORCH, Command, Sandbox
 from harness.waiting import TIMEOUT, until
 from support.launcher_comparison import result_line, run, run_in_sequence, start
@@ -35,9 +36,7 @@ def signal_in_step_7(
 ) -> Command:
     job = start(sandbox, LAUNCHER, "state_signaled", "", WAIT="1", **WITH_TORCH, **variables)
     until(lambda: len(list(sandbox.directory.glob("waiting-*"))) == 2, "step 7", TIMEOUT)
-    for pid in targets():
-        with contextlib.suppress(ProcessLookupError):
-            os.kill(pid, number)
+    send_signal(number, *targets())
     sandbox.open("signaled")
     return job
 
@@ -59,19 +58,13 @@ def test_job_resumes_at_the_same_step_when_every_process_is_signaled(
     assert_no_step_was_repeated(sandbox)
 
 
-@pytest.mark.parametrize("handler", ["", "1"])
-def test_one_rank_receives_its_signal_after_all_ranks_have_saved(
-    sandbox: Sandbox, expected: str, handler: str
-) -> None:
-    job = signal_in_step_7(
-        sandbox, lambda: sandbox.pids("reknit worker signaled/a-1"), HANDLER=handler
-    )
+def test_handler_of_one_rank_runs_after_all_ranks_have_saved(sandbox: Sandbox, expected: str) -> None:
+    job = signal_in_step_7(sandbox, lambda: sandbox.pids("reknit worker signaled/a-1"), HANDLER="1")
     assert job.wait(TIMEOUT) == 0, job.shown
     assert result_line(job.out) == expected
     assert "saved step 10" in job.shown
-    assert (job.shown.count("HANDLED"), "resuming" in job.shown) == (
-        (1, False) if handler else (0, True)
-    )
+    assert job.shown.count("HANDLED") == 1
+    assert "resuming" not in job.shown
     assert_no_step_was_repeated(sandbox)
 
 

@@ -122,7 +122,7 @@ def test_elastic_script_calls_reset_callbacks_when_world_size_changes(sandbox: S
     )
     manifests = (sandbox.directory / "checkpoints" / "digits").glob("step-*/manifest.json")
     step = max(int(manifest.parent.name.split("-")[1]) for manifest in manifests)
-    resumed = run(sandbox, reknit_run(1, *flags), "horovod_elastic", "actual")
+    resumed = run(sandbox, reknit_run(1, *flags), "horovod_elastic", "actual", **WITH_TORCH)
     # The script trains twice, and the state of each training was saved by two ranks.
     assert resumed.shown.count("RESET size=1") == 2, resumed.shown
     assert "samples may be repeated" not in resumed.shown

@@ -19,6 +19,7 @@ from harness.events import job_events
 from harness.job import torchrun
 from harness.sandbox import REKNIT, WITH_TORCH, Command, Sandbox
 from harness.waiting import TIMEOUT, until
+from support.framework_jobs import preloading
 from support.launcher_comparison import SCRIPTS, Outcome, result_line, run, run_in_sequence
 from support.restart_jobs import wait_for_worker_process
 
@@ -41,7 +42,7 @@ def fsdp_under_torchrun(tmp_path_factory: pytest.TempPathFactory) -> Outcome:
 
 
 def start(sandbox: Sandbox, *flags: str, **options: str) -> Command:
-    env = sandbox.env | WITH_TORCH | {"OMP_NUM_THREADS": "1"} | options
+    env = sandbox.env | preloading("torch.distributed.fsdp") | {"OMP_NUM_THREADS": "1"} | options
     return sandbox.start("run", "--job", JOB, *flags, str(SCRIPTS / "state_training.py"), env=env)
 
 
@@ -197,7 +198,7 @@ def test_fsdp_resumes_from_other_node_when_node_is_lost(
 
 def test_resizing_in_mid_epoch_uses_every_sample_once_and_repeats_no_step(sandbox: Sandbox) -> None:
     """The script has both a sharded model and a replicated critic."""
-    samples = 2400
+    samples = 1200
     # Batch normalization would reject a last batch of one sample.
     options = {
         "FSDP": "1",
@@ -206,7 +207,7 @@ def test_resizing_in_mid_epoch_uses_every_sample_once_and_repeats_no_step(sandbo
         "SLOW_UNTIL_SIZE": "4",
         "NORM": "LayerNorm",
     }
-    node = start(sandbox, "--nproc-per-node=3", "--node=a", **options)
+    node = start(sandbox, "--nproc-per-node=3", "--node=a", "--grow-after=0", **options)
     wait_for_step(sandbox, 3, size=3)
     sandbox.call("drain", "a-2", "--job", JOB)
     wait_for_step(sandbox, 3, size=2)

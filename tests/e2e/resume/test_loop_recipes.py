@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import pytest
+import json
 
 from harness.job import reknit_run, torchrun
 from harness.sandbox import WITH_TORCH, Sandbox
 from support.documentation import recipe
-from support.launcher_comparison import Outcome, result_line, run, run_in_sequence
+from support.framework_jobs import preloading
+from support.launcher_comparison import run
 
 ENDLESS = """
 def endless():
@@ -49,30 +50,26 @@ for _ in range(max_steps):
     train_step(get_batch())
     scheduler.step()
 """,
-    "Keep the run ID of an experiment tracker": "for _ in range(max_steps): train_step(get_batch())",
+    "Keep the run ID of an experiment tracker": """
+for _ in range(max_steps):
+    train_step(get_batch())
+""",
 }
 
 
-@pytest.fixture(scope="module")
-def under_torchrun(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Outcome]:
-    scripts = {
-        f"state_recipes:{index}": {"CODE": code} for index, code in enumerate(PLAIN_LOOPS.values())
-    }
-    outcomes = run_in_sequence(tmp_path_factory.mktemp("torchrun"), torchrun(2), scripts)
-    return dict(zip(PLAIN_LOOPS, outcomes.values(), strict=True))
+def test_recipes_resume_exactly(sandbox: Sandbox) -> None:
+    """Each recipe is one training, in whose third epoch a rank is killed."""
+    expected = run(sandbox, torchrun(2), "state_recipes", "expected", LOOPS=json.dumps(PLAIN_LOOPS))
+    assert len(expected.out) == len(PLAIN_LOOPS)
 
-
-@pytest.mark.parametrize("heading", PLAIN_LOOPS)
-def test_recipe_resumes_exactly(
-    sandbox: Sandbox, under_torchrun: dict[str, Outcome], heading: str
-) -> None:
-    """An epoch has five steps. The kill is in the third epoch, after the snapshot of step 12."""
-    code = recipe("docs/how-to/state-recipes.md", heading)
+    recipes = {heading: recipe("docs/how-to/state-recipes.md", heading) for heading in PLAIN_LOOPS}
+    sandbox.env |= preloading("torch.distributed.optim,torchdata.stateful_dataloader")
     launcher = reknit_run(2, "--checkpoint-every-steps=6")
-    actual = run(sandbox, launcher, "state_recipes", "", CODE=code, KILL_AT="15", **WITH_TORCH)
-    assert result_line(actual.out) == under_torchrun[heading].result
-    assert "resume verified" in actual.shown, actual.shown
-    assert "resuming after step 1 " not in actual.shown, actual.shown
-    assert "warning" not in actual.shown
-    assert "cannot save its position" not in actual.shown
-    assert len(list(sandbox.directory.glob("tracker-*"))) == ("tracker" in heading)
+    job = run(sandbox, launcher, "state_recipes", "", LOOPS=json.dumps(recipes), KILL_AT="15")
+
+    assert job.out == expected.out, job.shown
+    assert job.shown.count("resume verified:") == len(recipes), job.shown
+    assert "resuming after step 1 " not in job.shown, job.shown
+    assert "warning" not in job.shown, job.shown
+    assert "cannot save its position" not in job.shown
+    assert len(list(sandbox.directory.glob("tracker-*"))) == 1

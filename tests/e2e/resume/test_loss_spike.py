@@ -1,6 +1,4 @@
-"""The alert about a loss spike, the protected checkpoint and the printed rollback command, in real
-jobs.
-"""
+"""A loss spike raises an alert, protects a checkpoint and prints a rollback command."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""Which failures end a real job that uses `reknit.State`, and how a resume that differs is
-reported.
-"""
+"""Which failures end a real job that uses `reknit.State`."""
 
 from __future__ import annotations
 
@@ -12,31 +10,25 @@ from support.launcher_comparison import result_line, run
 JOB = "repeated"
 
 
-def run_loop(sandbox: Sandbox, body: str, *flags: str, code: int) -> Command:
-    script = (
-        "import os, reknit\nstate = reknit.State(value=0)\nfor step in "
-        f"state.loop(range(50)):\n    {body}\n"
-    )
-    sandbox.script("train.py", script)
-    return sandbox.call(
-        "run", "--job", JOB, *flags, "train.py", code=code, env=sandbox.env | WITH_TORCH
-    )
-
-
-def test_job_completes_when_it_makes_progress_between_two_aborts(sandbox: Sandbox) -> None:
-    job = run(sandbox, reknit_run(2, "--job", JOB), "two_aborts", "out", **WITH_TORCH)
-    assert result_line(job.out) == "RESULT steps=120"
-    assert sandbox.json("status", "--job", JOB)["world"]["restarts"] == 2
-
-
-def test_job_fails_when_it_aborts_twice_at_the_same_step(sandbox: Sandbox) -> None:
-    run_loop(sandbox, "if step == 20: os.abort()", code=1)
+def test_job_fails_only_when_it_aborts_twice_without_progress(sandbox: Sandbox) -> None:
+    run(sandbox, reknit_run(2, "--job", JOB), "repeated_aborts", "", code=1, **WITH_TORCH)
     aborts = job_events(sandbox, JOB).of("worker.exited", signal="SIGABRT")
-    assert [exit_["last_step"] for exit_ in aborts][-2:] == [20, 20]
+    steps = [abort["last_step"] for abort in aborts]
+    assert steps[:2] == [20, 80]
+    assert steps[-2:] == [110, 110]
 
 
 def test_error_in_the_use_of_state_is_not_retried(sandbox: Sandbox) -> None:
-    job = run_loop(sandbox, "state.value = object()", "--max-restarts=3", code=1)
+    sandbox.script(
+        "train.py",
+        """
+import reknit
+state = reknit.State(value=0)
+for step in state.loop(range(50)):
+    state.value = object()
+""",
+    )
+    job = sandbox.call("run", "--job", JOB, "--max-restarts=3", "train.py", code=1, variables=WITH_TORCH)
     assert "StateError" in job.shown
     assert sandbox.json("status", "--job", JOB)["world"]["restarts"] == 0
 

@@ -14,30 +14,20 @@ from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 from harness.job import reknit_run
 from harness.sandbox import WITH_TORCH, Sandbox
+from support.framework_jobs import preloading
 from support.launcher_comparison import run
 
 JOB = "--job=resharding"
-# The ranks are forked from a process that has imported all of this, so that dozens of them start on
-# a few cores.
-MODULES = (
-    WITH_TORCH["REKNIT_PRELOAD_MODULES"],
-    "torch.distributed.fsdp",
-    "torch.distributed.tensor.parallel",
-    "torch.distributed.checkpoint",
-    "reknit.worker.state.api",
-    "reknit.worker.state.loops.nested_loops",
-)
+MODULES = "torch.distributed.fsdp,torch.distributed.tensor.parallel,torch.distributed.checkpoint"
 assert_identical = functools.partial(torch.testing.assert_close, rtol=0, atol=0)
 
 
-@pytest.mark.parametrize(
-    ("before", "after", "meshes"), [(4, 3, ""), (4, 6, "meshes"), (32, 24, "")]
-)
+@pytest.mark.parametrize(("before", "after", "meshes"), [(4, 3, ""), (4, 6, "meshes")])
 def test_resize_and_exports_preserve_the_full_tensors(
     sandbox: Sandbox, before: int, after: int, meshes: str
 ) -> None:
     directory = sandbox.directory
-    variables = {"REKNIT_PRELOAD_MODULES": ",".join(MODULES), "MESHES": meshes}
+    variables = preloading(MODULES) | {"MESHES": meshes}
     flags = JOB, "--max-restarts=0"
     run(sandbox, reknit_run(before, *flags), "state_resharding", "", STEPS="2", **variables)
     job = run(

@@ -51,7 +51,7 @@ dist.destroy_process_group()
 
 _COUNTER_PER_RANK = """
 class Stream:
-    # Like that of many libraries, its position remains the end of an epoch until the next epoch yields a sample.
+    # As in many libraries, the position remains the end of an epoch until the next epoch starts.
     count = 0
     is_loaded = False
 

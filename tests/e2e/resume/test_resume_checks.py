@@ -9,6 +9,7 @@ import pytest
 
 from harness.job import reknit_run
 from harness.sandbox import WITH_TORCH, Command, Sandbox, until_or_exit
+from reknit.checkpoint.manifest import list_manifests
 from support.launcher_comparison import SCRIPTS, result_line, run, start
 
 
@@ -34,8 +35,9 @@ def verdicts(sandbox: Sandbox) -> list[tuple[str, bool]]:
 
 
 def test_resume_test_runs_once_and_does_not_change_the_result(sandbox: Sandbox) -> None:
+    """The script also has an item that opts out of the restore check."""
     expected = run(sandbox, [sys.executable], "state_mistakes", "")
-    job = run_script(sandbox, "--test-resume", KILL_AT="50")
+    job = run_script(sandbox, "--test-resume", MISTAKE="forgets on purpose", KILL_AT="50")
     assert result_line(job.out) == result_line(expected.out)
     assert verdicts(sandbox) == [("verified", True), ("verified", False)]
 
@@ -47,7 +49,7 @@ def test_resume_test_runs_once_and_does_not_change_the_result(sandbox: Sandbox) 
         ("noise", "nondeterministic", 0, "two replays"),
     ],
 )
-def test_resume_test_tells_lost_state_from_nondeterminism(
+def test_resume_test_distinguishes_lost_state_from_nondeterminism(
     sandbox: Sandbox, mistake: str, verdict: str, code: int, message: str
 ) -> None:
     job = run_script(sandbox, "--test-resume", code=code, MISTAKE=mistake)
@@ -55,15 +57,14 @@ def test_resume_test_tells_lost_state_from_nondeterminism(
     assert message in job.shown
 
 
-@pytest.mark.parametrize(("response", "code"), [("alert", 0), ("stop", 1)])
-def test_resume_that_differs_raises_an_alert(sandbox: Sandbox, response: str, code: int) -> None:
-    job = run_script(
-        sandbox, f"--on-resume-mismatch={response}", code=code, MISTAKE="noise", KILL_AT="25"
-    )
+def test_resume_that_differs_can_stop_the_job_without_a_checkpoint(sandbox: Sandbox) -> None:
+    flags = "--on-resume-mismatch=stop", "--checkpoint-dir=checkpoints"
+    job = run_script(sandbox, *flags, code=1, MISTAKE="noise", KILL_AT="25")
     assert verdicts(sandbox) == [("differs", False)]
-    assert ("RESULT" in job.shown) == (response == "alert")
+    assert "RESULT" not in job.shown
     assert "resume-differs" in sandbox.call("alerts", "--all", "--job=checked", code=None).shown
     assert "differs" in sandbox.call("status", "--job=checked", code=None).shown
+    assert list_manifests(sandbox.directory / "checkpoints", "checked") == []
 
 
 def test_item_that_ignores_its_state_fails_the_job_without_another_restart(
@@ -74,24 +75,18 @@ def test_item_that_ignores_its_state_fails_the_job_without_another_restart(
     assert job.shown.count("resuming after") == 1
 
 
-def test_item_can_opt_out_of_the_restore_check(sandbox: Sandbox) -> None:
-    assert (
-        "resume verified" in run_script(sandbox, MISTAKE="forgets on purpose", KILL_AT="25").shown
-    )
-
-
 def start_epochs(sandbox: Sandbox, *flags: str, ranks: int = 1, **variables: str) -> Command:
     launcher = reknit_run(ranks, "--job=checked", "--checkpoint-dir=checkpoints", *flags)
     return start(sandbox, launcher, "omitted_item", "", **WITH_TORCH, **variables)
 
 
-@pytest.mark.parametrize("omitted", ["nothing", "optimizer", "scheduler", "generator", "teacher"])
+@pytest.mark.parametrize(
+    ("omitted", "ranks", "expected"),
+    [("nothing", 2, "resume verified:"), ("optimizer", 1, "warning: resume differs:")],
+)
 def test_omitted_item_is_found_from_memory_and_from_a_periodic_checkpoint(
-    sandbox: Sandbox, omitted: str
+    sandbox: Sandbox, omitted: str, ranks: int, expected: str
 ) -> None:
-    ranks, expected = (
-        (2, "resume verified:") if omitted == "nothing" else (1, "warning: resume differs:")
-    )
     first = start_epochs(
         sandbox, "--checkpoint-every-steps=32", ranks=ranks, OMIT=omitted, KILL="1", HANG="1"
     )

@@ -42,10 +42,13 @@ def test_folds_resume_exactly_after_kills_in_and_between_them(
     assert "reknit: warning" not in job.shown, job.shown
 
 
-def test_final_states_survive_retention_a_new_run_and_a_resize(
+def test_final_states_survive_retention_a_higher_limit_and_a_resize(
     sandbox: Sandbox, expected: str
 ) -> None:
-    run_folds(sandbox, "--checkpoint-every-steps=2", "--max-restarts=0", code=1, KILL_AT="20")
+    assert "more than 2 trainings" in run_folds(sandbox, code=1, MAX_TRAININGS="2").shown
+    killed = run_folds(sandbox, "--checkpoint-every-steps=2", "--max-restarts=0", code=1, KILL_AT="20")
+    assert "resuming after step 13" in killed.shown
+
     resized = result_line(run_folds(sandbox, ranks=1).out)
     assert resized.split()[:3] == expected.split()[:3]
     assert result_line(run_folds(sandbox, "--resume=latest", ranks=1).out) == resized
@@ -57,15 +60,6 @@ def test_final_states_survive_retention_a_new_run_and_a_resize(
     shutil.rmtree(latest.path.with_name(latest.manifest.requires[1]))
     failed = run_folds(sandbox, "--resume=latest", "--max-restarts=0", ranks=1, code=1)
     assert "the final state of training 2 is unavailable" in failed.shown
-
-
-def test_run_with_too_many_trainings_continues_with_a_higher_limit(
-    sandbox: Sandbox, expected: str
-) -> None:
-    assert "more than 2 trainings" in run_folds(sandbox, code=1, MAX_TRAININGS="2").shown
-    resumed = run_folds(sandbox)
-    assert "resuming after step 13" in resumed.shown
-    assert result_line(resumed.out) == expected
 
 
 @pytest.mark.parametrize("fault", ["step", "iterable"])

@@ -18,6 +18,7 @@ from harness.waiting import TIMEOUT, until
 from reknit.checkpoint.manifest import list_manifests
 from reknit.worker.state.snapshots import header
 from reknit.worker.state.snapshots.file import DATA
+from support.framework_jobs import preloading
 from support.launcher_comparison import Outcome, result_line, run, run_in_sequence, start
 
 JOB = "snapshots"
@@ -25,9 +26,8 @@ JOB = "snapshots"
 
 @pytest.fixture(scope="module")
 def under_torchrun(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Outcome]:
-    return run_in_sequence(
-        tmp_path_factory.mktemp("torchrun"), torchrun(2), {"state_snapshots": {}, "full_disk": {}}
-    )
+    scripts = {"state_snapshots": {}, "state_snapshots:wide": {"WIDTH": "512"}, "full_disk": {}}
+    return run_in_sequence(tmp_path_factory.mktemp("torchrun"), torchrun(2), scripts)
 
 
 def start_paused(sandbox: Sandbox, launcher: list[str]) -> Command:
@@ -100,14 +100,13 @@ def test_damaged_snapshot_is_read_from_its_replica(sandbox: Sandbox, under_torch
     assert result_line(first.out) == under_torchrun["state_snapshots"].result
 
 
-def test_job_falls_back_to_checkpoints_when_memory_is_short(sandbox: Sandbox) -> None:
-    expected = run(sandbox, torchrun(2), "state_snapshots", "", WIDTH="512")
+def test_job_falls_back_to_checkpoints_when_memory_is_short(sandbox: Sandbox, under_torchrun: dict) -> None:
     launcher = reknit_run(2, "--snapshot-memory=2", "--checkpoint-every-steps=20", f"--job={JOB}")
     job = start(sandbox, launcher, "state_snapshots", "", PAUSE_AT="62", WIDTH="512", **WITH_TORCH)
     pid = paused_ranks(sandbox)[1]
     assert job.shown.count("only 2 MiB are available") == 1
     assert "from checkpoint" in kill_and_finish(sandbox, pid, job)
-    assert result_line(job.out) == result_line(expected.out)
+    assert result_line(job.out) == under_torchrun["state_snapshots:wide"].result
 
 
 def test_failing_job_saves_its_snapshot_without_displacing_a_checkpoint(
@@ -132,24 +131,13 @@ def test_failing_job_saves_its_snapshot_without_displacing_a_checkpoint(
     assert result_line(job.out) == under_torchrun["full_disk"].result
 
 
-def test_failing_job_saves_nothing_after_a_resume_that_differed(sandbox: Sandbox) -> None:
-    directory = sandbox.directory / "checkpoints"
-    launcher = reknit_run(
-        1, f"--job={JOB}", f"--checkpoint-dir={directory}", "--on-resume-mismatch=stop"
-    )
-    run(
-        sandbox, launcher, "state_mistakes", "", code=1, MISTAKE="noise", KILL_AT="25", **WITH_TORCH
-    )
-    assert list_manifests(directory, JOB) == []
-
-
 def test_fsdp_rank_reads_only_its_share_of_a_checkpoint(sandbox: Sandbox) -> None:
     """The kernel counts the bytes.
 
     The state has the student, the teacher and two moments, in fp32.
     """
     width = 2048
-    variables = WITH_TORCH | {"FSDP": "1", "WIDTH": str(width)}
+    variables = preloading("torch.distributed.fsdp") | {"FSDP": "1", "WIDTH": str(width)}
     run(sandbox, reknit_run(4, f"--job={JOB}"), "state_snapshots", "", STEPS="2", **variables)
     job = run(
         sandbox,
@@ -162,7 +150,6 @@ def test_fsdp_rank_reads_only_its_share_of_a_checkpoint(sandbox: Sandbox) -> Non
     assert "step 2 from checkpoint" in job.shown
     share = 4 * 4 * width * (width + 1) / 4
     ratios = [int((sandbox.directory / f"read-{rank}").read_text()) / share for rank in range(4)]
-    print(ratios)
     assert all(1.0 <= ratio <= 1.1 for ratio in ratios), ratios
 
 
@@ -177,7 +164,6 @@ def test_snapshot_moves_only_the_changed_part_of_the_share_from_the_device(
     for rank in range(3):
         result = json.loads((sandbox.directory / f"result-{rank}.json").read_text())
         share = result["size"] / 3
-        print([moved / share for moved in result["moved"]])
         assert 0.95 * share <= max(result["moved"]) <= 1.05 * share
         # The row sums of the snapshot and of the digests.
         assert min(result["moved"]) <= 0.0011 * result["size"]

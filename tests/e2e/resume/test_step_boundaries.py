@@ -10,6 +10,7 @@ import sys
 
 from harness.sandbox import REKNIT, WITH_TORCH, Command, Sandbox
 from harness.waiting import TIMEOUT
+from support.framework_jobs import preloading
 from support.launcher_comparison import result_line, run, start
 
 SCRIPT = "state_accumulation"
@@ -37,7 +38,7 @@ def test_accumulation_over_whole_epoch_is_saved_before_next_epoch(sandbox: Sandb
         STOP_AT="8",
         KILL_AT="28,46,64,82,100,118,136",
         **options,
-        **WITH_TORCH,
+        **preloading("accelerate,torchdata.stateful_dataloader"),
     )
     assert result_line(job.out) == reference(sandbox, **options), job.shown
     assert resumed_steps(job) == [12, 24, 42, 60, 78, 96, 114, 132], job.shown

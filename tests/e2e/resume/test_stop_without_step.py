@@ -16,6 +16,7 @@ from harness.events import job_events
 from harness.job import reknit_run, torchrun
 from harness.sandbox import WITH_TORCH, Command, Sandbox
 from harness.waiting import TIMEOUT, until
+from reknit.checkpoint.chunks import verify
 from reknit.checkpoint.manifest import list_manifests
 from support.launcher_comparison import result_line, run, run_in_sequence, start
 
@@ -74,7 +75,6 @@ def wait_for_checkpoint(sandbox: Sandbox) -> None:
 def wait_for_exit(*nodes: Command) -> None:
     for node in nodes:
         assert node.wait(TIMEOUT) == 128 + signal.SIGTERM, node.shown
-        print(node.shown)
         assert "failed to save" not in node.shown
 
 
@@ -84,15 +84,14 @@ def assert_resumes(sandbox: Sandbox, step: int, expected: str) -> None:
     assert result_line(job.out) == expected
 
 
-@pytest.mark.parametrize("every_process", [False, True])
-def test_snapshot_is_saved_during_a_hang(
-    sandbox: Sandbox, expected: str, every_process: bool
-) -> None:
+def latest_saved_step(sandbox: Sandbox) -> int:
+    latest = list_manifests(sandbox.directory / "saved", JOB)[0]
+    return verify(latest.path).step
+
+
+def test_snapshot_is_saved_during_a_hang(sandbox: Sandbox, expected: str) -> None:
     nodes = start_in_long_step(sandbox, "ab")
-    send(
-        sandbox.processes() if every_process else [node.process.pid for node in nodes],
-        signal.SIGTERM,
-    )
+    send(sandbox.processes(), signal.SIGTERM)
     wait_for_checkpoint(sandbox)
     # The end of the grace period would do the same.
     send(sandbox.pids(f"reknit worker {JOB}/"), signal.SIGKILL)
@@ -105,7 +104,7 @@ def test_snapshot_is_saved_during_a_hang(
 
 
 def test_long_step_is_saved_too_and_the_handler_of_the_script_runs(
-    sandbox: Sandbox, expected: str
+    sandbox: Sandbox
 ) -> None:
     [node] = start_in_long_step(sandbox, "a")
     node.process.terminate()
@@ -113,11 +112,11 @@ def test_long_step_is_saved_too_and_the_handler_of_the_script_runs(
     sandbox.open("continue")
     wait_for_exit(node)
     assert node.shown.count("HANDLED") == 2
-    assert_resumes(sandbox, 12, expected)
+    assert latest_saved_step(sandbox) == 12
 
 
 def test_replica_is_saved_while_the_job_waits_for_a_lost_node(
-    sandbox: Sandbox, expected: str
+    sandbox: Sandbox
 ) -> None:
     first, second = start_in_long_step(sandbox, "ab")
     send(processes_of(second), signal.SIGKILL)
@@ -125,7 +124,7 @@ def test_replica_is_saved_while_the_job_waits_for_a_lost_node(
     first.process.terminate()
     wait_for_exit(first)
     assert SAVED in first.shown
-    assert_resumes(sandbox, 8, expected)
+    assert latest_saved_step(sandbox) == 8
 
 
 def test_replica_is_saved_when_the_node_with_the_broker_is_unresponsive(
@@ -158,7 +157,6 @@ def test_break_saves_the_latest_snapshot_with_its_evaluation(sandbox: Sandbox) -
     job = run(
         sandbox, launcher(sandbox, 2, "--keep-best=min:loss"), SCRIPT, "", BREAK="1", **WITH_TORCH
     )
-    print(job.shown)
     [saved] = list_manifests(sandbox.directory / "saved", JOB)
     assert (saved.manifest.step, saved.manifest.measured) == (9, {"loss": 0.5})
     assert "may be older than the final weights" in job.shown

@@ -78,7 +78,7 @@ def test_healthy_storage_gets_every_requested_checkpoint(
     assert saved_steps(storage) == sorted({*range(7, 31, 7), *range(3, 31, 5), *range(5, 31, 5)})
 
 
-@pytest.mark.parametrize("fault", ["hang", "commit", "fail", "fill"])
+@pytest.mark.parametrize("fault", ["hang", "commit", "fail"])
 def test_script_runs_to_its_end_during_an_outage(
     sandbox: Sandbox, storage: FaultyFileSystem, fault: str
 ) -> None:

@@ -1,10 +1,12 @@
 """One training for each of FORMS, with a global batch of 24, and two epochs whose last batch has 12 samples.
 
-The ranks stop during the optimizer step STOP, which counts across the trainings. With REFERENCE, reknit is not used.
+The ranks stop during the optimizer step STOP, which counts across the trainings. In each step of WAIT, they wait
+until the job is resized. With REFERENCE, reknit is not used.
 """
 
 import contextlib
 import os
+import select
 import signal
 import types
 
@@ -15,8 +17,10 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler
 
 import reknit
+from reknit.worker.process.agent_channel import to_agent
 
 UPDATES = 10
+waits = set(os.environ.get("WAIT", "").split())
 dist.init_process_group("gloo")
 torch.set_default_dtype(torch.float64)
 if os.environ.get("REFERENCE"):
@@ -34,6 +38,10 @@ def loss(model, batch):
 
 
 def stop_if_due(update):
+    if str(update) in waits:
+        waits.remove(str(update))
+        print(f"waiting in update {update}.", flush=True)
+        select.select([to_agent()], [], [])
     if dist.get_rank() == 0 and str(update) == os.environ.get("STOP"):
         del os.environ["STOP"]
         os.kill(os.getpid(), signal.SIGTERM)

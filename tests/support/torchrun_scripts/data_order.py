@@ -1,7 +1,7 @@
-"""Trains for three epochs. The last rank signals itself once in each step of KILL, and always fails in the step FAIL.
+"""Trains for three epochs. The last rank signals itself once in each step of KILL.
 
-KIND selects the loop. ``fabric`` has two loaders whose epochs Fabric counts, and ``hidden`` has a sampler whose order
-depends on a global variable. ``plain``, ``transformers`` and ``lightning`` use an ordinary dataset of LENGTH samples.
+KIND selects the loop. ``hidden`` has a sampler whose order depends on a global variable. ``plain``, ``transformers`` and
+``lightning`` use an ordinary dataset. It has 40 samples at first, and NEW_LENGTH samples after the signal.
 """
 
 import os
@@ -23,7 +23,8 @@ OUT = Path(os.environ["OUT"])
 OUT.mkdir(exist_ok=True)
 torch.manual_seed(0)
 network = nn.Sequential(nn.Linear(4, 8), nn.Dropout(0.1), nn.Linear(8, 1))
-dataset = [{"x": x} for x in torch.randn(int(os.environ.get("LENGTH", "40")), 4)]
+length = int(os.environ.get("NEW_LENGTH", "40")) if any(OUT.glob("interrupted-*")) else 40
+dataset = [{"x": x} for x in torch.randn(length, 4)]
 state = reknit.State(snapshot_every=1, step=0)
 hidden_generator = random.Random(0)
 
@@ -36,35 +37,27 @@ class HiddenSampler(DistributedSampler):
 def loss_of(model, x):
     state.step += 1
     marker = OUT / f"interrupted-{state.step}"
+    if LAST_RANK > 0:
+        dist.barrier()  # All ranks have completed the previous snapshot.
     if RANK == LAST_RANK:
         print(f"STEP {state.step}", flush=True)
-        if str(state.step) == os.environ.get("FAIL"):
-            raise OSError("a sample is damaged")
         if str(state.step) in os.environ.get("KILL", "").split() and not marker.exists():
             marker.touch()
             os.kill(os.getpid(), signal.Signals[os.environ.get("SIGNAL", "SIGKILL")])
     return (model(x) - x.sum(1, keepdim=True)).square().mean()
 
 
-def train(model, loaders, backward=torch.Tensor.backward):
+def train(model, loader):
     state.model = model
     state.optimizer = torch.optim.SGD(model.parameters(), 0.05)
     for _ in state.loop(range(3)):
-        for loader in loaders:
-            for batch in state.loop(loader):
-                state.optimizer.zero_grad()
-                backward(loss_of(model, batch["x"]))
-                state.optimizer.step()
+        for batch in state.loop(loader):
+            state.optimizer.zero_grad()
+            loss_of(model, batch["x"]).backward()
+            state.optimizer.step()
 
 
-if KIND == "fabric":
-    from lightning.fabric import Fabric
-
-    fabric = Fabric(accelerator="cpu", devices=2, strategy="ddp")
-    fabric.launch()
-    both = fabric.setup_dataloaders(*(DataLoader(dataset, 2, shuffle=True, num_workers=count) for count in (0, 1)))
-    train(fabric.setup(network), both, fabric.backward)
-elif KIND == "transformers":
+if KIND == "transformers":
     from transformers import Trainer, TrainingArguments
 
     import reknit.transformers
@@ -98,10 +91,8 @@ elif KIND == "lightning":
 else:
     dist.init_process_group("gloo")
     sampler = HiddenSampler(dataset) if KIND == "hidden" else DistributedSampler(dataset)
-    train(nn.parallel.DistributedDataParallel(network), [DataLoader(dataset, 2, sampler=sampler, num_workers=1)])
+    train(nn.parallel.DistributedDataParallel(network), DataLoader(dataset, 2, sampler=sampler, num_workers=1))
 
-if RANK == 0:
-    print(f"RESULT steps={state.step} weights={network[2].weight.tolist()}", flush=True)
 if dist.is_initialized():
     dist.barrier()
     dist.destroy_process_group()
