@@ -26,7 +26,10 @@ WITHOUT_TORCH = {"REKNIT_PRELOAD_MODULES": "reknit.worker.ring.training.process_
 
 The agent starts three times faster without preloading it.
 """
-WITH_TORCH = {"REKNIT_PRELOAD_MODULES": "torch,torch._dynamo,reknit.worker.restart.rank_process"}
+WITH_TORCH = {
+    "REKNIT_PRELOAD_MODULES": "torch,torch._dynamo,reknit.worker.restart.rank_process,"
+    "reknit.worker.state.api,reknit.worker.state.loops.nested_loops"
+}
 """Environment for restart mode tests that are not about preloading.
 
 The agent imports torch once, not once per rank.

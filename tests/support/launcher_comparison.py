@@ -5,6 +5,7 @@ compared.
 from __future__ import annotations
 
 import json
+import sys
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,6 +16,12 @@ from harness.waiting import TIMEOUT
 from support.saved_files import saved_files
 
 SCRIPTS = Path(__file__).parent / "torchrun_scripts"
+
+
+def forking_torchrun(ranks: int) -> list[str]:
+    """Return a torchrun command that imports torch only once, for reference results on the CPU."""
+    program = str(SCRIPTS / "forking_torchrun.py")
+    return [sys.executable, program, "--standalone", f"--nproc-per-node={ranks}"]
 
 
 def start(

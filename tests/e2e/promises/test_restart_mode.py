@@ -8,14 +8,13 @@ from __future__ import annotations
 import json
 import signal
 import socket
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
 from harness.sandbox import WITH_TORCH, Command, Sandbox
 from harness.waiting import TIMEOUT
+from support.launcher_comparison import forking_torchrun
 from support.promises import workload
 from support.promises.ring_job import Json
 
@@ -29,9 +28,13 @@ def results(directory: Path) -> list[Json]:
 
 
 def run_torchrun(directory: Path, script: str, ranks: int) -> list[Json]:
-    variables = {"OMP_NUM_THREADS": "1", "WITHOUT_STATE": "1", "PYTHONPATH": str(Path(script).parent)}
+    variables = {
+        "OMP_NUM_THREADS": "1",
+        "WITHOUT_STATE": "1",
+        "PYTHONPATH": str(Path(script).parent),
+    }
     with Sandbox(directory) as sandbox:
-        job = sandbox.spawn([*torchrun(ranks), script], variables=variables)
+        job = sandbox.spawn([*forking_torchrun(ranks), script], variables=variables)
         assert job.wait() == 0, job.shown
     assert len(results(directory)) == ranks
     return results(directory)

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from harness.job import torchrun
 from harness.sandbox import Sandbox
-from support.launcher_comparison import Outcome, run_in_sequence, run_with_kill
+from support.launcher_comparison import Outcome, forking_torchrun, run_in_sequence, run_with_kill
 from support.saved_files import saved_files
 
 EXAMPLES = ("example_powersgd", "example_local_sgd")
@@ -17,7 +16,7 @@ CPU_ONLY = {"CUDA_VISIBLE_DEVICES": ""}
 @pytest.fixture(scope="module")
 def under_torchrun(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Outcome]:
     return run_in_sequence(
-        tmp_path_factory.mktemp("torchrun"), torchrun(2), dict.fromkeys(EXAMPLES, CPU_ONLY)
+        tmp_path_factory.mktemp("torchrun"), forking_torchrun(2), dict.fromkeys(EXAMPLES, CPU_ONLY)
     )
 
 

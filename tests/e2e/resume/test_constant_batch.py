@@ -8,11 +8,11 @@ from __future__ import annotations
 import pytest
 import torch
 
-from harness.job import reknit_run, torchrun
+from harness.job import reknit_run
 from harness.sandbox import WITH_TORCH, Command, Sandbox
 from harness.waiting import TIMEOUT
 from support.framework_jobs import preloading
-from support.launcher_comparison import run, start
+from support.launcher_comparison import forking_torchrun, run, start
 
 SCRIPT = "constant_batch"
 FORMS = "inner,outer,ddp,fsdp,accelerate,accelerate-inner,fabric"
@@ -25,7 +25,14 @@ Weights = dict[str, list[torch.Tensor]]
 @pytest.fixture(scope="module")
 def expected(tmp_path_factory: pytest.TempPathFactory) -> Weights:
     with Sandbox(tmp_path_factory.mktemp("torchrun")) as sandbox:
-        run(sandbox, torchrun(1), SCRIPT, "expected", FORMS=f"running,{FORMS}", REFERENCE="1")
+        run(
+            sandbox,
+            forking_torchrun(1),
+            SCRIPT,
+            "expected",
+            FORMS=f"running,{FORMS}",
+            REFERENCE="1",
+        )
     return torch.load(sandbox.directory / "expected.pt")
 
 

@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from harness.job import reknit_run, torchrun
+from harness.job import reknit_run
 from harness.sandbox import WITH_TORCH, Sandbox
 from support.framework_jobs import preloading
 from support.launcher_comparison import run

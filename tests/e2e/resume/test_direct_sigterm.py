@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import contextlib
-import os
 import signal
 from collections.abc import Callable, Iterable
 
 import pytest
 
-from harness.job import reknit_run, torchrun
+from harness.job import reknit_run
 from harness.processes import send_signal
 from harness.sandbox import WITH_TORCH, Command, Sandbox
 from harness.waiting import TIMEOUT, until
-from support.launcher_comparison import result_line, run, run_in_sequence, start
+from support.launcher_comparison import forking_torchrun, result_line, run, run_in_sequence, start
 
 LAUNCHER = reknit_run(
     2, "--job=signaled", "--node=a", f"--grace={2 * TIMEOUT}", "--unresponsive-timeout=3"
@@ -23,7 +21,7 @@ LAUNCHER = reknit_run(
 @pytest.fixture(scope="module")
 def expected(tmp_path_factory: pytest.TempPathFactory) -> str:
     outcomes = run_in_sequence(
-        tmp_path_factory.mktemp("torchrun"), torchrun(2), {"state_signaled": {}}
+        tmp_path_factory.mktemp("torchrun"), forking_torchrun(2), {"state_signaled": {}}
     )
     return outcomes["state_signaled"].result
 
@@ -58,7 +56,9 @@ def test_job_resumes_at_the_same_step_when_every_process_is_signaled(
     assert_no_step_was_repeated(sandbox)
 
 
-def test_handler_of_one_rank_runs_after_all_ranks_have_saved(sandbox: Sandbox, expected: str) -> None:
+def test_handler_of_one_rank_runs_after_all_ranks_have_saved(
+    sandbox: Sandbox, expected: str
+) -> None:
     job = signal_in_step_7(sandbox, lambda: sandbox.pids("reknit worker signaled/a-1"), HANDLER="1")
     assert job.wait(TIMEOUT) == 0, job.shown
     assert result_line(job.out) == expected

@@ -9,9 +9,16 @@ from pathlib import Path
 import pytest
 import torch
 
-from harness.job import reknit_run, torchrun
+from harness.job import reknit_run
 from harness.sandbox import WITH_TORCH, Sandbox
-from support.launcher_comparison import Outcome, result_line, run, run_in_sequence, run_with_kill
+from support.launcher_comparison import (
+    Outcome,
+    forking_torchrun,
+    result_line,
+    run,
+    run_in_sequence,
+    run_with_kill,
+)
 
 
 @pytest.fixture(scope="module")
@@ -21,7 +28,7 @@ def under_torchrun(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Outcom
         "horovod_elastic": {},
         "horovod_mnist_elastic": {"EXACT": "1"},
     }
-    return run_in_sequence(tmp_path_factory.mktemp("torchrun"), torchrun(2), scripts)
+    return run_in_sequence(tmp_path_factory.mktemp("torchrun"), forking_torchrun(2), scripts)
 
 
 @pytest.fixture(scope="module")

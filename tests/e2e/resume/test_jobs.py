@@ -16,11 +16,17 @@ import torch
 
 import reknit
 from harness.events import job_events
-from harness.job import torchrun
 from harness.sandbox import REKNIT, WITH_TORCH, Command, Sandbox
 from harness.waiting import TIMEOUT, until
 from support.framework_jobs import preloading
-from support.launcher_comparison import SCRIPTS, Outcome, result_line, run, run_in_sequence
+from support.launcher_comparison import (
+    SCRIPTS,
+    Outcome,
+    forking_torchrun,
+    result_line,
+    run,
+    run_in_sequence,
+)
 from support.restart_jobs import wait_for_worker_process
 
 JOB = "state"
@@ -30,13 +36,13 @@ FSDP = {"FSDP": "1", "ACCUMULATE": "3", "EPOCHS": "8"}  # 96 steps on two ranks.
 @pytest.fixture(scope="module")
 def ddp_under_torchrun(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Outcome]:
     scripts = {"state_training": {"ACCUMULATE": "3"}, "ordered_reduction": {}, "bucket_order": {}}
-    return run_in_sequence(tmp_path_factory.mktemp("torchrun"), torchrun(3), scripts)
+    return run_in_sequence(tmp_path_factory.mktemp("torchrun"), forking_torchrun(3), scripts)
 
 
 @pytest.fixture(scope="module")
 def fsdp_under_torchrun(tmp_path_factory: pytest.TempPathFactory) -> Outcome:
     scripts = {"state_training": FSDP}
-    return run_in_sequence(tmp_path_factory.mktemp("torchrun"), torchrun(2), scripts)[
+    return run_in_sequence(tmp_path_factory.mktemp("torchrun"), forking_torchrun(2), scripts)[
         "state_training"
     ]
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import json
 
-from harness.job import reknit_run, torchrun
-from harness.sandbox import WITH_TORCH, Sandbox
+from harness.job import reknit_run
+from harness.sandbox import Sandbox
 from support.documentation import recipe
 from support.framework_jobs import preloading
-from support.launcher_comparison import run
+from support.launcher_comparison import forking_torchrun, run
 
 ENDLESS = """
 def endless():
@@ -59,7 +59,9 @@ for _ in range(max_steps):
 
 def test_recipes_resume_exactly(sandbox: Sandbox) -> None:
     """Each recipe is one training, in whose third epoch a rank is killed."""
-    expected = run(sandbox, torchrun(2), "state_recipes", "expected", LOOPS=json.dumps(PLAIN_LOOPS))
+    expected = run(
+        sandbox, forking_torchrun(2), "state_recipes", "expected", LOOPS=json.dumps(PLAIN_LOOPS)
+    )
     assert len(expected.out) == len(PLAIN_LOOPS)
 
     recipes = {heading: recipe("docs/how-to/state-recipes.md", heading) for heading in PLAIN_LOOPS}

@@ -5,13 +5,13 @@ from __future__ import annotations
 import re
 import shlex
 
-from harness.job import reknit_run, torchrun
+from harness.job import reknit_run
 from harness.sandbox import WITH_TORCH, Sandbox
-from support.launcher_comparison import result_line, run
+from support.launcher_comparison import forking_torchrun, result_line, run
 
 
 def test_printed_command_undoes_the_spike_of_an_earlier_run(sandbox: Sandbox) -> None:
-    expected = run(sandbox, torchrun(2), "loss_spike", "", STEPS="200")
+    expected = run(sandbox, forking_torchrun(2), "loss_spike", "", STEPS="200")
     launcher = reknit_run(2, "--job=spiky", "--checkpoint-every-steps=20", "--keep=2")
     first = run(sandbox, launcher, "loss_spike", "", STEPS="150", SPIKE_AT="70", **WITH_TORCH)
     assert "`reknit restart --job spiky --rollback-to " in first.shown

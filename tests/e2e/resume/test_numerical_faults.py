@@ -13,6 +13,7 @@ from harness.sandbox import Command, Sandbox
 from reknit.checkpoint.manifest import list_manifests
 from support.framework_jobs import preloading
 from support.gpu_jobs import JOB, GpuJobs, results
+from support.launcher_comparison import forking_torchrun, start
 
 LOOP = "numerical_loop"
 
@@ -33,6 +34,12 @@ def run(
 ) -> Command:
     flags += f" --max-restarts={restarts} --on-resume-mismatch=stop"
     return jobs.run(options, script=script, flags=flags, **arguments)
+
+
+def reference(jobs: GpuJobs, options: str = "", *, ranks: int = 2) -> Command:
+    job = start(jobs.sandbox, forking_torchrun(ranks), LOOP, "", *options.split(), "plain")
+    assert job.wait() == 0, job.shown
+    return job
 
 
 def faults(jobs: GpuJobs, *fields: str) -> dict[str, list[tuple[Any, ...]]]:
@@ -64,7 +71,7 @@ def test_transient_faults_are_rolled_back_without_using_restarts(jobs: GpuJobs) 
         "transient": expected,
     }, job.shown
     assert "model.module.3.weight differed" in job.shown
-    assert results(job) == results(jobs.reference(script=LOOP, ranks=3))
+    assert results(job) == results(reference(jobs, ranks=3))
     assert all(saved_steps(jobs).values())
 
 
@@ -99,7 +106,7 @@ def test_overflows_subgroups_and_local_sgd_keep_their_results(jobs: GpuJobs) -> 
     expected = [("replicas-differ", None)]
     assert faults(jobs, "kind", "rank") == {"detected": expected, "recurred": expected}, job.shown
     assert faults(jobs, "step")["recurred"] == [(27,)]
-    assert results(job) == results(jobs.reference(options, script=LOOP, ranks=3))
+    assert results(job) == results(reference(jobs, options, ranks=3))
 
 
 def test_interrupted_replay_from_a_checkpoint_continues(jobs: GpuJobs) -> None:

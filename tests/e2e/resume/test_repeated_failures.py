@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from harness.events import job_events
 from harness.job import reknit_run
-from harness.sandbox import WITH_TORCH, Command, Sandbox
-from support.launcher_comparison import result_line, run
+from harness.sandbox import WITH_TORCH, Sandbox
+from support.launcher_comparison import run
 
 JOB = "repeated"
 
@@ -28,7 +28,9 @@ for step in state.loop(range(50)):
     state.value = object()
 """,
     )
-    job = sandbox.call("run", "--job", JOB, "--max-restarts=3", "train.py", code=1, variables=WITH_TORCH)
+    job = sandbox.call(
+        "run", "--job", JOB, "--max-restarts=3", "train.py", code=1, variables=WITH_TORCH
+    )
     assert "StateError" in job.shown
     assert sandbox.json("status", "--job", JOB)["world"]["restarts"] == 0
 

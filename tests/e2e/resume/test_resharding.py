@@ -13,7 +13,7 @@ from safetensors.torch import load_file
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 from harness.job import reknit_run
-from harness.sandbox import WITH_TORCH, Sandbox
+from harness.sandbox import Sandbox
 from support.framework_jobs import preloading
 from support.launcher_comparison import run
 

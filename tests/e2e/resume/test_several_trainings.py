@@ -8,16 +8,16 @@ import shutil
 
 import pytest
 
-from harness.job import reknit_run, torchrun
+from harness.job import reknit_run
 from harness.sandbox import WITH_TORCH, Command, Sandbox
 from reknit.checkpoint.manifest import list_manifests
-from support.launcher_comparison import result_line, run, run_in_sequence
+from support.launcher_comparison import forking_torchrun, result_line, run, run_in_sequence
 
 
 @pytest.fixture(scope="module")
 def expected(tmp_path_factory: pytest.TempPathFactory) -> str:
     outcomes = run_in_sequence(
-        tmp_path_factory.mktemp("torchrun"), torchrun(2), {"state_folds": {"PLAIN": "1"}}
+        tmp_path_factory.mktemp("torchrun"), forking_torchrun(2), {"state_folds": {"PLAIN": "1"}}
     )
     return outcomes["state_folds"].result
 
@@ -46,7 +46,9 @@ def test_final_states_survive_retention_a_higher_limit_and_a_resize(
     sandbox: Sandbox, expected: str
 ) -> None:
     assert "more than 2 trainings" in run_folds(sandbox, code=1, MAX_TRAININGS="2").shown
-    killed = run_folds(sandbox, "--checkpoint-every-steps=2", "--max-restarts=0", code=1, KILL_AT="20")
+    killed = run_folds(
+        sandbox, "--checkpoint-every-steps=2", "--max-restarts=0", code=1, KILL_AT="20"
+    )
     assert "resuming after step 13" in killed.shown
 
     resized = result_line(run_folds(sandbox, ranks=1).out)

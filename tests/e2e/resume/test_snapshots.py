@@ -12,14 +12,21 @@ from pathlib import Path
 import pytest
 
 from harness.events import job_events
-from harness.job import reknit_run, torchrun
+from harness.job import reknit_run
 from harness.sandbox import REKNIT, WITH_TORCH, Command, Sandbox
 from harness.waiting import TIMEOUT, until
 from reknit.checkpoint.manifest import list_manifests
 from reknit.worker.state.snapshots import header
 from reknit.worker.state.snapshots.file import DATA
 from support.framework_jobs import preloading
-from support.launcher_comparison import Outcome, result_line, run, run_in_sequence, start
+from support.launcher_comparison import (
+    Outcome,
+    forking_torchrun,
+    result_line,
+    run,
+    run_in_sequence,
+    start,
+)
 
 JOB = "snapshots"
 
@@ -27,7 +34,7 @@ JOB = "snapshots"
 @pytest.fixture(scope="module")
 def under_torchrun(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Outcome]:
     scripts = {"state_snapshots": {}, "state_snapshots:wide": {"WIDTH": "512"}, "full_disk": {}}
-    return run_in_sequence(tmp_path_factory.mktemp("torchrun"), torchrun(2), scripts)
+    return run_in_sequence(tmp_path_factory.mktemp("torchrun"), forking_torchrun(2), scripts)
 
 
 def start_paused(sandbox: Sandbox, launcher: list[str]) -> Command:
@@ -100,7 +107,9 @@ def test_damaged_snapshot_is_read_from_its_replica(sandbox: Sandbox, under_torch
     assert result_line(first.out) == under_torchrun["state_snapshots"].result
 
 
-def test_job_falls_back_to_checkpoints_when_memory_is_short(sandbox: Sandbox, under_torchrun: dict) -> None:
+def test_job_falls_back_to_checkpoints_when_memory_is_short(
+    sandbox: Sandbox, under_torchrun: dict
+) -> None:
     launcher = reknit_run(2, "--snapshot-memory=2", "--checkpoint-every-steps=20", f"--job={JOB}")
     job = start(sandbox, launcher, "state_snapshots", "", PAUSE_AT="62", WIDTH="512", **WITH_TORCH)
     pid = paused_ranks(sandbox)[1]

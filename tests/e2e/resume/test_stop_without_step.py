@@ -13,12 +13,12 @@ import psutil
 import pytest
 
 from harness.events import job_events
-from harness.job import reknit_run, torchrun
+from harness.job import reknit_run
 from harness.sandbox import WITH_TORCH, Command, Sandbox
 from harness.waiting import TIMEOUT, until
 from reknit.checkpoint.chunks import verify
 from reknit.checkpoint.manifest import list_manifests
-from support.launcher_comparison import result_line, run, run_in_sequence, start
+from support.launcher_comparison import forking_torchrun, result_line, run, run_in_sequence, start
 
 JOB = "stopped"
 SCRIPT = "state_long_step"
@@ -27,7 +27,7 @@ SAVED = "latest checkpoint at step 8; 2 later steps not saved"
 
 @pytest.fixture(scope="module")
 def expected(tmp_path_factory: pytest.TempPathFactory) -> str:
-    return run_in_sequence(tmp_path_factory.mktemp("torchrun"), torchrun(2), {SCRIPT: {}})[
+    return run_in_sequence(tmp_path_factory.mktemp("torchrun"), forking_torchrun(2), {SCRIPT: {}})[
         SCRIPT
     ].result
 
@@ -103,9 +103,7 @@ def test_snapshot_is_saved_during_a_hang(sandbox: Sandbox, expected: str) -> Non
     assert_resumes(sandbox, 8, expected)
 
 
-def test_long_step_is_saved_too_and_the_handler_of_the_script_runs(
-    sandbox: Sandbox
-) -> None:
+def test_long_step_is_saved_too_and_the_handler_of_the_script_runs(sandbox: Sandbox) -> None:
     [node] = start_in_long_step(sandbox, "a")
     node.process.terminate()
     wait_for_checkpoint(sandbox)
@@ -115,9 +113,7 @@ def test_long_step_is_saved_too_and_the_handler_of_the_script_runs(
     assert latest_saved_step(sandbox) == 12
 
 
-def test_replica_is_saved_while_the_job_waits_for_a_lost_node(
-    sandbox: Sandbox
-) -> None:
+def test_replica_is_saved_while_the_job_waits_for_a_lost_node(sandbox: Sandbox) -> None:
     first, second = start_in_long_step(sandbox, "ab")
     send(processes_of(second), signal.SIGKILL)
     job_events(sandbox, JOB, follow=True).wait_for("worker.failed")

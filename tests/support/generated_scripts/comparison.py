@@ -14,7 +14,7 @@ import jinja2
 from harness.job import torchrun
 from harness.sandbox import WITH_TORCH, Command, Sandbox
 from support.gpu_jobs import GPU_VARIABLES
-from support.launcher_comparison import Outcome, run_in_sequence
+from support.launcher_comparison import Outcome, forking_torchrun, run_in_sequence
 from support.saved_files import saved_files
 
 from . import cases
@@ -44,9 +44,11 @@ def run_references(directory: Path, selected: Sequence[Case]) -> dict[str, Outco
     for case in selected:
         (directory / f"{case.name}.py").write_text(script_text(case, with_state=False))
     outcomes: dict[str, Outcome] = {}
+    uses_cuda = any(case.device == "cuda" for case in selected)
+    launcher = torchrun if uses_cuda else forking_torchrun
     for ranks in {case.ranks for case in selected}:
         scripts = {case.name: GPU_VARIABLES for case in selected if case.ranks == ranks}
-        outcomes |= run_in_sequence(directory, torchrun(ranks), scripts, source=directory)
+        outcomes |= run_in_sequence(directory, launcher(ranks), scripts, source=directory)
     return outcomes
 
 
