@@ -10,7 +10,7 @@
     local_sgd=N         Stop reducing the gradients from this step on.
     accumulate=N, fsdp2, fp16, cuda, subgroups, plain
 """
-import contextlib, os, signal, time, types
+import atexit, contextlib, os, signal, time, types
 import torch
 import torch.distributed as dist
 from torch import nn
@@ -92,4 +92,7 @@ for epoch in state.loop(range(2)):
 assert bool(state.overflows) == scaler.is_enabled()
 result(network)
 dist.barrier()
-os._exit(0) if option("plain") else dist.destroy_process_group()  # Under torchrun, gloo can abort a finalizing process.
+if option("plain"):
+    atexit.register(os._exit, 0)  # Under torchrun, gloo can abort a finalizing process.
+else:
+    dist.destroy_process_group()
