@@ -29,16 +29,16 @@ module.
 """
 
 
-# ------------------------------------------------------------------------------------------------------ multiprocessing
+# --- multiprocessing ---
 
 
 def temp_dir() -> str:
-    """Return the directory in which ``multiprocessing`` creates its sockets, and create it if necessary."""
+    """Return the directory for the sockets of ``multiprocessing``, creating it if necessary."""
     return util.get_temp_dir()
 
 
 def set_temp_dir(path: str) -> None:
-    """Set the temporary directory of ``multiprocessing`` for this process and all of its descendants."""
+    """Set the temporary directory of ``multiprocessing`` for this process and its descendants."""
     process.current_process()._config["tempdir"] = path
 
 
@@ -54,7 +54,7 @@ def reset_current_process() -> None:
 
 
 def is_importing_parents_script() -> bool:
-    """Return whether ``multiprocessing`` is starting this process, which imports the script of its parent again."""
+    """Return whether ``multiprocessing`` is importing the parent's script in this new process."""
     return getattr(process.current_process(), "_inheriting", False)
 
 
@@ -65,16 +65,16 @@ def resource_tracker_pid() -> int | None:
 
 
 def picklable_fd(fd: int) -> Any:
-    """Wrap a file descriptor for a process that is being started, which receives its copy by calling ``detach()``."""
+    """Wrap a file descriptor for a starting process, which gets its copy from ``detach()``."""
     return reduction.DupFd(fd)
 
 
 def register_reducer(kind: type, reduce: Callable[[Any], Any]) -> None:
-    """Set the function with which the queues and pipes of ``multiprocessing`` pickle the instances of a class."""
+    """Set the function with which ``multiprocessing`` pickles the instances of a class."""
     reduction.ForkingPickler.register(kind, reduce)
 
 
-# ------------------------------------------------------------------------------------------------------- The forkserver
+# --- The forkserver ---
 
 
 def start_forkserver() -> None:
@@ -83,7 +83,7 @@ def start_forkserver() -> None:
 
 
 def forkserver_pid() -> int | None:
-    """Return the PID of the process that :func:`start_forkserver` has started, or None if there is none."""
+    """Return the PID of the process that :func:`start_forkserver` has started, if any."""
     pid: int | None = forkserver._forkserver._forkserver_pid
     return pid
 
@@ -97,18 +97,20 @@ def forkserver_key() -> bytes:
 
 
 def switch_forkserver(address: str) -> str:
-    """Send future fork requests to the forkserver that listens on ``address``, and return the previous address."""
+    """Send fork requests to the forkserver at ``address``, and return the previous address."""
     previous: str = forkserver._forkserver._forkserver_address
     forkserver._forkserver._forkserver_address = address
     return previous
 
 
 def forget_forkserver() -> None:
-    """Disconnect this process from the forkserver that has forked it, so that it can start one of its own."""
+    """Disconnect this process from its forkserver, so that it can start a new one."""
     server = forkserver._forkserver
     if server._forkserver_alive_fd is not None:
         os.close(server._forkserver_alive_fd)
-    server._forkserver_alive_fd = server._forkserver_address = server._inherited_fds = None
+    server._forkserver_alive_fd = None
+    server._forkserver_address = None
+    server._inherited_fds = None
     server._preload_modules = ["__main__"]
 
 
@@ -129,12 +131,12 @@ def serve_forks(listener: int, alive: int, key: bytes) -> None:
 
 
 def reserve_exit_code(child: process.BaseProcess) -> None:
-    """Stop ``multiprocessing`` from reading the exit status of a child process whenever another process is started."""
+    """Stop ``multiprocessing`` from reading a child's exit status when it starts a process."""
     process._children.discard(child)
 
 
 def read_exit_code(sentinel: int) -> int:
-    """Read the exit status or negated signal number that the forkserver writes to the sentinel of a process.
+    """Read the exit status or negated signal number that the forkserver writes to a sentinel.
 
     Raises:
         EOFError: If the forkserver has exited without writing it. ``Process.exitcode`` would be 255
@@ -143,11 +145,11 @@ def read_exit_code(sentinel: int) -> int:
     return int(forkserver.read_signed(sentinel))
 
 
-# ------------------------------------------------------------------------------------------------------ The interpreter
+# --- The interpreter ---
 
 
 def shut_down_threads() -> None:
-    """Shut down thread pools and then join all non-daemon threads, as the interpreter does when it exits."""
+    """Shut down thread pools and join all non-daemon threads, as the interpreter does at exit."""
     threading._shutdown()
 
 
@@ -157,7 +159,7 @@ def run_exit_functions() -> None:
 
 
 def thread_stack(thread_id: int) -> list[tuple[FrameType, int]]:
-    """Return the frames of a running thread and their line numbers, innermost first, or [] if there is no such thread.
+    """Return a thread's frames and line numbers, innermost first, or [] if it does not exist.
 
     Python 3.11 can collect garbage while it allocates a frame object. If a finalizer then releases
     the GIL, the other thread can leave the frame, and the interpreter crashes or deadlocks (see

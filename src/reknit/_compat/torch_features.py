@@ -64,9 +64,9 @@ class Feature:
             )
 
 
-def _expect(api: str, found: object, expected: object) -> None:
-    if found != expected:
-        raise RuntimeError(f"{api} gave {found!r} instead of {expected!r}")
+def _expect(api: str, actual: object, expected: object) -> None:
+    if actual != expected:
+        raise RuntimeError(f"{api} gave {actual!r} instead of {expected!r}")
 
 
 # These probes also run in the process of a script, so they must not draw random numbers or
@@ -86,6 +86,7 @@ def _probe_ring_mode() -> None:
         )
         loss = torch.nn.functional.mse_loss(torch.nn.Parameter(tensor), tensor, reduction="sum")
         _expect("the saved reduction of a loss", torch_internals.loss_reduction(loss.grad_fn), 2)
+
         layer = torch.nn.BatchNorm1d(1)
     layer.register_buffer("cache", None, persistent=False)
     _expect(
@@ -102,10 +103,12 @@ def _probe_ring_mode() -> None:
         list(torch_internals.state_dict_metadata(layer.state_dict())),
         [""],
     )
+
     _expect("tree_map", torch_internals.tree_map(str, {"a": [1]}), {"a": ["1"]})
     _expect("ExceptionWrapper", hasattr(torch_internals.exception_wrapper(), "reraise"), True)
     _expect("the iterator of a DataLoader", torch_internals.can_stop_loader_processes(), True)
-    with torch_internals.worker_info(info := object()):
+    info = object()
+    with torch_internals.worker_info(info):
         _expect("get_worker_info", torch.utils.data.get_worker_info(), info)
 
 
@@ -193,7 +196,7 @@ def _probe_rejecting_collectives() -> None:
 
 
 def _probe_hang_detection() -> None:
-    """Let one of two ranks enter an all-reduce before the other, and check what the flight recorder shows."""
+    """Check what the flight recorder shows while only one of two ranks is in an all-reduce."""
     import torch
     import torch.distributed as dist
 
@@ -205,6 +208,7 @@ def _probe_hang_detection() -> None:
         )
     early, late = groups
     torch_internals.check_flight_recorder("gloo")
+
     before = torch_internals.collective_counters()
     work = early.allreduce([torch.ones(1)])
     try:
@@ -220,13 +224,14 @@ def _probe_hang_detection() -> None:
         running = torch_internals.running_collectives(torch_internals.collective_counters())
         _expect("the flight recorder's running collectives", bool(running), True)
         pending = [
-            (c.description.partition(" ")[0], c.shapes)
-            for c in torch_internals.pending_collectives()
+            (collective.description.partition(" ")[0], collective.shapes)
+            for collective in torch_internals.pending_collectives()
         ]
         _expect("the flight recorder", pending, [("all_reduce", "with shapes [[1]]")])
     finally:
         late.allreduce([torch.ones(1)]).wait()
         work.wait()
+
     deadline = time.monotonic() + _TIMEOUT.total_seconds()
     while torch_internals.pending_collectives() and time.monotonic() < deadline:
         time.sleep(0.01)  # gloo updates the entry after it has completed the work.

@@ -81,11 +81,11 @@ checkpoint refers to.
 """
 
 
-# ------------------------------------------------------------------------------------------------------------- Tensors
+# --- Tensors ---
 
 
 def tensor_version(tensor: torch.Tensor) -> int:
-    """Return a tensor's version counter, which in-place operations increment, or 0 for an inference tensor."""
+    """Return the counter that in-place operations increment, or 0 for an inference tensor."""
     try:
         return tensor._version
     except RuntimeError:
@@ -93,22 +93,20 @@ def tensor_version(tensor: torch.Tensor) -> int:
 
 
 def has_custom_storage(tensor: torch.Tensor) -> bool:
-    """Return whether a tensor subclass implements operators itself, or keeps state in attributes."""
+    """Return whether a tensor subclass implements operators or keeps state in attributes."""
     plain = sys.modules["torch"].Tensor
-    is_parameter_flag = {"_is_param", "_is_buffer"}
-    return (
-        type(tensor).__torch_dispatch__ is not plain.__torch_dispatch__
-        or not vars(tensor).keys() <= is_parameter_flag
-    )
+    if type(tensor).__torch_dispatch__ is not plain.__torch_dispatch__:
+        return True
+    return bool(vars(tensor).keys() - {"_is_param", "_is_buffer"})
 
 
 def copy_all(targets: Sequence[torch.Tensor], sources: Sequence[torch.Tensor]) -> None:
-    """Copy each tensor in ``sources`` into the corresponding tensor in ``targets``, using ``torch._foreach_copy_``."""
+    """Copy each tensor in ``sources`` into the corresponding tensor in ``targets``."""
     sys.modules["torch"]._foreach_copy_(targets, sources)
 
 
 def loss_reduction(node: Any) -> int | None:
-    """Return the reduction that an autograd node of a loss function has saved, or None for other nodes."""
+    """Return the reduction that the autograd node of a loss has saved, or None for other nodes."""
     return getattr(node, "_saved_reduction", None)
 
 
@@ -117,7 +115,7 @@ def tree_map(function: Callable[[Any], Any], tree: Any) -> Any:
     return importlib.import_module("torch.utils._pytree").tree_map(function, tree)
 
 
-# ------------------------------------------------------------------------------------------------------------- Modules
+# --- Modules ---
 # These return a module's own dictionaries. Unlike the public iterators, they include entries that
 # are None.
 
@@ -133,25 +131,36 @@ own_modules: Callable[[torch.nn.Module], dict[str, torch.nn.Module | None]] = op
 
 
 def has_unreduced_gradients(module: torch.nn.Module) -> bool:
-    """Return whether FSDP2 holds gradients for a module that it has not yet added to the parameters' ``grad``.
+    """Return whether FSDP2 holds gradients that it has not yet added to ``Parameter.grad``.
 
     They remain after a backward pass with ``set_requires_gradient_sync(False)`` or
     ``set_requires_all_reduce(False)``.
     """
+    for group in _fsdp_parameter_groups(module):
+        if group._partial_reduce_output is not None:
+            return True
+        if any(_has_unsharded_gradient(parameter) for parameter in group.fsdp_params):
+            return True
+    return False
+
+
+def _fsdp_parameter_groups(module: torch.nn.Module) -> list[Any]:
     sharded_class: Any = getattr(sys.modules.get("torch.distributed.fsdp"), "FSDPModule", ())
-    states = [one._get_fsdp_state() for one in module.modules() if isinstance(one, sharded_class)]
-    # Earlier versions of torch have at most one group for each module.
-    lists = [
-        one._fsdp_param_groups if hasattr(one, "_fsdp_param_groups") else [one._fsdp_param_group]
-        for one in states
-    ]
-    groups = [group for one in lists for group in one if group is not None]
-    return any(group._partial_reduce_output is not None for group in groups) or any(
-        parameter.unsharded_accumulated_grad is not None
-        or (hasattr(parameter, "_unsharded_param") and parameter._unsharded_param.grad is not None)
-        for group in groups
-        for parameter in group.fsdp_params
-    )
+    groups = []
+    for child in module.modules():
+        if isinstance(child, sharded_class):
+            state = child._get_fsdp_state()
+            if hasattr(state, "_fsdp_param_groups"):
+                groups.extend(state._fsdp_param_groups)
+            else:  # Earlier versions of torch have at most one group for each module.
+                groups.append(state._fsdp_param_group)
+    return [group for group in groups if group is not None]
+
+
+def _has_unsharded_gradient(parameter: Any) -> bool:
+    if parameter.unsharded_accumulated_grad is not None:
+        return True
+    return hasattr(parameter, "_unsharded_param") and parameter._unsharded_param.grad is not None
 
 
 def is_persistent(module: torch.nn.Module, buffer: str) -> bool:
@@ -195,7 +204,7 @@ def set_state_dict_metadata(state: Any, metadata: Any) -> None:
     state._metadata = metadata
 
 
-# --------------------------------------------------------------------------------------------- DistributedDataParallel
+# --- DistributedDataParallel ---
 # A bucket order lists the indices of the parameters in each bucket, in the format of DDP's logging
 # data: "3 2, 1 0".
 
@@ -223,7 +232,7 @@ def rebuild_buckets(model: Any) -> bool:
 
 
 def bucket_order(model: Any) -> str:
-    """Return the order of the buckets that DDP has rebuilt, or an empty string if it has not rebuilt them."""
+    """Return the order of DDP's rebuilt buckets, or an empty string before the rebuild."""
     if not model._has_rebuilt_buckets:
         return ""
     key = "rebuilt_per_bucket_param_indices"
@@ -273,7 +282,7 @@ def set_bucket_order(model: Any, order: str) -> bool:
         model.reducer._update_process_group(model.process_group)
 
 
-# -------------------------------------------------------------------------------------------------------- Data loading
+# --- Data loading ---
 
 
 def exception_wrapper() -> Any:
@@ -282,14 +291,14 @@ def exception_wrapper() -> Any:
 
 
 def stop_loader_processes(loader: Any, iterator: Any) -> None:
-    """Stop the processes of a ``DataLoader`` now, instead of when its iterator is garbage collected."""
+    """Stop the processes of a ``DataLoader`` without waiting for garbage collection."""
     if iterator is not None and loader.num_workers:
         iterator._shutdown_workers()
     loader._iterator = None  # The loader keeps an iterator with persistent workers here.
 
 
 class _PersistentIterator:
-    """Takes the place of the iterator that a ``DataLoader`` with persistent workers resets for each epoch."""
+    """Replaces the iterator that a ``DataLoader`` with persistent workers resets in each epoch."""
 
     def __init__(self, iterator: Any, next_epoch: Callable[[], None], owner: Any) -> None:
         self.iterator = iterator
@@ -313,7 +322,7 @@ class _PersistentIterator:
 
 
 def unstarted_index_sampler(iterator: Any) -> Any:
-    """Return the batch sampler of a ``DataLoader``'s iterator, or ``None`` if the iterator has yielded a batch."""
+    """Return the batch sampler of a ``DataLoader``'s iterator, or None after its first batch."""
     return iterator._index_sampler if getattr(iterator, "_num_yielded", None) == 0 else None
 
 
@@ -323,7 +332,7 @@ def has_workers(iterator: Any) -> bool:
 
 
 def persistent_iterator(loader: Any) -> Any:
-    """Return the iterator that has the persistent workers of a ``DataLoader``, or ``None`` if they have not started."""
+    """Return the iterator with a ``DataLoader``'s persistent workers, or None before they start."""
     kept = loader._iterator
     return kept.iterator if isinstance(kept, _PersistentIterator) else kept
 
@@ -331,7 +340,7 @@ def persistent_iterator(loader: Any) -> Any:
 def set_persistent_iterator(
     loader: Any, iterator: Any, next_epoch: Callable[[], None], owner: Any
 ) -> None:
-    """Make ``iter(loader)`` call ``next_epoch`` and then yield from ``iterator``, instead of starting workers.
+    """Make ``iter(loader)`` call ``next_epoch`` and use ``iterator`` instead of new workers.
 
     ``owner`` is the iterator of torch that owns the worker processes.
     """
@@ -339,7 +348,7 @@ def set_persistent_iterator(
 
 
 def can_set_persistent_iterator() -> bool:
-    """Return whether a ``DataLoader`` uses the iterator that ``set_persistent_iterator`` gives it."""
+    """Return whether a ``DataLoader`` uses the iterator from ``set_persistent_iterator``."""
     loader = importlib.import_module("torch.utils.data").DataLoader(
         [], num_workers=1, persistent_workers=True
     )
@@ -369,13 +378,13 @@ def worker_info(info: Any) -> Iterator[None]:
         worker._worker_info = before
 
 
-# ------------------------------------------------------------------------------------------------------ Process groups
+# --- Process groups ---
 # The flight recorder keeps the latest collectives of a process. Its functions raise if its format
 # has changed.
 
 
 def accelerator_use() -> tuple[object, ...]:
-    """Return a value that changes when this process takes accelerator memory, and is empty while it has none.
+    """Return a value that changes when this process takes accelerator memory, or () without any.
 
     Loading the driver takes none, but creating a context does. If torch cannot tell, each
     initialized device counts.
@@ -391,7 +400,10 @@ def accelerator_use() -> tuple[object, ...]:
 
 
 def reserved_memory(device_module: Any, index: int) -> int | None:
-    """Return the bytes that a device's allocator holds, or None if it has no statistics, like a pluggable allocator."""
+    """Return the bytes that a device's allocator holds, or None if it has no statistics.
+
+    For example, a pluggable allocator has none.
+    """
     try:
         return int(device_module.memory_reserved(index))
     except (AttributeError, RuntimeError):
@@ -411,7 +423,7 @@ def enable_flight_recorder() -> None:
 
 
 def check_flight_recorder(backends: str) -> None:
-    """Check that the flight recorder records the collectives of a process group that already exists.
+    """Check that the flight recorder records the collectives of an existing process group.
 
     Args:
         backends: The backends of the group, as ``torch.distributed.get_backend_config`` returns
@@ -437,7 +449,7 @@ def check_flight_recorder(backends: str) -> None:
 
 
 def collective_counters() -> list[dict[str, Any]]:
-    """Return the flight recorder's counters, which change whenever a collective starts or completes.
+    """Return the flight recorder's counters, which change when a collective starts or completes.
 
     This call takes only microseconds.
     """
@@ -450,7 +462,7 @@ def collective_counters() -> list[dict[str, Any]]:
 
 
 def collective_progress(counters: Sequence[dict[str, Any]]) -> list[tuple[int, int]]:
-    """Return a value that changes with the counters, unless the host only queues work behind an NCCL collective."""
+    """Return a value that changes with the counters, except for work queued behind NCCL."""
     progress = []
     for group in counters:
         enqueued = int(group["last_enqueued_collective"])
@@ -468,7 +480,7 @@ def count_collectives(counters: Sequence[dict[str, Any]]) -> int:
 
 
 def may_have_pending_collective(counters: Sequence[dict[str, Any]]) -> bool:
-    """Return whether the latest collective that was started in some process group is not the latest that completed."""
+    """Return whether the latest collective of some process group has not completed."""
     return any(
         group["last_enqueued_collective"] != group["last_completed_collective"]
         for group in counters
@@ -476,7 +488,7 @@ def may_have_pending_collective(counters: Sequence[dict[str, Any]]) -> bool:
 
 
 def running_collectives(counters: Sequence[dict[str, Any]]) -> list[tuple[int, int, int]]:
-    """Return the index, latest collective and latest completed collective of each process group in which they differ.
+    """Return the index, latest collective and latest completed one of each busy process group.
 
     With ``TORCH_NCCL_ENABLE_TIMING=1``, NCCL also records which collective the GPU has started. A
     collective that is still queued behind other kernels then does not count. Otherwise, that
@@ -506,7 +518,7 @@ class PendingCollective:
 
 
 def pending_collectives() -> list[PendingCollective]:
-    """Return the incomplete collectives, oldest first, followed by NCCL's incomplete point-to-point operations.
+    """Return the incomplete collectives, oldest first, and then NCCL's pending sends and recvs.
 
     This call reads all entries of PyTorch's flight recorder, which is too slow to do in every step.
     """
@@ -523,9 +535,8 @@ def pending_collectives() -> list[PendingCollective]:
             collective = _parse_entry(entry)
             is_finished = entry["retired"] or entry["state"] == "completed"
             # The point-to-point operations of a batch are never retired.
-            is_reliable = not collective.is_p2p or (
-                dump["is_nccl"] and str(entry["pg_id"]) in busy_groups
-            )
+            is_busy_nccl_group = dump["is_nccl"] and str(entry["pg_id"]) in busy_groups
+            is_reliable = not collective.is_p2p or is_busy_nccl_group
             if is_reliable and not is_finished:
                 pending.append(collective)
     return sorted(pending, key=lambda collective: (collective.is_p2p, collective.created_at))
@@ -534,14 +545,15 @@ def pending_collectives() -> list[PendingCollective]:
 def _parse_entry(entry: dict[str, Any]) -> PendingCollective:
     group = entry["process_group"][0]
     sequence = entry["collective_seq_id"]
-    operation = (
-        "send or recv"
-        if entry["is_p2p"]
-        else f"{entry['profiling_name'].partition(':')[2]} #{sequence}"
-    )
+    if entry["is_p2p"]:
+        operation = "send or recv"
+    else:
+        _backend, _, name = entry["profiling_name"].partition(":")
+        operation = f"{name} #{sequence}"
+    shapes = f"with shapes {entry['input_sizes']}" if entry["input_sizes"] else ""
     return PendingCollective(
         description=f"{operation} in process group {group}",
-        shapes=f"with shapes {entry['input_sizes']}" if entry["input_sizes"] else "",
+        shapes=shapes,
         group=group,
         sequence=sequence,
         is_p2p=entry["is_p2p"],
@@ -559,7 +571,7 @@ class DistributedCall:
 
 
 def distributed_call(frames: Sequence[FrameType]) -> DistributedCall | None:
-    """Return the function in which a thread waits for other ranks, if any, given its frames from the innermost one."""
+    """Return the call in which a thread waits for other ranks, given its frames, innermost first."""
     for frame in frames:
         module = str(frame.f_globals.get("__name__"))
         if not module.startswith("torch."):
@@ -598,23 +610,19 @@ def process_group_settings() -> list[GroupSettings]:
         if not isinstance(group, dist.ProcessGroup) or not group._device_types:
             continue
         wrappers = [group._get_backend(device) for device in group._device_types]
-        # TORCH_DISTRIBUTED_DEBUG=DETAIL
+        # TORCH_DISTRIBUTED_DEBUG adds a wrapper.
         backends = [getattr(wrapper, "wrapped_pg", wrapper) for wrapper in wrappers]
         observable = [
             backend for backend in backends if type(backend).__name__ in _OBSERVABLE_BACKENDS
         ]
-        timeouts = [
-            getattr(getattr(backend, "options", None), "_timeout", None) for backend in observable
-        ]
+        unobservable = [backend for backend in backends if backend not in observable]
         settings.append(
             GroupSettings(
                 name=group.group_name,
                 is_default=group is dist.group.WORLD,
                 ranks=tuple(ranks),
-                timeouts=tuple(timeout.total_seconds() for timeout in timeouts if timeout),
-                unobservable_backends=tuple(
-                    type(backend).__name__ for backend in backends if backend not in observable
-                ),
+                timeouts=tuple(timeout.total_seconds() for timeout in _timeouts(observable)),
+                unobservable_backends=tuple(type(backend).__name__ for backend in unobservable),
             )
         )
     return settings
@@ -626,28 +634,33 @@ def _ranks_by_group() -> dict[Any, dict[int, int]]:
 
 
 def default_group_timeout() -> datetime.timedelta | None:
-    """Return the timeout that the script passed to ``init_process_group``, or None if torch does not expose it."""
+    """Return the timeout of ``init_process_group``, or None if torch does not expose it."""
     world = sys.modules["torch.distributed"].group.WORLD
     try:
         backends = [world._get_backend(device) for device in world._device_types]
     except (AttributeError, TypeError):
         return None
-    timeouts = [
-        getattr(getattr(backend, "options", None), "_timeout", None) for backend in backends
-    ]
-    return max(filter(None, timeouts), default=None)
+    return max(_timeouts(backends), default=None)
 
 
-# ------------------------------------------------------------------------------------------------------------- DTensor
+def _timeouts(backends: Sequence[Any]) -> Iterator[datetime.timedelta]:
+    """Yield the timeout of each backend that exposes one."""
+    for backend in backends:
+        options = getattr(backend, "options", None)
+        if timeout := getattr(options, "_timeout", None):
+            yield timeout
+
+
+# --- DTensor ---
 
 
 def has_rng_tracker() -> bool:
-    """Return whether DTensor has created its RNG tracker, which the first random operator on an accelerator does."""
+    """Return whether a random operator on an accelerator has created DTensor's RNG tracker."""
     return getattr(sys.modules.get(_DTENSOR_RANDOM_MODULE), "_rng_tracker", None) is not None
 
 
 def create_rng_tracker(mesh: Any) -> None:
-    """Create DTensor's RNG tracker if it is missing, without the usual broadcast of the generator of rank 0."""
+    """Create DTensor's RNG tracker if it is missing, without broadcasting rank 0's generator."""
     module: Any = importlib.import_module(_DTENSOR_RANDOM_MODULE)
     if module._rng_tracker is None:
         module._rng_tracker = module.OffsetBasedRNGTracker(mesh, run_state_sync=False)
@@ -663,7 +676,7 @@ def can_create_rng_tracker() -> bool:
     return hasattr(module, "_rng_tracker") and "run_state_sync" in parameters
 
 
-# -------------------------------------------------------------------------------------------------------- NUMA binding
+# --- NUMA binding ---
 
 
 def numa_cpus(mode: str, gpu: int) -> set[int]:
@@ -684,7 +697,7 @@ def numa_query(mode: str, gpu: int) -> functools.partial[set[int]]:
     return functools.partial(query, numa_options=options, **{name: gpu})
 
 
-# ------------------------------------------------------------------------------------------------------------ Backends
+# --- Backends ---
 
 
 def batch_send_recv(
@@ -694,7 +707,7 @@ def batch_send_recv(
     into: Sequence[torch.Tensor],
     source: int,
 ) -> Callable[[], None]:
-    """Start a batch of sends and receives, and return a function that makes the current stream wait for them.
+    """Start sends and receives, and return a function that makes the stream wait for them.
 
     This does what ``torch.distributed.batch_isend_irecv`` does, for a backend that is not
     registered as a group.
@@ -715,10 +728,9 @@ def set_backend_timeout(options: Any, timeout: datetime.timedelta) -> None:
 
 
 def accelerator_backends() -> Iterator[tuple[str, Any]]:
-    """Yield the name and the accelerator's backend of each process group, including those of device meshes."""
-    for group, name in list(
-        sys.modules["torch.distributed"].distributed_c10d._world.pg_names.items()
-    ):
+    """Yield the name and accelerator backend of each process group, including those of meshes."""
+    world = sys.modules["torch.distributed"].distributed_c10d._world
+    for group, name in list(world.pg_names.items()):
         for device in group._device_types:
             if device.type != "cpu":
                 backend = group._get_backend(device)
@@ -727,7 +739,7 @@ def accelerator_backends() -> Iterator[tuple[str, Any]]:
 
 
 def backend_error(backend: Any) -> str | None:
-    """Return the name of the first error that a backend has recorded, such as ``TIMEOUT``, or None."""
+    """Return the name of a backend's first error, such as ``TIMEOUT``, or None."""
     try:
         name: str = backend.get_error().name
     except (AttributeError, RuntimeError):
@@ -742,8 +754,9 @@ def is_nccl_aborted(backend: Any, device: torch.device | None) -> bool:
     This waits for an abort in progress.
     """
     torch = sys.modules["torch"]
+    index = None if device is None else device.index
     try:
-        with torch.accelerator.device_index(None if device is None else device.index):
+        with torch.accelerator.device_index(index):
             backend._comm_ptr()
     except torch.distributed.DistBackendError:
         return True
@@ -751,13 +764,13 @@ def is_nccl_aborted(backend: Any, device: torch.device | None) -> bool:
 
 
 def can_read_nccl_errors() -> bool:
-    """Return whether NCCL's backend has the methods that ``backend_error`` and ``is_nccl_aborted`` call."""
+    """Return whether NCCL has the methods that ``backend_error`` and ``is_nccl_aborted`` call."""
     backend = sys.modules["torch.distributed"].ProcessGroupNCCL
     return hasattr(backend, "get_error") and hasattr(backend, "_comm_ptr")
 
 
 def missing_nccl_apis() -> list[str]:
-    """Return the attributes that ``batch_send_recv`` and ``set_backend_timeout`` need and that NCCL's backend lacks."""
+    """Return the attributes for ``batch_send_recv`` and ``set_backend_timeout`` that NCCL lacks."""
     backend = sys.modules["torch.distributed"].ProcessGroupNCCL
     needed = (
         (backend, "_start_coalescing"),
@@ -769,7 +782,7 @@ def missing_nccl_apis() -> list[str]:
 
 @contextmanager
 def rejecting_collectives(message: str) -> Iterator[None]:
-    """Raise ``RuntimeError(message)`` in place of each collective that this thread would start in the context."""
+    """Raise ``RuntimeError(message)`` in place of each collective that this thread would start."""
     base: Any = importlib.import_module("torch.utils._python_dispatch").TorchDispatchMode
     dtensor = getattr(sys.modules.get("torch.distributed.tensor"), "DTensor", None)
 

@@ -1,4 +1,6 @@
-"""Atomic, durable file writes: write a temporary file, fsync it, rename it, and fsync the directory.
+"""Atomic, durable file writes.
+
+The data goes to a temporary file, which is fsynced and renamed. The directory is then fsynced too.
 
 Example::
 
@@ -24,7 +26,7 @@ _MAX_WRITE = 8 * 1024 * 1024
 
 
 class DurableFile:
-    """A context manager that writes a file atomically and durably, and removes its temporary file on an exception.
+    """A context manager that writes a file atomically, or discards it on an exception.
 
     With `direct`, whole pages bypass the page cache (`O_DIRECT`) where possible. This uses less CPU
     time and evicts no cached data, but reading the file soon afterward is slower.
@@ -65,7 +67,9 @@ class DurableFile:
         """Append bytes to the file."""
         view = memoryview(data).cast("B")
         if self._direct:
-            view = view[self._write_direct(view[: len(view) // PAGE * PAGE]) :]
+            aligned_size = len(view) // PAGE * PAGE
+            count = self._write_direct(view[:aligned_size])
+            view = view[count:]
         while view:
             count = os.write(self._fd, view[:_MAX_WRITE])
             if count == 0:
@@ -158,8 +162,8 @@ def own_directory(directory: Path) -> Path:
         OSError: If the path already exists and another user owns it or can write to it.
     """
     directory.mkdir(0o700, exist_ok=True)
-    found = directory.lstat()
-    if found.st_uid != os.geteuid() or found.st_mode & 0o022:  # This also rejects symbolic links.
+    status = directory.lstat()
+    if status.st_uid != os.geteuid() or status.st_mode & 0o022:  # This also rejects symbolic links.
         raise PermissionError(
             errno.EPERM, "the directory is writable by other users", str(directory)
         )

@@ -1,4 +1,4 @@
-"""Holds references to background asyncio tasks, which could otherwise be garbage collected while they run."""
+"""Holds references to asyncio tasks, which could otherwise be garbage collected while they run."""
 
 from __future__ import annotations
 

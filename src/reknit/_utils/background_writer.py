@@ -1,4 +1,4 @@
-"""Runs file and console I/O on a thread, so that a destination that hangs cannot block an event loop.
+"""Runs file and console I/O on a thread, so that a destination that hangs blocks no event loop.
 
 Unlike the threads of `asyncio.to_thread`, a writer's thread is not shared with other work, and the
 interpreter does not wait for it at exit.

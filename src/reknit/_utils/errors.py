@@ -66,13 +66,12 @@ class UnsupportedInRingMode(UsageError):
     """
 
     def __init__(self, message: str, *, hint: str = "") -> None:
-        super().__init__(
-            message, hint=f"{hint}. {RESTART_MODE_HINT}" if hint else RESTART_MODE_HINT
-        )
+        full_hint = f"{hint}. {RESTART_MODE_HINT}" if hint else RESTART_MODE_HINT
+        super().__init__(message, hint=full_hint)
 
 
 class RunFailed(ReknitError):
-    """The training run failed, for example because the script raised or the restart limit was reached."""
+    """The run failed, for example because the script raised or the restart limit was reached."""
 
     exit_code = 1
 
@@ -112,7 +111,7 @@ class WireError(ReknitError):
 
 
 class StaleGeneration(ReknitError):
-    """Raised when an operation is rejected because the job's set of workers has changed since it was issued."""
+    """An operation was rejected because the job's membership has changed since it was issued."""
 
     exit_code = 75
 
@@ -129,7 +128,7 @@ class RefusedByJob(ReknitError):
 
 
 class StateError(ReknitError):
-    """Training state could not be saved or loaded, for example due to an unsupported type or a shape mismatch.
+    """Training state could not be saved or loaded, for example because of an unsupported type.
 
     Restart mode does not retry this error or a `UsageError`, so a fault that may be transient needs
     another type.
@@ -137,7 +136,10 @@ class StateError(ReknitError):
 
 
 class ShardsFailed(ReknitError):
-    """Raised when some work items (shards) of `reknit.lease` fail on every attempt, after all others are processed."""
+    """Some work items (shards) of `reknit.lease` failed on every attempt.
+
+    This is raised after all other work items have been processed.
+    """
 
 
 class NotFinite(ReknitError, RuntimeError):
@@ -160,18 +162,18 @@ class UnsupportedFormat(UsageError):
 
 
 class StoreUnreachable(ReknitError):
-    """The object store or file system that holds the checkpoints is unavailable or denied access."""
+    """The storage that holds the checkpoints is unavailable or denied access."""
 
     exit_code = 75
 
 
 @contextlib.contextmanager
-def parsing(what: str) -> Iterator[None]:
-    """A context manager or decorator that raises `WireError` if the enclosed code fails to parse malformed data.
+def parsing(subject: str) -> Iterator[None]:
+    """Convert the errors of code that parses malformed data to `WireError`.
 
-    `what` describes the data in the error message.
+    `subject` describes the data in the error message.
     """
     try:
         yield
     except MALFORMED as error:
-        raise WireError(f"{what} is malformed ({type(error).__name__}: {error})") from error
+        raise WireError(f"{subject} is malformed ({type(error).__name__}: {error})") from error

@@ -8,24 +8,31 @@ from collections.abc import Sequence
 
 def format_count(number: int, word: str, plural: str = "") -> str:
     """Format a count with its noun, such as `1 worker` or `2 workers`."""
-    return f"{number} {word if number == 1 else plural or word + 's'}"
+    if number == 1:
+        return f"{number} {word}"
+    plural = plural or f"{word}s"
+    return f"{number} {plural}"
 
 
 def format_duration(seconds: float) -> str:
     """Format a duration, such as `0.25 s`, `12.5 s`, `3 min 20 s` or `50 h 5 min`."""
+    if seconds < 1:
+        return f"{seconds:.2f} s"
     if round(seconds, 1) < 60:
-        return f"{seconds:.2f} s" if seconds < 1 else f"{seconds:.1f} s"
+        return f"{seconds:.1f} s"
     minutes, rest = divmod(round(seconds), 60)
-    return f"{minutes} min {rest} s" if minutes < 60 else f"{minutes // 60} h {minutes % 60} min"
+    if minutes < 60:
+        return f"{minutes} min {rest} s"
+    return f"{minutes // 60} h {minutes % 60} min"
 
 
 def format_bytes(count: int) -> str:
     """Format a number of bytes, such as `1.5 GiB`, `20.0 MiB` or `3.1 KiB`."""
-    unit, scale = next(
-        ((unit, scale) for unit, scale in (("GiB", 2**30), ("MiB", 2**20)) if count >= scale),
-        ("KiB", 2**10),
-    )
-    return f"{count / scale:.1f} {unit}"
+    if count >= 2**30:
+        return f"{count / 2**30:.1f} GiB"
+    if count >= 2**20:
+        return f"{count / 2**20:.1f} MiB"
+    return f"{count / 2**10:.1f} KiB"
 
 
 def format_bandwidth(bytes_per_second: float) -> str:
@@ -36,7 +43,10 @@ def format_bandwidth(bytes_per_second: float) -> str:
 
 def format_names(names: Sequence[str], most: int) -> str:
     """Join up to `most` names with commas and count the rest, as in `a, b and 3 more`."""
-    return ", ".join(names[:most]) + (f" and {len(names) - most} more" if len(names) > most else "")
+    text = ", ".join(names[:most])
+    if len(names) > most:
+        text += f" and {len(names) - most} more"
+    return text
 
 
 def format_node_counts(least: int, most: int, counts: Sequence[int]) -> str:
@@ -46,21 +56,23 @@ def format_node_counts(least: int, most: int, counts: Sequence[int]) -> str:
     return str(least) if least == most else f"{least}:{most}"
 
 
-def closest_match(word: str, known: Sequence[str]) -> str:
-    """Return the entry of `known` that is most similar to `word`, or "" if none is similar."""
-    return next(iter(difflib.get_close_matches(word, known, n=1, cutoff=0.5)), "")
+def closest_match(word: str, choices: Sequence[str]) -> str:
+    """Return the entry of `choices` that is most similar to `word`, or "" if none is similar."""
+    matches = difflib.get_close_matches(word, choices, n=1, cutoff=0.5)
+    return matches[0] if matches else ""
 
 
-def did_you_mean(word: str, known: Sequence[str], others: str = "") -> str:
-    """Return a "did you mean ...?" hint with the entry of `known` that is most similar to `word`.
+def did_you_mean(word: str, choices: Sequence[str], others: str = "") -> str:
+    """Return a "did you mean ...?" hint with the entry of `choices` that is most similar to `word`.
 
-    If `others` is given, the hint also lists the entries of `known` under that heading.
+    If `others` is given, the hint also lists the entries of `choices` under that heading.
     """
-    closest = closest_match(word, known)
-    listing = f"{others}: {format_names(known, 10)}"
-    return " ".join(
-        filter(None, [f"did you mean {closest!r}?" if closest else "", listing if others else ""])
-    )
+    parts = []
+    if closest := closest_match(word, choices):
+        parts.append(f"did you mean {closest!r}?")
+    if others:
+        parts.append(f"{others}: {format_names(choices, 10)}")
+    return " ".join(parts)
 
 
 def format_time_of_day(unix_time: float) -> str:
@@ -74,7 +86,7 @@ def format_time_of_day(unix_time: float) -> str:
 
 
 def without_cuda_advice(text: str) -> str:
-    """If the last exception in a text is a CUDA error, remove the generic advice that follows its first line."""
+    """If the last exception in a text is a CUDA error, remove the generic advice after it."""
     _, _, message = text.rpartition('  File "')
     _, _, cuda_error = message.partition("AcceleratorError: ")
     _, newline, advice = cuda_error.partition("\n")
@@ -84,4 +96,7 @@ def without_cuda_advice(text: str) -> str:
 def exception_line(text: str) -> str:
     """Return the last line of a traceback or of stderr, apart from hints and generic advice."""
     lines = [line.strip() for line in without_cuda_advice(text).splitlines()]
-    return next((line for line in reversed(lines) if line and not line.startswith("hint:")), "")
+    for line in reversed(lines):
+        if line and not line.startswith("hint:"):
+            return line
+    return ""

@@ -17,7 +17,7 @@ _WIPE_ON_FORK = 18  # MADV_WIPEONFORK, which the mmap module does not define.
 
 
 def anonymous(size: int) -> mmap.mmap:
-    """Allocate an anonymous buffer that uses huge pages if available and is not inherited by forked children.
+    """Allocate a buffer that uses huge pages if available, and that children do not inherit.
 
     The first access to this memory causes far fewer page faults than the first access to shared
     anonymous memory. If a child inherited the buffer, each page would be copied on the parent's

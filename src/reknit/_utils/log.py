@@ -1,8 +1,12 @@
-"""Structured logging to stderr, as one line of text per record or as JSON if `REKNIT_LOG_FORMAT=json`.
+"""Structured logging to stderr, as lines of text or as JSON if `REKNIT_LOG_FORMAT=json`.
 
-Create a logger with `_log = log.get("bus")`, and call it like `_log.warning("invalid message",
-subject=subject)`. Logging works without `setup`, which only adds process-wide fields. `REKNIT_LOG_LEVEL`
-(debug, info, warning or error) sets the lowest level that is written.
+Example::
+
+    _log = log.get("bus")
+    _log.warning("invalid message", subject=subject)
+
+Logging works without `setup`, which only adds process-wide fields. `REKNIT_LOG_LEVEL` (debug, info,
+warning or error) sets the lowest level that is written.
 
 Workers share their process with the user's script, so this module leaves the global configuration
 of logging libraries to the script.
@@ -14,6 +18,7 @@ import contextlib
 import functools
 import json
 import os
+import re
 import sys
 import traceback
 from collections.abc import Iterator
@@ -27,6 +32,7 @@ LEVEL = "REKNIT_LOG_LEVEL"
 _SEVERITY = {"debug": 0, "info": 1, "warning": 2, "error": 3}
 _FRAMES = 3
 _FLUSH_TIMEOUT = 2.0
+_PLAIN_WORD = re.compile(r"""[^\s"'=]+""")
 
 _process: dict[str, str] = {}
 _background: BackgroundWriter | None = None
@@ -59,7 +65,7 @@ def setup(service: str, **fields: str) -> None:
 
 @contextlib.contextmanager
 def non_blocking() -> Iterator[None]:
-    """Write records on a thread while the context is active, because stderr may be a file or a pipe that blocks."""
+    """Write records on a thread while the context is active, because stderr may block."""
     global _background  # noqa: PLW0603 - a process has one stderr
     writer = BackgroundWriter("log")
     _background = writer
@@ -75,22 +81,25 @@ def _write(
 ) -> None:
     if _SEVERITY[level] < _SEVERITY.get(os.environ.get(LEVEL, "").lower(), _SEVERITY["info"]):
         return
+
     as_json = os.environ.get(FORMAT, "").lower() == "json"
     time = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
     fields |= {name: value for name, value in _process.items() if name not in fields}
     error = sys.exception() if exc_info is True else exc_info
     if isinstance(error, BaseException):
         fields |= _exception_fields(error, with_traceback=as_json)
+
     if as_json:
         record = fields | {"part": part, "event": event, "level": level, "time": time}
         line = json.dumps(record, ensure_ascii=False, default=repr)
     else:
         source = f"{fields.pop('service', 'reknit')}/{part}"
         details = "".join(f"  {name}={_format_value(value)}" for name, value in fields.items())
-        line = f"{time} {level:<7} {source}: {event}{details}".replace("\r", "\\r").replace(
-            "\n", "\\n"
-        )
-    if (writer := _background) is not None:
+        line = f"{time} {level:<7} {source}: {event}{details}"
+        line = line.replace("\r", "\\r").replace("\n", "\\n")
+
+    writer = _background  # Another thread may reset the global.
+    if writer is not None:
         writer.offer(lambda: _print(line), len(line))
     else:
         _print(line)
@@ -116,7 +125,5 @@ def _exception_fields(error: BaseException, *, with_traceback: bool) -> dict[str
 
 
 def _format_value(value: object) -> str:
-    is_plain_word = (
-        isinstance(value, str) and value and not any(c.isspace() or c in "\"'=" for c in value)
-    )
+    is_plain_word = isinstance(value, str) and _PLAIN_WORD.fullmatch(value) is not None
     return str(value) if is_plain_word else repr(value)

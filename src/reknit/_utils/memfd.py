@@ -34,7 +34,9 @@ def create(name: str, *, sealable: bool = False) -> int:
     Raises:
         OSError: If the kernel cannot create the file.
     """
-    flags = _MFD_CLOEXEC | (_MFD_ALLOW_SEALING if sealable else 0)
+    flags = _MFD_CLOEXEC
+    if sealable:
+        flags |= _MFD_ALLOW_SEALING
     descriptor: int = _libc.memfd_create(os.fsencode(name), flags)
     if descriptor < 0:
         number = ctypes.get_errno()

@@ -111,11 +111,11 @@ def inflate(data: bytes) -> bytes:
         return data
     decompressor = zlib.decompressobj()
     try:
-        found = decompressor.decompress(data, LARGEST)
+        inflated = decompressor.decompress(data, LARGEST)
     except zlib.error as error:
         raise WireError(f"failed to decompress a message ({error})") from error
     if not decompressor.eof or decompressor.unused_data:
         raise WireError(
             f"a compressed message is malformed or expands to more than {LARGEST} bytes"
         )
-    return found
+    return inflated

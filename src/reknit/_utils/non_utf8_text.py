@@ -24,20 +24,22 @@ unencodable characters.
 def _as_bytes(error: UnicodeError) -> tuple[str | bytes, int]:
     if not isinstance(error, UnicodeEncodeError):
         return codecs.lookup_error("surrogateescape")(error)
-    found = b"".join(
-        bytes([ord(char) - 0xDC00])
-        if "\udc80" <= char <= "\udcff"
-        else char.encode("ascii", "backslashreplace")
-        for char in error.object[error.start : error.end]
-    )
-    return found, error.end
+    unencodable = error.object[error.start : error.end]
+    return b"".join(map(_encode_character, unencodable)), error.end
+
+
+def _encode_character(character: str) -> bytes:
+    try:
+        return character.encode("ascii", "surrogateescape")
+    except UnicodeEncodeError:
+        return character.encode("ascii", "backslashreplace")
 
 
 codecs.register_error(BYTES, _as_bytes)
 
 
 def for_os(text: str) -> str:
-    """Convert a file name or environment value that came from another process so that the current locale can encode it.
+    """Convert a file name or variable from another process so that this locale can encode it.
 
     In an ASCII locale, Python represents each non-ASCII byte as a surrogate. If those bytes are
     valid UTF-8, decoding a message turns them into characters that the locale cannot encode. This
@@ -70,7 +72,7 @@ def from_json(data: bytes | str, kind: type[T]) -> T:
 
 
 def pass_through_bytes(*streams: TextIO | None) -> None:
-    """Configure text streams to pass arbitrary bytes through unchanged, regardless of the locale."""
+    """Make text streams pass arbitrary bytes through unchanged, regardless of the locale."""
     for stream in streams:
         if stream is not None and hasattr(stream, "reconfigure"):
             stream.reconfigure(encoding="utf-8", errors=BYTES)

@@ -27,6 +27,8 @@ from .errors import ReknitError
 Color = Literal["", "red", "green", "yellow", "cyan", "dim", "bold"]
 _CODES = {"red": "31", "green": "32", "yellow": "33", "cyan": "36", "dim": "2", "bold": "1"}
 _MAX_QUEUED_LINES = 100_000
+_MAX_BATCH_LINES = 1000
+_ERASE_LINE = "\r\x1b[2K"
 _SURROGATE = re.compile("[\ud800-\udfff]")
 _WORDS: dict[Color, tuple[str, ...]] = {
     "green": ("ok", "completed", "running", "cleared"),
@@ -47,7 +49,7 @@ _COLOR_OF = {word: color for color, words in _WORDS.items() for word in words}
 
 
 def _color_of(word: str) -> Color:
-    """Return the color for a state name such as `running`, or an empty string for any other word."""
+    """Return the color for a state such as `running`, or an empty string for any other word."""
     return _COLOR_OF.get(word, "")
 
 
@@ -61,8 +63,10 @@ def is_terminal(stream: TextIO) -> bool:
 
 def paint(text: str, color: Color, stream: TextIO) -> str:
     """Wrap the text in ANSI color codes if colors are enabled for the stream."""
-    shown = color and is_terminal(stream) and not os.environ.get("NO_COLOR")
-    return f"\x1b[{_CODES[color]}m{text}\x1b[0m" if shown else text
+    has_colors = is_terminal(stream) and not os.environ.get("NO_COLOR")
+    if not color or not has_colors:
+        return text
+    return f"\x1b[{_CODES[color]}m{text}\x1b[0m"
 
 
 def data(text: str) -> None:
@@ -101,7 +105,7 @@ def _json(value: Any, indent: int | None = None) -> str:
     text = json.dumps(plain(value), indent=indent, ensure_ascii=False, allow_nan=False)
     # Lone surrogates stand for non-UTF-8 bytes in names. Escaping them keeps the JSON valid and the
     # name recoverable.
-    return _SURROGATE.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
+    return _SURROGATE.sub(lambda match: f"\\u{ord(match[0]):04x}", text)
 
 
 def plain(value: Any) -> Any:
@@ -130,7 +134,7 @@ def table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
     Values are never truncated, and states such as `failed` are colored.
     """
     texts = [[str(cell) for cell in row] for row in rows]
-    heads = [c.upper() for c in columns]
+    heads = [column.upper() for column in columns]
     widths = [max(cell_len(row[i]) for row in [heads, *texts]) for i in range(len(columns))]
     data(paint(_aligned(heads, heads, widths), "dim", sys.stdout))
     for row in texts:
@@ -139,7 +143,9 @@ def table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
 
 
 def _aligned(row: Sequence[str], shown: Sequence[str], widths: Sequence[int]) -> str:
-    cells = [s + " " * (w - cell_len(cell)) for cell, s, w in zip(row, shown, widths, strict=True)]
+    cells = []
+    for text, painted, width in zip(row, shown, widths, strict=True):
+        cells.append(painted + " " * (width - cell_len(text)))
     return "  ".join(cells).rstrip()
 
 
@@ -152,7 +158,7 @@ def _write(stream: TextIO, text: str) -> None:
 
 
 def _redirect_to_null(stream: TextIO) -> None:
-    """Redirect a broken stream to /dev/null, so that later writes and the flush at exit do not fail."""
+    """Redirect a broken stream to /dev/null, so that later writes and flushes do not fail."""
     with contextlib.suppress(OSError, ValueError, AttributeError):
         null = os.open(os.devnull, os.O_WRONLY)
         os.dup2(null, stream.fileno())
@@ -183,7 +189,7 @@ class Screen:
 
     @property
     def live(self) -> bool:
-        """Whether the progress bar can be drawn, which requires running in the foreground of a terminal."""
+        """Whether the progress bar can be drawn, which needs the foreground of a terminal."""
         return self._on_terminal and _in_foreground()
 
     @property
@@ -243,34 +249,30 @@ class Screen:
             with self._changed:
                 while not (self._waiting or self._status != self._shown or self._closing):
                     self._changed.wait()
-                batch = [self._waiting.popleft() for _ in range(min(len(self._waiting), 1000))]
-                status, dropped, self._dropped = self._status, self._dropped, 0
+                count = min(len(self._waiting), _MAX_BATCH_LINES)
+                batch = [self._waiting.popleft() for _ in range(count)]
+                status = self._status
+                dropped = self._dropped
+                self._dropped = 0
                 finished = self._closing and not self._waiting
+
             if dropped:
-                batch.append(
-                    (
-                        sys.stderr,
-                        (
-                            f"reknit: dropped {dropped} lines because the output was blocked; see the "
-                            "log files"
-                        ),
-                    )
-                )
+                notice = f"dropped {dropped} lines because the output was blocked"
+                batch.append((sys.stderr, f"reknit: {notice}; see the log files"))
             self._show(batch, status)
             if finished:
                 return
 
     def _show(self, batch: list[tuple[TextIO, str]], status: str) -> None:
-        if self._shown and (batch or status != self._shown):
-            _write(sys.stderr, "\r\x1b[2K")
+        must_redraw = bool(batch) or status != self._shown
+        if self._shown and must_redraw:
+            _write(sys.stderr, _ERASE_LINE)
             self._shown = ""
         for stream, lines in itertools.groupby(batch, key=lambda entry: entry[0]):
             _write(stream, "".join(text + "\n" for _, text in lines))
         if status and status != self._shown:
-            width = self.width
-            _write(
-                sys.stderr, status if cell_len(status) <= width else set_cell_size(status, width)
-            )
+            width = min(cell_len(status), self.width)
+            _write(sys.stderr, set_cell_size(status, width))
         self._shown = status
 
 

@@ -1,8 +1,11 @@
-"""Aligns the periodic work of the processes on a host, so that it interrupts the training as rarely as possible."""
+"""Aligns the periodic work of a host's processes, so that it rarely interrupts the training."""
 
 from __future__ import annotations
 
 
 def until_next_period(now: float, interval: float) -> float:
-    """Return the seconds from the monotonic time `now` to a multiple of `interval` that is at least half of it away."""
+    """Return the seconds from the monotonic time `now` to the next multiple of `interval`.
+
+    A multiple that is less than half an interval away is skipped.
+    """
     return 1.5 * interval - (now + interval / 2) % interval

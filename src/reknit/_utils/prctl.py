@@ -1,4 +1,4 @@
-"""Wrappers for Linux `prctl`, to make a process exit with its parent or adopt its orphaned descendants."""
+"""Wrappers for Linux `prctl`, to make a process exit with its parent or adopt orphans."""
 
 from __future__ import annotations
 

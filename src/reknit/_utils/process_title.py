@@ -14,7 +14,7 @@ _KEEP_ENVIRON = "SPT_NOENV"
 
 
 def set_title(title: str) -> None:
-    """Set the process title, such as `reknit worker job/node-0 train.py`, if setproctitle is installed."""
+    """Set a title such as `reknit worker job/node-0 train.py`, if setproctitle is installed."""
     # By default setproctitle overwrites /proc/PID/environ, which is needed to find a dead worker's
     # children.
     before = os.environ.get(_KEEP_ENVIRON)

@@ -14,7 +14,8 @@ def import_nats_without_websockets() -> None:
     """
     if "aiohttp" in sys.modules:
         return
-    sys.modules["aiohttp"] = None  # type: ignore[assignment]  # The import system then raises ModuleNotFoundError.
+    # With this entry, the import system raises ModuleNotFoundError.
+    sys.modules["aiohttp"] = None  # type: ignore[assignment]
     try:
         importlib.import_module("nats")
     finally:

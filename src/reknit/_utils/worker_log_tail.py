@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 MAX_BYTES = 32 * 1024  # Maximum number of bytes to return.
@@ -22,9 +23,11 @@ def read_tail(directory: str | Path, worker: str) -> bytes:
     """
     try:
         with (Path(directory) / f"{worker}.log").open("rb") as file:
-            size = file.seek(0, 2)
+            size = file.seek(0, os.SEEK_END)
             file.seek(max(size - MAX_BYTES, 0))
             data = file.read(MAX_BYTES)
     except OSError:
         return b""
-    return data.partition(b"\n")[2] if size > MAX_BYTES else data
+    if size > MAX_BYTES:
+        _partial_line, _, data = data.partition(b"\n")
+    return data

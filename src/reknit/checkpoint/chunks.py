@@ -1,4 +1,4 @@
-"""The data files of a checkpoint, of which any byte range can be verified without reading the whole file.
+"""The data files of a checkpoint, in which each byte range can be verified separately.
 
 A *chunk* is a safetensors file with a header of one page and two byte tensors. `flat` is the data,
 and `hashes` has the hash of each *block* of the data. The hash in the manifest covers the header
@@ -64,6 +64,7 @@ def write_chunk(
             synced.clear()
             file.write(header)
             on_progress(file.written)
+
         hashes = list(synced)
         for start in range(len(synced) * BLOCK_BYTES, len(data), BLOCK_BYTES):
             if start - len(synced) * BLOCK_BYTES >= SYNC_BYTES:
@@ -73,6 +74,7 @@ def write_chunk(
             hashes.append(xxhash.xxh3_128_digest(block))
             file.write(block)
             on_progress(file.written)
+
         table = b"".join(hashes)
         file.write(table)
         on_progress(file.written)
@@ -80,7 +82,10 @@ def write_chunk(
 
 
 def _header(size: int) -> bytes:
-    """Return a 64-bit length followed by padded JSON, as https://github.com/huggingface/safetensors specifies."""
+    """Return the header of a chunk file, which is a 64-bit length followed by padded JSON.
+
+    See https://github.com/huggingface/safetensors for the specification.
+    """
     end = file_size(size) - HEADER_BYTES
     tensors = {
         "flat": {"dtype": "U8", "shape": [size], "data_offsets": [0, size]},
@@ -104,7 +109,7 @@ class Chunk:
         self._hashes: memoryview | None = None
 
     def hashes(self) -> memoryview:
-        """Return the hashes of the blocks, after verifying them and the size of the file against the manifest."""
+        """Verify the file's size and block hashes against the manifest, and return the hashes."""
         if self._hashes is None:
             with reading(self._name), self._path.open("rb") as file:
                 header = file.read(HEADER_BYTES)
@@ -127,7 +132,8 @@ class Chunk:
 
         `target` must have the block's size.
         """
-        expected = self.hashes()[start // BLOCK_BYTES * _HASH_BYTES :][:_HASH_BYTES]
+        hash_offset = start // BLOCK_BYTES * _HASH_BYTES
+        expected = self.hashes()[hash_offset : hash_offset + _HASH_BYTES]
         if target is None:
             target = memoryview(bytearray(min(BLOCK_BYTES, self.size - start)))
         self.read_unverified(start, target)

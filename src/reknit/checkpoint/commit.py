@@ -17,10 +17,12 @@ from .manifest import (
     MANIFEST,
     Manifest,
     encode_manifest,
+    highest_number,
     list_manifests,
     parse_directory,
     read_manifest,
     run_of,
+    usable_manifests,
     was_committed_late,
     write_manifest,
 )
@@ -67,20 +69,20 @@ def _write(root: StoragePath, draft: Manifest, on_checked: Callable[[str], None]
             if existing.term == draft.term or not was_committed_late(path, existing):
                 return make_durable(path, existing)
             (path / MANIFEST).unlink(missing_ok=True)
+
     _check_files(path, draft, on_checked)
     superseded = _superseded(path.parent, draft) if isinstance(path, Path) else set()
     listed = list_manifests(root, draft.job, optional=superseded)
-    committed = [item.manifest for item in listed if item.manifest is not None]
-    _check_order(
-        draft, [item.manifest for item in listed if item.manifest is not None and not item.foreign]
-    )
-    number = max((other.number for other in committed), default=0) + 1
+    _check_order(draft, usable_manifests(listed))
+
+    number = highest_number(listed) + 1
     manifest = msgspec.structs.replace(draft, number=number, created=time.time())
     if isinstance(path, ObjectPath):
         number = claim(path.parent, path.name, manifest.number)
         (path / MANIFEST).create(encode_manifest(msgspec.structs.replace(manifest, number=number)))
         # Another process may have committed it first.
         return make_durable(path, read_manifest(path))
+
     assert isinstance(path, Path)
     try:
         write_manifest(path, manifest)
@@ -91,19 +93,28 @@ def _write(root: StoragePath, draft: Manifest, on_checked: Callable[[str], None]
 
 
 def _superseded(job: Path, draft: Manifest) -> set[str]:
-    """Return the directories with an earlier step than the draft's parent, or else than its run's latest checkpoint.
+    """Return the directories with an earlier step than the draft's committed predecessor.
 
     The draft's number does not depend on them, so a permanent I/O error in one of them must not
     prevent all commits.
     """
-    found = [(*parsed, path) for path in job.iterdir() if (parsed := parse_directory(path.name))]
-    for step, checkpoint, path in sorted(found, reverse=True):
-        is_predecessor = (
-            checkpoint == draft.parent if draft.parent else run_of(checkpoint) == draft.run
-        )
-        if is_predecessor and exists(path / MANIFEST):
-            return {other.name for other_step, _, other in found if other_step < step}
+    directories = []
+    for path in job.iterdir():
+        name = parse_directory(path.name)
+        if name is not None:
+            directories.append((name, path))
+
+    for name, path in sorted(directories, reverse=True):
+        if _is_predecessor(name.checkpoint, draft) and exists(path / MANIFEST):
+            return {older.name for parsed, older in directories if parsed.step < name.step}
     return set()
+
+
+def _is_predecessor(checkpoint: str, draft: Manifest) -> bool:
+    """Return whether a checkpoint is the draft's parent or, if it has none, belongs to its run."""
+    if draft.parent:
+        return checkpoint == draft.parent
+    return run_of(checkpoint) == draft.run
 
 
 def _check_order(draft: Manifest, committed: list[Manifest]) -> None:
@@ -117,10 +128,7 @@ def _check_order(draft: Manifest, committed: list[Manifest]) -> None:
         # iteration.
         return
     for other in committed:
-        if other.run == draft.run and (other.generation, other.step) > (
-            draft.generation,
-            draft.step,
-        ):
+        if other.run == draft.run and other.progress > draft.progress:
             raise Superseded(
                 f"step {draft.step} is no longer needed, because step {other.step} is already saved"
             )

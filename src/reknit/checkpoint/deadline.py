@@ -45,7 +45,7 @@ def in_background(work: Callable[[], T]) -> concurrent.futures.Future[T]:
 
 
 async def in_thread(work: Callable[..., T], *args: object, **kwargs: object) -> T:
-    """Like `asyncio.to_thread`, except that a call which hangs does not keep the process from exiting."""
+    """Like `asyncio.to_thread`, but a call that hangs does not keep the process from exiting."""
     return await asyncio.wrap_future(in_background(lambda: work(*args, **kwargs)))
 
 
@@ -80,13 +80,14 @@ def list_within(
 
 
 def call_with_retries(work: Callable[[], T], where: object, timeout: float = RETRY_TIMEOUT) -> T:
-    """Return the result of `work`, and repeat the call while the file system at `where` has an outage.
+    """Return the result of `work`, retrying while the file system at `where` has an outage.
 
     Raises:
         StoreUnreachable: If the errors last for `timeout` seconds, or one call takes that long.
     """
     if is_address(str(where)):
         return work()  # The client of an object store has its own timeouts and retries.
+
     deadline = time.monotonic() + timeout
     has_warned = False
     while True:

@@ -20,7 +20,7 @@ from .storage import StoragePath, exists
 
 
 def has_manifest(path: StoragePath) -> bool:
-    """Return whether a checkpoint is committed, even if another machine has only just committed it."""
+    """Return whether a checkpoint is committed, even if another machine has just committed it."""
     if isinstance(path, Path):
         # Opening a directory makes an NFS client revalidate the names that it has cached as
         # missing.
@@ -31,16 +31,21 @@ def has_manifest(path: StoragePath) -> bool:
 
 
 def delete(path: StoragePath) -> None:
-    """Delete a committed checkpoint, starting with its manifest so that a partial deletion is never loaded."""
+    """Delete a committed checkpoint.
+
+    The manifest is deleted first, so that a partially deleted checkpoint is never loaded.
+    """
     try:
         files = [stored.file for stored in read_manifest(path).files]
     except CheckpointError:
         if not (path / MANIFEST).exists():
             raise  # Another process deleted the checkpoint first.
         files = []  # The manifest is damaged, so the files are identified by their names below.
+
     (path / MANIFEST).unlink(missing_ok=True)
     if isinstance(path, Path):
         sync_directory(path)
+
     for name in (*files, PIN):
         (path / name).unlink(missing_ok=True)
     remove_reports(path)
@@ -50,21 +55,23 @@ def delete(path: StoragePath) -> None:
 
 
 def remove_leftover_files(path: StoragePath, keep: set[str] | frozenset[str]) -> None:
-    """Remove a checkpoint's temporary files, and its chunk and index files that are not in `keep`."""
+    """Remove a checkpoint's temporary files, and the data files that are not in `keep`."""
     try:
         files = list(path.iterdir())
     except FileNotFoundError:
         return  # Another service instance deleted the directory first.
     for file in files:
-        name = file.name
-        stem = name.removeprefix(".").removesuffix(TEMP_SUFFIX).rpartition(".")[0]
-        temporary = (
-            name.startswith(".")
-            and name.endswith(TEMP_SUFFIX)
-            and (is_checkpoint_file(stem) or stem == MANIFEST)
-        )
-        if temporary or (is_checkpoint_file(name) and name not in keep):
+        is_unlisted = is_checkpoint_file(file.name) and file.name not in keep
+        if is_unlisted or _is_temporary_file(file.name):
             file.unlink(missing_ok=True)
+
+
+def _is_temporary_file(name: str) -> bool:
+    """Return whether `name` is `.<file>.<pid>.tmp` for one of a checkpoint's files."""
+    if not name.startswith(".") or not name.endswith(TEMP_SUFFIX):
+        return False
+    final_name, _, _pid = name.removeprefix(".").removesuffix(TEMP_SUFFIX).rpartition(".")
+    return is_checkpoint_file(final_name) or final_name == MANIFEST
 
 
 def remove_directory(path: StoragePath) -> None:

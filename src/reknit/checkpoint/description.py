@@ -38,7 +38,7 @@ class StoredTensor(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ShardGrid(msgspec.Struct, frozen=True, array_like=True):
-    """The ranks that together hold one replica of the DTensors that have a certain mesh and placements."""
+    """The ranks that together hold one replica of DTensors with the same mesh and placements."""
 
     # The tensor dimension and the number of chunks, with the coarsest split first.
     splits: tuple[tuple[int, int], ...]

@@ -11,10 +11,11 @@ from reknit._utils.errors import CheckpointError, ReknitError, StoreUnreachable,
 from .deadline import call_with_retries
 from .lineage import ancestry
 from .local_cache import fetch, list_checkpoints
-from .manifest import Listed, Manifest, parse_directory, run_of
+from .manifest import Listed, Manifest, parse_directory, readable_manifests, run_of
 from .storage import StoragePath, is_outage
 
 T = TypeVar("T")
+_NO_CHECKPOINT = ""  # The name that a rank contributes if it has found no checkpoint.
 
 
 def candidates(
@@ -36,39 +37,35 @@ def candidates(
     Raises:
         UnsupportedFormat: If one of those runs has a checkpoint of another format.
     """
-    known = [item for item in listed if not item.foreign]
-    manifests = [item.manifest for item in known if item.manifest is not None]
+    eligible = [item for item in listed if not item.is_excluded]
     # An abandoned checkpoint may be the only link from a run to the runs that it was resumed from.
-    manifests += [
-        item.manifest for item in listed if item.is_abandoned and item.manifest is not None
-    ]
-    written = {manifest.run for manifest in manifests}
+    abandoned = [item for item in listed if item.is_abandoned]
+    manifests = readable_manifests(eligible + abandoned)
+
     runs = frozenset({run})
-    include_unknown = False
+    unreadable_runs: set[str] = set()
     if resume or not run:
-        # A run whose manifests are all unreadable may be the latest. Include it, so that the
-        # problem is reported.
-        include_unknown = not after
-        after = after or (manifests[0].run if manifests else run)
+        if not after:
+            after = manifests[0].run if manifests else run
+            # A run whose manifests are all unreadable may be the latest. Include it, so that the
+            # problem is reported.
+            readable_runs = {manifest.run for manifest in manifests}
+            unreadable_runs = {run_of_listed(item) for item in eligible} - readable_runs
         runs = ancestry(manifests, run) | ancestry(manifests, after)
-    usable = [
-        item
-        for item in known
-        if (owner := run_of_listed(item)) in runs or (include_unknown and owner not in written)
-    ]
-    check_formats(usable, runs if manifests else None)
-    depth = {
-        run_id: len(ancestry(manifests, run_id))
-        for run_id in runs & set(map(run_of_listed, usable))
-    }
-    return sorted(
-        usable,
-        key=lambda item: (
-            item.manifest is None,
-            (owner := run_of_listed(item)) != run,
-            -depth.get(owner, 0),
-        ),
-    )
+
+    included_runs = runs | unreadable_runs
+    usable = [item for item in eligible if run_of_listed(item) in included_runs]
+    checked_runs = runs if manifests else None
+    check_formats(usable, checked_runs)
+
+    owners = runs & {run_of_listed(item) for item in usable}
+    depth = {owner: len(ancestry(manifests, owner)) for owner in owners}
+
+    def preference(item: Listed) -> tuple[bool, bool, int]:
+        owner = run_of_listed(item)
+        return item.manifest is None, owner != run, -depth.get(owner, 0)
+
+    return sorted(usable, key=preference)
 
 
 def rollback_target(usable: Sequence[Listed], step: int) -> Manifest:
@@ -76,13 +73,12 @@ def rollback_target(usable: Sequence[Listed], step: int) -> Manifest:
 
     Raise `UsageError` if there is none.
     """
-    manifests = [item.manifest for item in usable if item.manifest is not None]
+    manifests = [manifest for manifest in readable_manifests(usable) if manifest.finite]
     for manifest in manifests:
-        if manifest.step == step and manifest.finite:
+        if manifest.step == step:
             return manifest
-    steps = ", ".join(
-        map(str, sorted({manifest.step for manifest in manifests if manifest.finite}))
-    )
+
+    steps = ", ".join(map(str, sorted({manifest.step for manifest in manifests})))
     raise UsageError(
         f"the run has no usable checkpoint of step {step}",
         hint=f"steps with a usable checkpoint: {steps or 'none'}",
@@ -95,7 +91,9 @@ def check_formats(listed: Sequence[Listed], runs: Container[str] | None) -> None
     None stands for all runs.
     """
     for item in listed:
-        if item.format_error is not None and (runs is None or run_of_listed(item) in runs):
+        if item.format_error is None:
+            continue
+        if runs is None or run_of_listed(item) in runs:
             raise item.format_error
 
 
@@ -108,7 +106,7 @@ def read_latest(
     resume: bool = False,
     after: str = "",
 ) -> tuple[T | None, tuple[str, ...]]:
-    """Load a job's latest usable checkpoint with the function `read`, falling back to older checkpoints on errors.
+    """Load a job's latest usable checkpoint with `read`, falling back to older ones on errors.
 
     `read` receives a local directory. Checkpoints in an object store are downloaded first.
 
@@ -138,14 +136,17 @@ def _read_latest(
 ) -> tuple[T | None, tuple[str, ...]]:
     stored = call_with_retries(lambda: list_checkpoints(checkpoint_dir, job), checkpoint_dir)
     listed = candidates(stored, run=run, resume=resume, after=after)
+
     # Their age is unknown, so report them all.
     skipped = [item.problem for item in listed if item.problem]
     non_finite = [item for item in listed if item.manifest is not None and not item.manifest.finite]
-    if valid := [item for item in listed if item not in non_finite and not item.problem]:
+    valid = [item for item in listed if item not in non_finite and not item.problem]
+    if valid:
         # A checkpoint with NaN or Inf weights is used only as a last resort.
         newer = [item for item in non_finite if listed.index(item) < listed.index(valid[0])]
         skipped += [f"{item.path.name}: the weights contain NaN or Inf" for item in newer]
         listed = valid + non_finite
+
     for item in listed:
         if item.problem:
             continue
@@ -159,6 +160,7 @@ def _read_latest(
                     str(error), hint="check that the checkpoint storage is available"
                 ) from error
             skipped.append(str(error))
+
     if skipped:
         raise CheckpointError(
             f"job {job} has no usable checkpoint: " + "; ".join(skipped),
@@ -211,13 +213,14 @@ def read_latest_on_all_ranks(
         return path.name, read(path)
 
     while True:
-        found, skipped = _read_latest(
+        loaded, skipped = _read_latest(
             checkpoint_dir, job, read_unless_rejected, run=run, resume=resume, after=after
         )
-        names = set(all_gather(found[0] if found is not None else ""))
+        name, result = loaded or (_NO_CHECKPOINT, None)
+        names = set(all_gather(name))
         if len(names) == 1:
-            return found[1] if found is not None else None, skipped
-        if "" in names:
+            return result, skipped
+        if _NO_CHECKPOINT in names:
             raise CheckpointError(
                 f"the ranks found different checkpoints in {checkpoint_dir}",
                 hint="use a --checkpoint-dir that all nodes share, or an object store",
@@ -226,8 +229,8 @@ def read_latest_on_all_ranks(
 
 
 def run_of_listed(listed: Listed) -> str:
-    """Return the run that wrote a checkpoint, using the directory name if the manifest is unreadable."""
+    """Return the run that wrote a checkpoint, according to its manifest or else its directory."""
     if listed.manifest is not None and not listed.problem:
         return listed.manifest.run
     parsed = parse_directory(listed.path.name)
-    return run_of(parsed[1]) if parsed is not None else ""
+    return run_of(parsed.checkpoint) if parsed is not None else ""

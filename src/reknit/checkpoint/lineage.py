@@ -19,7 +19,7 @@ from .manifest import Manifest, run_of
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Lineage:
-    """A sequence of training runs in which each run resumed from a checkpoint of the previous one."""
+    """A sequence of runs in which each run resumed from a checkpoint of the previous one."""
 
     run: str  # The last run of the lineage.
     latest: Manifest  # The last committed checkpoint of that run.
@@ -36,38 +36,41 @@ class Lineage:
 
 
 def ancestry(manifests: Iterable[Manifest], run: str) -> frozenset[str]:
-    """Return the IDs of a run and of all earlier runs that it was resumed from, according to the given manifests."""
+    """Return the IDs of a run and of all earlier runs that it was resumed from."""
     parents: dict[str, set[str]] = {}
     for manifest in manifests:
         if manifest.parent:
             parents.setdefault(manifest.run, set()).update(
                 [run_of(manifest.parent), *manifest.earlier_runs]
             )
-    found = {run}
+
+    ancestors = {run}
     pending = [run]
     while pending:
-        new = parents.get(pending.pop(), set()) - found
-        found |= new
+        new = parents.get(pending.pop(), set()) - ancestors
+        ancestors |= new
         pending += new
-    return frozenset(found)
+    return frozenset(ancestors)
 
 
 def group_lineages(manifests: Sequence[Manifest]) -> list[Lineage]:
-    """Group a job's checkpoints into lineages (sequences of resumed runs), most recently saved first."""
+    """Group a job's checkpoints into lineages, most recently saved first."""
     latest: dict[str, Manifest] = {}
-    for manifest in sorted(manifests, key=lambda m: m.number):
+    for manifest in sorted(manifests, key=lambda manifest: manifest.number):
         latest[manifest.run] = manifest
-    found = [Lineage(run, manifest, ancestry(manifests, run)) for run, manifest in latest.items()]
-    heads = [
-        lineage
-        for lineage in found
-        if not any(lineage.run in other.runs for other in found if other.run != lineage.run)
+
+    lineages = [
+        Lineage(run, manifest, ancestry(manifests, run)) for run, manifest in latest.items()
     ]
+    resumed_runs: set[str] = set()
+    for lineage in lineages:
+        resumed_runs |= lineage.runs - {lineage.run}
+    heads = [lineage for lineage in lineages if lineage.run not in resumed_runs]
     return sorted(heads, key=lambda lineage: -lineage.latest.number)
 
 
 def select_lineage(job: str, manifests: Sequence[Manifest], requested: str) -> Lineage | None:
-    """Return the checkpoint lineage (sequence of resumed runs) to resume from, or None if there are no checkpoints.
+    """Return the lineage to resume from, or None if there are no checkpoints.
 
     The lineage ends with the run `requested`, or by default with the run that saved the latest
     checkpoint.
@@ -76,12 +79,13 @@ def select_lineage(job: str, manifests: Sequence[Manifest], requested: str) -> L
         UsageError: If the requested run has no checkpoint. Also raised if no run was requested and
             an older lineage has trained further than the latest one.
     """
-    found = group_lineages(manifests)
+    lineages = group_lineages(manifests)
     if requested:
         return _lineage_of(job, manifests, requested)
-    if not found:
+    if not lineages:
         return None
-    latest, *others = found
+
+    latest, *others = lineages
     further = [lineage for lineage in others if lineage.position > latest.position]
     if further:
         choices = "; ".join(str(lineage) for lineage in (latest, *further))
@@ -96,9 +100,11 @@ def select_lineage(job: str, manifests: Sequence[Manifest], requested: str) -> L
 def _lineage_of(job: str, manifests: Sequence[Manifest], requested: str) -> Lineage:
     own = [manifest for manifest in manifests if manifest.run == requested]
     if not own:
-        known = "; ".join(str(lineage) for lineage in group_lineages(manifests)) or "none"
+        choices = "; ".join(str(lineage) for lineage in group_lineages(manifests)) or "none"
         raise UsageError(
             f"job {job!r} has no checkpoint of run {requested!r}",
-            hint=f"runs with checkpoints: {known}",
+            hint=f"runs with checkpoints: {choices}",
         )
-    return Lineage(requested, max(own, key=lambda m: m.number), ancestry(manifests, requested))
+    return Lineage(
+        requested, max(own, key=lambda manifest: manifest.number), ancestry(manifests, requested)
+    )

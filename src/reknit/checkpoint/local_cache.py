@@ -2,10 +2,11 @@
 
 Files are written here first and then uploaded.
 
-    <state directory>/copies/<address>/<job>/step-00000120-<id>/
-        …                 the checkpoint's files; those written by other nodes are downloaded on first use
-        not-uploaded      marks a checkpoint that is complete locally but is not in the store yet
-    <state directory>/copies/<address>/<job>/newest      the highest checkpoint number seen in the store
+    <state directory>/copies/<address>/<job>/
+        newest              the highest checkpoint number seen in the store
+        step-00000120-<id>/
+            …               the files; those of other nodes are downloaded on first use
+            not-uploaded    marks a complete checkpoint that is not in the store yet
 
 The cache lets a run resume from a checkpoint that was never uploaded. The store is authoritative: a
 local-only checkpoint is used only on this machine, and only if the store has no checkpoint from a
@@ -37,9 +38,11 @@ from .manifest import (
     Listed,
     Manifest,
     StoredFile,
+    highest_number,
     list_manifests,
     parse_directory,
     read_manifest,
+    readable_manifests,
     recency_key,
     run_of,
     write_manifest,
@@ -56,15 +59,14 @@ _DOWNLOAD_BYTES = 17 * 1024 * 1024
 
 
 def local_directory(checkpoint_dir: Path | str) -> Path:
-    """Return the local directory to write checkpoints to: `checkpoint_dir` itself, or the cache for a store URL."""
+    """Return the directory to write checkpoints to: `checkpoint_dir`, or the cache for a URL."""
     text = str(checkpoint_dir)
     if not is_address(text):
         return Path(text)
     text = text.rstrip("/")
-    name = (
-        f"{re.sub(r'[^A-Za-z0-9.]+', '-', text)[:80]}-{xxhash.xxh3_64_hexdigest(text.encode())[:8]}"
-    )
-    return Home.at(os.environ.get("REKNIT_HOME", "")).root / "copies" / name
+    readable = re.sub(r"[^A-Za-z0-9.]+", "-", text)[:80]
+    digest = xxhash.xxh3_64_hexdigest(text.encode())[:8]
+    return Home.at(os.environ.get("REKNIT_HOME", "")).root / "copies" / f"{readable}-{digest}"
 
 
 def cached_directory(path: StoragePath) -> Path:
@@ -75,7 +77,7 @@ def cached_directory(path: StoragePath) -> Path:
 def list_checkpoints(
     checkpoint_dir: Path | str, job: str, *, timeout: float = RETRY_TIMEOUT
 ) -> list[Listed]:
-    """List a job's committed checkpoints, latest first, including those that have not been uploaded yet.
+    """List a job's committed checkpoints, latest first, including those not yet uploaded.
 
     Raises:
         CheckpointError: If the directory cannot be read.
@@ -85,37 +87,31 @@ def list_checkpoints(
     listed = list_manifests(root, job)
     if isinstance(root, Path):
         return listed
+
+    cache = local_directory(checkpoint_dir)
+    _record_highest_number(cache / job, highest_number(listed))
     stored_names = {item.path.name for item in listed}
-    _record_highest_number(
-        local_directory(checkpoint_dir) / job,
-        max((one.manifest.number for one in listed if one.manifest), default=0),
-    )
-    own = [
-        item
-        for item in list_manifests(local_directory(checkpoint_dir), job)
-        if item.path.name not in stored_names
-    ]
-    return sorted(
-        [*listed, *(item for item in own if _is_usable_local(item, listed))], key=recency_key
-    )
+    local_only = [item for item in list_manifests(cache, job) if item.path.name not in stored_names]
+    usable = [item for item in local_only if _is_usable_local(item, listed)]
+    return sorted(listed + usable, key=recency_key)
 
 
-def _is_usable_local(own: Listed, listed: list[Listed]) -> bool:
-    """Return whether a checkpoint in the local cache was never uploaded and can still be used to resume.
+def _is_usable_local(cached: Listed, listed: list[Listed]) -> bool:
+    """Return whether a cached checkpoint was never uploaded and can still be used to resume.
 
     The checkpoint is obsolete if the same run has uploaded another checkpoint after a later
     membership change.
     """
-    if own.manifest is None or not (own.path / NOT_UPLOADED).exists():
+    if cached.manifest is None or not (cached.path / NOT_UPLOADED).exists():
         return False
-    run = own.manifest.run
-    generation = own.manifest.generation
-    later = (item.manifest for item in listed if item.manifest is not None)
-    return not any(manifest.run == run and manifest.generation > generation for manifest in later)
+    run = cached.manifest.run
+    generation = cached.manifest.generation
+    stored = readable_manifests(listed)
+    return not any(manifest.run == run and manifest.generation > generation for manifest in stored)
 
 
 def fetch(path: StoragePath) -> Path:
-    """Return a local directory with all files of a checkpoint, downloading and verifying any that are missing.
+    """Return a local directory with all files of a checkpoint, downloading any that are missing.
 
     Args:
         path: The checkpoint's directory, as in `Listed.path`. A local path is returned unchanged.
@@ -174,7 +170,7 @@ def _fetch_file(path: StoragePath, local: Path, stored: StoredFile) -> None:
 
 
 def commit_locally(address: str, draft: Manifest) -> None:
-    """Commit a checkpoint in the local cache before it is uploaded, if all its files are on this machine.
+    """Commit a checkpoint in the local cache, if all its files are on this machine.
 
     This lets the run resume from the checkpoint even if the upload to the object store never
     completes.
@@ -187,12 +183,12 @@ def commit_locally(address: str, draft: Manifest) -> None:
     # generation and step, and before any that the store commits later.
     write_manifest(
         local,
-        msgspec.structs.replace(draft, number=_highest_number(local.parent), created=time.time()),
+        msgspec.structs.replace(draft, number=_recorded_number(local.parent), created=time.time()),
     )
 
 
 def mark_uploaded(address: str, manifest: Manifest) -> None:
-    """Record that a checkpoint is committed in the object store, so its local files are an ordinary cached copy."""
+    """Record that the object store has a checkpoint, so that its local files are only a copy."""
     local = local_directory(address) / manifest.job / manifest.directory
     _record_highest_number(local.parent, manifest.number)
     if _is_complete(local, manifest):
@@ -201,15 +197,15 @@ def mark_uploaded(address: str, manifest: Manifest) -> None:
 
 
 def _record_highest_number(job: Path, number: int) -> None:
-    """Save the object store's highest checkpoint number to a local file, for use while the store is unreachable."""
-    if number > _highest_number(job):
+    """Save the store's highest checkpoint number, for use while the store is unreachable."""
+    if number > _recorded_number(job):
         with contextlib.suppress(OSError):
             make_directory(job, PRIVATE)
             with DurableFile(job / HIGHEST_NUMBER_FILE) as file:
                 file.write(str(number).encode())
 
 
-def _highest_number(job: Path) -> int:
+def _recorded_number(job: Path) -> int:
     try:
         return int((job / HIGHEST_NUMBER_FILE).read_text())
     except (OSError, ValueError):
@@ -233,20 +229,24 @@ def prune_cache(job: Path, keep: int) -> None:
     per_run: Counter[str] = Counter()
     # Another worker on this node is cleaning up concurrently.
     with contextlib.suppress(FileNotFoundError):
-        found = [
-            (path.stat().st_mtime, path) for path in job.iterdir() if parse_directory(path.name)
-        ]
-        for position, (_, path) in enumerate(sorted(found, reverse=True)):
-            run = run_of((parse_directory(path.name) or (0, ""))[1])
+        cached = []
+        for path in job.iterdir():
+            name = parse_directory(path.name)
+            if name is not None:
+                cached.append((path.stat().st_mtime, path, run_of(name.checkpoint)))
+
+        for position, (_, path, run) in enumerate(sorted(cached, reverse=True)):
             per_run[run] += 1
-            if position >= keep and (per_run[run] > keep or not (path / NOT_UPLOADED).exists()):
+            if position < keep:
+                continue
+            if per_run[run] > keep or not (path / NOT_UPLOADED).exists():
                 # First, so that a partial copy is never loaded.
                 (path / MANIFEST).unlink(missing_ok=True)
                 shutil.rmtree(path, ignore_errors=True)
 
 
 def describe_location(listed: Listed) -> str:
-    """Return where a checkpoint is stored: `disk`, `uploaded`, `uploaded and cached`, or `local only`."""
+    """Describe where a checkpoint is stored, for example as `disk` or `local only`."""
     path = listed.path
     if isinstance(path, Path):
         return "local only" if (path / NOT_UPLOADED).exists() else "disk"

@@ -14,7 +14,7 @@ from reknit.config.resolve import resolve
 
 from .latest import candidates, read_latest
 from .local_cache import fetch, list_checkpoints
-from .manifest import MANIFEST, Listed, parse_directory
+from .manifest import MANIFEST, CheckpointStatus, Listed, parse_directory
 from .storage import is_address
 
 T = TypeVar("T")
@@ -50,37 +50,36 @@ def find(
     target = _parse_reference(reference, job)
     if isinstance(target, Path):
         return read(target), ()
-    if target[1] != LATEST:
-        return read(fetch(_find_by_name(*target).path)), ()
-    found, skipped = read_latest(*target[0], read)
-    if found is None:
-        raise _no_checkpoint_error(target[0])
-    return found, skipped
+
+    location, name = target
+    if name != LATEST:
+        return read(fetch(_find_by_name(location, name).path)), ()
+    result, skipped = read_latest(*location, read)
+    if result is None:
+        raise _no_checkpoint_error(location)
+    return result, skipped
 
 
 def find_listed(reference: str, job: Callable[[], JobLocation]) -> Listed:
-    """Find a checkpoint by its ID, step or path, and return its path and manifest without reading the tensors.
+    """Like `find`, but return the checkpoint's path and manifest without reading its tensors.
 
     Raises:
         UsageError: If the reference matches no checkpoint or is ambiguous.
     """
     target = _parse_reference(reference, job)
     if isinstance(target, Path):
-        siblings = list_checkpoints(str(target.parent.parent), target.parent.name)
-        return next(
-            (item for item in siblings if item.path == target),
-            Listed(target, None, "does not belong to a job", foreign=True),
-        )
-    if target[1] != LATEST:
-        return _find_by_name(*target)
-    valid = [
-        entry
-        for entry in candidates(list_checkpoints(*target[0]))
-        if entry.manifest is not None and entry.manifest.finite
-    ]
-    if not valid:
-        raise _no_checkpoint_error(target[0])
-    return valid[0]
+        for item in list_checkpoints(str(target.parent.parent), target.parent.name):
+            if item.path == target:
+                return item
+        return Listed(target, None, "does not belong to a job", CheckpointStatus.FOREIGN)
+
+    location, name = target
+    if name != LATEST:
+        return _find_by_name(location, name)
+    for item in candidates(list_checkpoints(*location)):
+        if item.manifest is not None and item.manifest.finite:
+            return item
+    raise _no_checkpoint_error(location)
 
 
 def _parse_reference(
@@ -92,15 +91,20 @@ def _parse_reference(
     up among its checkpoints.
     """
     if is_address(reference):
-        above, _, name = reference.rstrip("/").rpartition("/")
+        parent, _, name = reference.rstrip("/").rpartition("/")
         if parse_directory(name) is None:
-            return (above, name), LATEST
-        above, _, job_name = above.rpartition("/")
-        return (above, job_name), name
+            return (parent, name), LATEST
+        parent, _, job_name = parent.rpartition("/")
+        return (parent, job_name), name
+    if reference == LATEST or reference.isdecimal():
+        return job(), reference
+
     directory = Path(reference).expanduser().absolute()
-    if reference != LATEST and not reference.isdecimal() and directory.is_dir():
-        return directory if (directory / MANIFEST).exists() else (_locate_job(directory), LATEST)
-    if reference != LATEST and not reference.isdecimal() and directory.is_file():
+    if directory.is_dir():
+        if (directory / MANIFEST).exists():
+            return directory
+        return _locate_job(directory), LATEST
+    if directory.is_file():
         raise UsageError(
             f"{directory} is a file, not a checkpoint",
             hint="read it with torch.load or safetensors.torch.load_file",
@@ -114,55 +118,42 @@ def _parse_reference(
 
 
 def _find_by_name(location: JobLocation, reference: str) -> Listed:
-    listed = [item for item in list_checkpoints(*location) if item.is_visible]
-    names = [parse_directory(item.path.name) or (0, "") for item in listed]
-    found = [
-        item
-        for item, (_, name) in zip(listed, names, strict=True)
-        if reference in (name, item.path.name)
-    ]
-    found = found or [
-        item for item, (step, _) in zip(listed, names, strict=True) if reference == str(step)
-    ]
-    found = [item for item in found if not item.is_abandoned] or found
-    if len(found) != 1:
-        choices = [
-            f"{name} (step {step})"
-            for item, (step, name) in zip(listed, names, strict=True)
-            if item in (found or listed)
-        ]
-        what = f"{len(found)} checkpoints" if found else "no checkpoint"
-        hint = f"available checkpoints: {format_names(choices, 10)}" if choices else _HINT
-        raise UsageError(
-            f"job {location[1]} has {what} matching {reference!r} in {location[0]}", hint=hint
-        )
-    return found[0]
+    checkpoint_dir, job = location
+    listed = [item for item in list_checkpoints(checkpoint_dir, job) if item.is_visible]
+    matches = [item for item in listed if reference in (item.name.checkpoint, item.path.name)]
+    if not matches:
+        matches = [item for item in listed if reference == str(item.name.step)]
+    if not all(item.is_abandoned for item in matches):
+        matches = [item for item in matches if not item.is_abandoned]
+    if len(matches) == 1:
+        return matches[0]
+
+    choices = [f"{item.name.checkpoint} (step {item.name.step})" for item in matches or listed]
+    count = f"{len(matches)} checkpoints" if matches else "no checkpoint"
+    hint = f"available checkpoints: {format_names(choices, 10)}" if choices else _HINT
+    raise UsageError(f"job {job} has {count} matching {reference!r} in {checkpoint_dir}", hint=hint)
 
 
 def _no_checkpoint_error(location: JobLocation) -> UsageError:
-    return UsageError(f"no checkpoint of job {location[1]} in {location[0]}", hint=_HINT)
+    checkpoint_dir, job = location
+    return UsageError(f"no checkpoint of job {job} in {checkpoint_dir}", hint=_HINT)
 
 
 def _locate_job(directory: Path) -> JobLocation:
-    """Return the checkpoint root and the job name for a directory that the user passed in place of a checkpoint.
+    """Return the location of the job whose directory the user passed in place of a checkpoint.
 
     The directory can be a job's state directory, a job's checkpoint directory, or the value of
     `--checkpoint-dir`.
     """
-    known = JobDirectory(directory)
-    if known.run_file.is_file():
-        inside = directory / "checkpoints"
-        copied = (
-            Path(known.checkpoint_dir()) != inside
-            and inside.is_dir()
-            and any(map(_holds_checkpoints, inside.iterdir()))
-        )
-        if copied and not list_checkpoints(known.checkpoint_dir(), known.name):
-            return _locate_job(inside)
-        return known.checkpoint_dir(), known.name
+    job = JobDirectory(directory)
+    if job.run_file.is_file():
+        if _was_moved(job):
+            return _locate_job(job.checkpoints)
+        return job.checkpoint_dir(), job.name
+
     if _holds_checkpoints(directory):
         listed = list_checkpoints(str(directory.parent), directory.name)
-        if listed and all(item.foreign for item in listed):
+        if listed and all(item.is_excluded for item in listed):
             raise UsageError(
                 f"{directory} contains checkpoints of a job whose name differs from the directory "
                 "name",
@@ -170,14 +161,25 @@ def _locate_job(directory: Path) -> JobLocation:
                 f"{max(str(item.path) for item in listed)}",
             )
         return str(directory.parent), directory.name
+
     jobs = [path.name for path in directory.iterdir() if _holds_checkpoints(path)]
     if len(jobs) == 1:
         return str(directory), jobs[0]
-    hint = f"pass the directory of one job: {format_names(sorted(jobs), 10)}" if jobs else _HINT
+    if not jobs:
+        raise UsageError(f"{directory} contains no checkpoint", hint=_HINT)
     raise UsageError(
-        f"{directory} contains {f'checkpoints of {len(jobs)} jobs' if jobs else 'no checkpoint'}",
-        hint=hint,
+        f"{directory} contains checkpoints of {len(jobs)} jobs",
+        hint=f"pass the directory of one job: {format_names(sorted(jobs), 10)}",
     )
+
+
+def _was_moved(job: JobDirectory) -> bool:
+    """Return whether a job's directory has checkpoints, but its recorded location has none."""
+    if Path(job.checkpoint_dir()) == job.checkpoints or not job.checkpoints.is_dir():
+        return False
+    if not any(_holds_checkpoints(path) for path in job.checkpoints.iterdir()):
+        return False
+    return not list_checkpoints(job.checkpoint_dir(), job.name)
 
 
 def _holds_checkpoints(path: Path) -> bool:
@@ -185,7 +187,7 @@ def _holds_checkpoints(path: Path) -> bool:
 
 
 def latest_job() -> JobLocation:
-    """Return the checkpoint directory and name of the most recent job on this machine that has a checkpoint."""
+    """Return the location of the most recent job on this machine that has a checkpoint."""
     home = Home.at(resolve({}, os.environ, Path.cwd()).control.home)
     for job in home.jobs():
         if list_checkpoints(job.checkpoint_dir(), job.name):

@@ -1,11 +1,11 @@
-"""The checkpoint format: a directory whose `manifest.json`, written last, lists every file with its size and hash.
+"""The checkpoint format: a directory whose manifest lists every file with its size and hash.
 
     <checkpoint_dir>/<job>/step-00000120-<id>/
-        chunk-00000-<worker>.safetensors …      the data, written by the workers; see `chunks`
-        index-<worker>.msgpack                  `tensor_layout.Index`, or in restart mode the header of each part
-        manifest.json                           {"hash": …, "manifest": …}; writing it commits the checkpoint
-        pinned                                  optional empty file that exempts the checkpoint from retention
-        step-record                             optional digests of the following steps; see `step_record`
+        chunk-00000-<worker>.safetensors …   the data, written by the workers; see `chunks`
+        index-<worker>.msgpack               `Index`, or in restart mode the header of each part
+        manifest.json                        written last, which commits the checkpoint
+        pinned                               optional; exempts the checkpoint from retention
+        step-record                          optional; see `step_record`
 
 There is no pointer to the latest checkpoint. It is found by listing the manifests and taking the
 highest `number`, which counts a job's checkpoints in commit order. The step cannot be used because
@@ -16,10 +16,12 @@ determines which runs' checkpoints are eligible.
 from __future__ import annotations
 
 import dataclasses
+import enum
 import hashlib
 import re
 from collections.abc import Container, Iterable, Mapping, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 import xxhash
@@ -127,27 +129,34 @@ class Manifest(Part, frozen=True):
         return directory_name(self.step, self.checkpoint)
 
     @property
+    def progress(self) -> tuple[int, int]:
+        """The generation and the step, which order the checkpoints of one run."""
+        return self.generation, self.step
+
+    @property
     def is_regular(self) -> bool:
         """Whether the checkpoint counts toward `--keep`."""
         return self.finite and not self.after_failure
 
     @property
     def files(self) -> tuple[StoredFile, ...]:
-        """All data files of the checkpoint: the index file, followed by the files with the tensor data."""
+        """The index file, followed by the files with the tensor data."""
         return (self.index, *self.chunks)
 
     def verified_steps_for(self, terms: Terms | None) -> int:
-        """Return `verified_steps` if a run with the configuration `terms` has the same samples in each step, or else 0.
+        """Return `verified_steps` if `terms` gives each step the same samples, and otherwise 0.
 
-        Otherwise the run would claim a proof for batches that were never trained.
+        With different samples, the run would claim a proof for batches that were never trained.
         """
-        if self.terms is None or terms is None or _batching(self.terms) != _batching(terms):
+        if self.terms is None or terms is None:
+            return 0
+        if _batching(self.terms) != _batching(terms):
             return 0
         return self.verified_steps
 
 
 def _batching(terms: Terms) -> tuple[object, ...]:
-    """Return the fields of a run configuration that can change the samples of a step when a run resumes."""
+    """Return the fields of a run configuration that can change a step's samples on a resume."""
     return terms.slots, terms.micro_batch, terms.order, terms.left_out, terms.batches, terms.drawn
 
 
@@ -176,13 +185,15 @@ def draft_manifest(
     best_ancestor: BestCheckpoint | None = None,
     ends_training: bool = False,
 ) -> Manifest:
-    """Build the manifest for a checkpoint that consists of ``files`` and has not been committed yet.
+    """Build the manifest of an uncommitted checkpoint that consists of ``files``.
 
     The fields `number` and `created` are assigned at commit time. Each optional argument applies to
     one mode.
     """
     index, *chunks = sorted(files, key=lambda stored: stored.number)
     schedule = known_schedule(terms)
+    epoch = schedule.epoch_of(step) if schedule else 0
+    seed = terms.seed if terms else 0
     return Manifest(
         checkpoint=checkpoint,
         number=0,
@@ -191,8 +202,8 @@ def draft_manifest(
         step=step,
         index=index,
         chunks=tuple(chunks),
-        epoch=schedule.epoch_of(step) if schedule else 0,
-        seed=terms.seed if terms else 0,
+        epoch=epoch,
+        seed=seed,
         terms=terms,
         generation=generation,
         chain=chain,
@@ -225,6 +236,22 @@ class _Envelope(msgspec.Struct):
     manifest: msgspec.Raw
 
 
+class DirectoryName(NamedTuple):
+    """The parts of the name of a checkpoint's directory."""
+
+    step: int
+    checkpoint: str
+
+
+class CheckpointStatus(enum.Enum):
+    """Whether a checkpoint is part of its job's history, or why it is not."""
+
+    INCLUDED = enum.auto()
+    FOREIGN = enum.auto()  # It belongs to a different job.
+    LATE = enum.auto()  # It was committed after its term.
+    ABANDONED = enum.auto()  # A rollback has returned to an earlier checkpoint.
+
+
 @dataclasses.dataclass(frozen=True, slots=True)
 class Listed:
     """An entry in the listing of a job's checkpoints."""
@@ -232,22 +259,52 @@ class Listed:
     path: StoragePath  # The checkpoint's directory.
     manifest: Manifest | None  # None if the manifest cannot be read.
     problem: str = ""  # Why the manifest makes the checkpoint unusable, or empty if it is valid.
-    # True if the checkpoint belongs to a different job, is late, or is abandoned.
-    foreign: bool = False
+    status: CheckpointStatus = CheckpointStatus.INCLUDED
     pinned: bool = False  # True if the checkpoint is exempt from retention.
-    is_late: bool = False  # True if the checkpoint was committed after its term.
-    is_abandoned: bool = False  # True if a rollback has returned to an earlier checkpoint.
     # The error to raise if a run needs this checkpoint.
     format_error: UnsupportedFormat | None = None
 
     @property
+    def name(self) -> DirectoryName:
+        """The step and the ID, which are known even if the manifest is unreadable."""
+        name = parse_directory(self.path.name)
+        if name is None:
+            raise CheckpointError(f"{self.path} is not a checkpoint directory")
+        return name
+
+    @property
+    def is_excluded(self) -> bool:
+        """Whether a resume ignores the checkpoint, instead of using it or reporting its damage."""
+        return self.status is not CheckpointStatus.INCLUDED
+
+    @property
+    def is_abandoned(self) -> bool:
+        """Whether a rollback has returned to an earlier checkpoint."""
+        return self.status is CheckpointStatus.ABANDONED
+
+    @property
     def is_visible(self) -> bool:
         """Whether users can list and name the checkpoint, even if no run resumes from it."""
-        return self.is_abandoned or not self.foreign
+        return self.status in (CheckpointStatus.INCLUDED, CheckpointStatus.ABANDONED)
+
+
+def readable_manifests(listed: Iterable[Listed]) -> list[Manifest]:
+    """Return all manifests of a listing that could be read."""
+    return [item.manifest for item in listed if item.manifest is not None]
+
+
+def usable_manifests(listed: Iterable[Listed]) -> list[Manifest]:
+    """Return the manifests of the checkpoints from which a run could resume."""
+    return readable_manifests(item for item in listed if not item.problem and not item.is_excluded)
+
+
+def highest_number(listed: Iterable[Listed]) -> int:
+    """Return the number of the latest commit in a listing, or 0 if there is none."""
+    return max((manifest.number for manifest in readable_manifests(listed)), default=0)
 
 
 def checkpoint_id(run: str, generation: int, number: int, saver: int | None = None) -> str:
-    """Return the ID of a checkpoint, given the generation of its snapshot and a number that is unique within it.
+    """Return a checkpoint's ID, given its snapshot's generation and a number unique within it.
 
     `saver` distinguishes each attempt to save that snapshot without the script, because the workers
     may write it too.
@@ -261,7 +318,8 @@ def final_checkpoint_id(run: str, generation: int, step: int, writers: Sequence[
 
     It changes if one of them is lost.
     """
-    return f"{checkpoint_id(run, generation, step)}end{xxhash.xxh32_hexdigest(' '.join(writers).encode())}"
+    writers_digest = xxhash.xxh32_hexdigest(" ".join(writers).encode())
+    return f"{checkpoint_id(run, generation, step)}end{writers_digest}"
 
 
 def is_final_checkpoint(checkpoint: str) -> bool:
@@ -280,7 +338,7 @@ def saver_claim_name(run: str, snapshot_generation: int, generation: int) -> str
 
 
 def run_of_saver_claim(name: str) -> str | None:
-    """Extract the run ID from a result of `saver_claim_name`, or return None for any other file name."""
+    """Extract the run ID from a result of `saver_claim_name`, or return None for other names."""
     match = re.fullmatch(r"\.saving-(.+)-g\d+-g\d+", name)
     return match[1] if match else None
 
@@ -301,22 +359,22 @@ def directory_name(step: int, checkpoint: str) -> str:
     return f"step-{step:08d}-{checkpoint}"
 
 
-def parse_directory(name: str) -> tuple[int, str] | None:
-    """Parse a checkpoint directory name into `(step, checkpoint ID)`, or return None if it does not match."""
+def parse_directory(name: str) -> DirectoryName | None:
+    """Parse the name of a checkpoint's directory, or return None for any other name."""
     match = _DIRECTORY.fullmatch(name)
-    return (int(match[1]), match[2]) if match else None
+    if match is None:
+        return None
+    return DirectoryName(step=int(match[1]), checkpoint=match[2])
 
 
 def chunk_file(chunk: int, worker: str) -> str:
-    """Return the name of the checkpoint file in which `worker` stores the given chunk of tensor data.
+    """Return the name of the file in which `worker` stores a chunk of tensor data.
 
     If `chunk` is `INDEX_NUMBER`, the name of the index file is returned.
     """
-    return (
-        f"index-{worker}.msgpack"
-        if chunk == INDEX_NUMBER
-        else f"chunk-{chunk:05d}-{worker}.safetensors"
-    )
+    if chunk == INDEX_NUMBER:
+        return f"index-{worker}.msgpack"
+    return f"chunk-{chunk:05d}-{worker}.safetensors"
 
 
 def is_checkpoint_file(name: str) -> bool:
@@ -325,25 +383,28 @@ def is_checkpoint_file(name: str) -> bool:
 
 
 def file_numbers(chunks: int) -> range:
-    """Return the numbers of a checkpoint's files: -1 for the index file, then 0 to `chunks - 1` for the data files."""
+    """Return the numbers of a checkpoint's files: `INDEX_NUMBER`, then 0 to `chunks - 1`."""
     return range(INDEX_NUMBER, chunks)
 
 
 def assign(numbers: Iterable[int], workers: Sequence[str]) -> dict[str, tuple[int, ...]]:
-    """Divide a checkpoint's files evenly among the workers, and return the file numbers that each worker writes.
+    """Divide a checkpoint's files evenly, and return the file numbers that each worker writes.
 
     Each worker gets a contiguous range, and the first worker also writes the index file. The result
     is deterministic, so the workers can compute it independently.
     """
     if not workers:
         raise CheckpointError("no worker is available to write the checkpoint")
+
     wanted = set(numbers)
     data = sorted(wanted - {INDEX_NUMBER})
     size, extra = divmod(len(data), len(workers))
     parts: dict[str, tuple[int, ...]] = {}
     first = 0
-    for i, worker in enumerate(workers):
-        end = first + size + (i < extra)
+    for index, worker in enumerate(workers):
+        end = first + size
+        if index < extra:
+            end += 1
         parts[worker] = tuple(data[first:end])
         first = end
     if INDEX_NUMBER in wanted:
@@ -374,8 +435,10 @@ def decode_manifest(data: bytes) -> Manifest:
         manifest = msgspec.json.decode(body, type=Manifest)
     except MALFORMED as error:
         raise CheckpointError(f"{MANIFEST} is truncated or damaged ({error})") from error
+
     numbers = [chunk.number for chunk in manifest.chunks]
-    if manifest.index.number != INDEX_NUMBER or not numbers or numbers != list(range(len(numbers))):
+    has_all_chunks = bool(numbers) and numbers == list(range(len(numbers)))
+    if manifest.index.number != INDEX_NUMBER or not has_all_chunks:
         raise CheckpointError(f"{MANIFEST} does not list the index and each chunk exactly once")
     for stored in manifest.files:
         if not is_checkpoint_file(stored.file):
@@ -385,13 +448,11 @@ def decode_manifest(data: bytes) -> Manifest:
     return manifest
 
 
-def _check_format(found: int) -> None:
-    message = (
-        f"the checkpoint has format {found}, but this version of reknit reads only format {FORMAT}"
-    )
-    if found > FORMAT:
+def _check_format(version: int) -> None:
+    message = f"the checkpoint has format {version}, but this version of reknit reads only format {FORMAT}"
+    if version > FORMAT:
         raise UnsupportedFormat(message, hint="upgrade reknit")
-    if found < FORMAT:
+    if version < FORMAT:
         raise UnsupportedFormat(
             message,
             hint=(
@@ -454,6 +515,7 @@ def _list(directory: StoragePath, job: str, optional: Container[str]) -> list[Li
         paths = {path.name: path for path in directory.iterdir() if parse_directory(path.name)}
     except FileNotFoundError:
         paths = {}
+
     listed = []
     for name, path in paths.items():
         try:
@@ -462,19 +524,21 @@ def _list(directory: StoragePath, job: str, optional: Container[str]) -> list[Li
         except (CheckpointError, OSError):
             if name not in optional:
                 raise
+
     if not isinstance(directory, Path):  # An object store's listing may omit recent writes.
-        highest = max(
-            (item.manifest.number for item in listed if item.manifest is not None), default=0
-        )
-        late = [directory / name for name in find_unlisted(directory, highest) if name not in paths]
-        listed += [_read(path, job) for path in late if (path / MANIFEST).exists()]
+        highest = highest_number(listed)
+        unlisted = [
+            directory / name for name in find_unlisted(directory, highest) if name not in paths
+        ]
+        listed += [_read(path, job) for path in unlisted if (path / MANIFEST).exists()]
+
     changes = read_changes(directory) if listed else []
     return sorted((_mark_if_abandoned(item, changes) for item in listed), key=recency_key)
 
 
 def _mark_if_abandoned(item: Listed, changes: Sequence[RecordedChange]) -> Listed:
     manifest = item.manifest
-    if manifest is None or item.foreign:
+    if manifest is None or item.is_excluded:
         return item
     for change in changes:
         if change.abandons(
@@ -484,7 +548,7 @@ def _mark_if_abandoned(item: Listed, changes: Sequence[RecordedChange]) -> Liste
             number=manifest.number,
         ):
             problem = f"the run was rolled back to step {change.event.request.rollback_to}"
-            return dataclasses.replace(item, problem=problem, foreign=True, is_abandoned=True)
+            return dataclasses.replace(item, problem=problem, status=CheckpointStatus.ABANDONED)
     return item
 
 
@@ -500,14 +564,15 @@ def _read(path: StoragePath, job: str) -> Listed:
         return Listed(path, None, str(error), pinned=pinned, format_error=error)
     if was_committed_late(path, manifest):
         problem = f"{path.name}: was committed after a later run or broker had taken over the job"
-        return Listed(path, manifest, problem, foreign=True, pinned=pinned, is_late=True)
-    foreign = manifest.job != job
-    problem = f"{path.name}: belongs to job {manifest.job}" if foreign else ""
-    return Listed(path, manifest, problem, foreign=foreign, pinned=pinned)
+        return Listed(path, manifest, problem, CheckpointStatus.LATE, pinned=pinned)
+    if manifest.job != job:
+        problem = f"{path.name}: belongs to job {manifest.job}"
+        return Listed(path, manifest, problem, CheckpointStatus.FOREIGN, pinned=pinned)
+    return Listed(path, manifest, pinned=pinned)
 
 
 def term_end_path(job_directory: StoragePath, term: int) -> StoragePath:
-    """Return the file in which the next term lists the checkpoints that a term has left uncommitted."""
+    """Return the file in which the next term lists the checkpoints that `term` left uncommitted."""
     return job_directory / RUN_RECORDS / f"{term:08d}.end"
 
 
@@ -524,25 +589,23 @@ def was_committed_late(path: StoragePath, manifest: Manifest) -> bool:
 
 def recency_key(listed: Listed) -> tuple[int, int, int, int, str]:
     """Return a sort key that orders checkpoints latest first, with unreadable ones last."""
-    m = listed.manifest
-    return (
-        (0, -m.number, -m.generation, -m.step, m.checkpoint)
-        if m
-        else (1, 0, 0, 0, listed.path.name)
-    )
+    manifest = listed.manifest
+    if manifest is None:
+        return 1, 0, 0, 0, listed.path.name
+    return 0, -manifest.number, -manifest.generation, -manifest.step, manifest.checkpoint
 
 
 def hash_file(path: Path) -> tuple[int, str]:
     """Return a file's size and hexadecimal XXH3-128 hash."""
     with path.open("rb", buffering=0) as file:
-        found = hashlib.file_digest(file, xxhash.xxh3_128).hexdigest()
-        return file.tell(), found
+        digest = hashlib.file_digest(file, xxhash.xxh3_128).hexdigest()
+        return file.tell(), digest
 
 
-def check_file(directory: str, stored: StoredFile, length: int, found: str) -> None:
+def check_file(directory: str, stored: StoredFile, length: int, digest: str) -> None:
     """Raise `CheckpointError` if a file's size or hash differs from its manifest entry."""
     name = f"{directory}/{stored.file}"
     if length != stored.bytes:
         raise CheckpointError(f"{name} has {length} bytes, expected {stored.bytes}")
-    if found != stored.hash:
-        raise CheckpointError(f"{name} is damaged: its hash is {found}, expected {stored.hash}")
+    if digest != stored.hash:
+        raise CheckpointError(f"{name} is damaged: its hash is {digest}, expected {stored.hash}")

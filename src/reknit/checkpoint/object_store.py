@@ -1,4 +1,4 @@
-"""Access to checkpoints in an object store that fsspec supports, such as `s3://bucket/prefix` or `gs://bucket`.
+"""Access to checkpoints in an object store that fsspec supports, such as S3 or GCS.
 
 Credentials, endpoint and region come from the store's own library (environment variables,
 configuration files or the machine's role) and from fsspec's configuration
@@ -27,6 +27,9 @@ from .storage import StoragePath, is_address
 RETRY_TIMEOUT = 120.0
 """Seconds for which an object store operation is retried before it fails."""
 _WARN_AFTER = 5.0  # Seconds of failed attempts before a warning is logged.
+_FIRST_PAUSE = 0.2  # Seconds before the first retry. Each further pause is twice as long.
+_MAX_PAUSE = 10.0
+_UNKNOWN_SIZE = -1
 _EXTRAS = {"s3": "s3", "s3a": "s3", "gs": "gcs", "gcs": "gcs"}
 _OPTIONS = {
     "s3": {
@@ -42,7 +45,9 @@ def storage_path(text: str, *, timeout: float = RETRY_TIMEOUT) -> StoragePath:
     Raises:
         UsageError: If the library for the URL's scheme is not installed.
     """
-    return ObjectPath.at(text, timeout) if is_address(text) else Path(text).expanduser().absolute()
+    if is_address(text):
+        return ObjectPath.at(text, timeout)
+    return Path(text).expanduser().absolute()
 
 
 class _TransientError(Exception):
@@ -50,20 +55,19 @@ class _TransientError(Exception):
 
 
 class ObjectPath:
-    """A path in an object store, with the subset of the `pathlib.Path` interface that checkpoints need."""
+    """A path in an object store, with the methods of `pathlib.Path` that checkpoints need."""
 
     def __init__(self, address: str, filesystem: Any, path: str, timeout: float) -> None:
         self._address = address
         self._filesystem = filesystem  # The fsspec file system.
         self._path = path  # The URL without its scheme, as fsspec expects it.
         self._timeout = timeout
-        # Size of the object in bytes, or -1 until a listing or `stat` provides it.
-        self.st_size = -1
+        self.st_size = _UNKNOWN_SIZE  # In bytes. A listing or `stat` provides it.
         self.name = path.rpartition("/")[2]
 
     @classmethod
     def at(cls, address: str, timeout: float = RETRY_TIMEOUT) -> ObjectPath:
-        """Create an object store path from a URL such as `s3://bucket/prefix`, without contacting the store."""
+        """Create a path from a URL such as `s3://bucket/prefix`, without contacting the store."""
         import fsspec  # noqa: PLC0415 - slow import that only object stores need
 
         address = address.rstrip("/")
@@ -72,12 +76,10 @@ class ObjectPath:
         try:
             filesystem, path = fsspec.url_to_fs(address, use_listings_cache=False, **options)
         except ImportError as error:
-            extra = _EXTRAS.get(scheme)
-            hint = (
-                f"pip install 'reknit[{extra}]'"
-                if extra
-                else f"install the package that fsspec requires: {error}"
-            )
+            if scheme in _EXTRAS:
+                hint = f"pip install 'reknit[{_EXTRAS[scheme]}]'"
+            else:
+                hint = f"install the package that fsspec requires: {error}"
             raise UsageError(
                 f"storing checkpoints in {address} requires a library that is not installed",
                 hint=hint,
@@ -117,8 +119,8 @@ class ObjectPath:
         return ObjectPath(address, self._filesystem, path, self._timeout)
 
     def stat(self) -> ObjectPath:
-        """Fetch the size of the stored object if it is not known yet, and return this path with `st_size` set."""
-        if self.st_size < 0:
+        """Return this path with `st_size` set, fetching the size if it is not known yet."""
+        if self.st_size == _UNKNOWN_SIZE:
             self.st_size = int(self._call("info", self._path).get("size") or 0)
         return self
 
@@ -139,7 +141,8 @@ class ObjectPath:
             path = str(entry["name"]).rstrip("/")
             if path != self._path:
                 child = self / path.rpartition("/")[2]
-                child.st_size = int(entry.get("size") or 0) if entry["type"] == "file" else -1
+                if entry["type"] == "file":
+                    child.st_size = int(entry.get("size") or 0)
                 yield child
 
     def read_bytes(self) -> bytes:
@@ -190,7 +193,7 @@ class ObjectPath:
 
     def _call(self, method: str, *args: Any, **kwargs: Any) -> Any:
         started = time.monotonic()
-        pause = 0.2
+        pause = _FIRST_PAUSE
         warned = False
         while True:
             try:
@@ -213,10 +216,10 @@ class ObjectPath:
                         error=str(error),
                     )
             time.sleep(min(pause * random.uniform(0.5, 1.5), self._timeout))
-            pause = min(2 * pause, 10.0)
+            pause = min(2 * pause, _MAX_PAUSE)
 
     def _call_once(self, method: str, *args: Any, **kwargs: Any) -> Any:
-        """Call an fsspec method without retrying, and convert the storage library's exceptions to common types."""
+        """Call an fsspec method once, and convert the store's exceptions to common types."""
         try:
             return getattr(self._filesystem, method)(*args, **kwargs)
         except FileExistsError:
@@ -233,25 +236,30 @@ class ObjectPath:
                 ) from error
             if isinstance(error, FileNotFoundError) and "bucket does not exist" not in text.lower():
                 raise FileNotFoundError(errno.ENOENT, "no such object", self._address) from error
-            if isinstance(error, FileNotFoundError):
-                hint = "create the bucket or correct its name"
-            elif "Credential" in type(error).__name__:
-                # Such as NoCredentialsError or DefaultCredentialsError.
-                hint = (
-                    "provide credentials as for the store's own tools: environment variables "
-                    "such as AWS_ACCESS_KEY_ID, a configuration file, or a role"
-                )
-            elif isinstance(error, PermissionError):
-                hint = (
-                    "the credentials need permission to list, read, write and delete objects at "
-                    "this address"
-                )
-            elif getattr(error, "errno", None) == errno.ENOSYS:
+            if hint := _configuration_hint(error):
+                raise StoreUnreachable(
+                    f"failed to access {self._address}: {text}", hint=hint
+                ) from error
+            if getattr(error, "errno", None) == errno.ENOSYS:
                 raise NotImplementedError(text) from error
-            elif "precondition" in text.lower():
+            if "precondition" in text.lower():
                 raise FileExistsError(errno.EEXIST, text, self._address) from error
-            else:
-                raise _TransientError(text) from error
-            raise StoreUnreachable(
-                f"failed to access {self._address}: {text}", hint=hint
-            ) from error
+            raise _TransientError(text) from error
+
+
+def _configuration_hint(error: Exception) -> str | None:
+    """Return how to correct the configuration that caused an error, or None for other errors."""
+    if isinstance(error, FileNotFoundError):
+        return "create the bucket or correct its name"
+    # For example, NoCredentialsError or DefaultCredentialsError.
+    if "Credential" in type(error).__name__:
+        return (
+            "provide credentials as for the store's own tools: environment variables "
+            "such as AWS_ACCESS_KEY_ID, a configuration file, or a role"
+        )
+    if isinstance(error, PermissionError):
+        return (
+            "the credentials need permission to list, read, write and delete objects at "
+            "this address"
+        )
+    return None

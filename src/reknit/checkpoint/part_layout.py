@@ -42,7 +42,7 @@ class StoredPart(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Segments:
-    """Maps the concatenated segments, in which every tensor is contiguous, to the concatenated parts.
+    """Maps the concatenated segments, in which each tensor is contiguous, to the stored parts.
 
     Attributes:
         starts: The offset of each segment.
@@ -54,10 +54,10 @@ class Segments:
         slices = []
         part_start = 0
         for part in parts:
-            slices += [
-                (one.segment, one.start, one.size, part_start + one.offset) for one in part.slices
-            ]
+            for piece in part.slices:
+                slices.append((piece.segment, piece.start, piece.size, part_start + piece.offset))
             part_start += part.size
+
         self.starts: dict[int, int] = {}
         self.bounds = [0]
         self.stored_at: list[int] = []
@@ -68,9 +68,11 @@ class Segments:
 
 
 def build_layout(first: Description, others: Iterable[Description], segments: Segments) -> Layout:
-    """Return the layout of rank 0's state in the concatenated segments, with the shards of the other ranks."""
+    """Return the layout of rank 0's state, including the shards of the other ranks."""
+    # The shards of each tensor are keyed by their region, so that replicas are listed only once.
     shards = [
-        {(one.global_offset, one.shape): _entry(one, one, segments.starts)} for one in first.tensors
+        {(stored.global_offset, stored.shape): _entry(stored, stored, segments.starts)}
+        for stored in first.tensors
     ]
     sharded = {
         stored.path: index for index, stored in enumerate(first.tensors) if stored.sharded_like
@@ -80,23 +82,25 @@ def build_layout(first: Description, others: Iterable[Description], segments: Se
         if description.has_shards:
             checksums.add(_unsharded_checksums(description))
         for stored in description.tensors:
-            if stored.sharded_like and (index := sharded.get(stored.path)) is not None:
+            if stored.sharded_like and stored.path in sharded:
+                index = sharded[stored.path]
                 entry = _entry(stored, first.tensors[index], segments.starts)
                 shards[index].setdefault((stored.global_offset, stored.shape), entry)
+
     entries = sorted(
-        (entry for own in shards for entry in own.values()),
+        (entry for tensor_shards in shards for entry in tensor_shards.values()),
         key=lambda entry: (entry.offset, entry.size),
     )
     numbers = {id(entry): number for number, entry in enumerate(entries)}
     tensors = [
         SavedTensor(
             stored.global_shape,
-            tuple((numbers[id(entry)], offset) for (offset, _), entry in own.items()),
+            tuple((numbers[id(entry)], offset) for (offset, _), entry in tensor_shards.items()),
             stored.device,
             stored.declared_index,
             stored.device_offset,
         )
-        for stored, own in zip(first.tensors, shards, strict=True)
+        for stored, tensor_shards in zip(first.tensors, shards, strict=True)
     ]
     skeleton = encode_skeleton(first, tensors, has_all_parameters=len(checksums) == 1)
     return Layout(entries=tuple(entries), skeleton=skeleton, total=segments.bounds[-1])

@@ -22,9 +22,17 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
 
 from .lineage import ancestry, group_lineages
-from .manifest import BestCheckpoint, Listed, Manifest
+from .manifest import (
+    BestCheckpoint,
+    CheckpointStatus,
+    Listed,
+    Manifest,
+    readable_manifests,
+    usable_manifests,
+)
 from .storage import StoragePath
 
 SNAPSHOT_SHARE = 0.015
@@ -33,8 +41,16 @@ DEFAULT_INTERVAL = 300.0
 """The seconds between two checkpoints if no interval is set."""
 
 
+class Deletion(NamedTuple):
+    """A checkpoint that the retention policy no longer keeps."""
+
+    path: StoragePath
+    manifest: Manifest
+    reason: str
+
+
 def snapshot_interval(cost: float) -> float:
-    """Return the seconds between in-memory snapshots if each one takes ``cost`` seconds of the training time."""
+    """Return the seconds between snapshots if each one blocks training for ``cost`` seconds."""
     return cost / SNAPSHOT_SHARE
 
 
@@ -58,13 +74,13 @@ class CheckpointSchedule:
 
     @property
     def seconds(self) -> float:
-        """The seconds between two checkpoints, which are infinite if only an interval in steps is set."""
+        """The seconds between checkpoints, or infinity if only an interval in steps is set."""
         if self.every_seconds:
             return self.every_seconds
         return math.inf if self.every_steps else DEFAULT_INTERVAL
 
     def is_due_by_steps(self, step: int, previous_step: int) -> bool:
-        """Return whether the interval in steps ends after ``step``, given the step of the previous checkpoint."""
+        """Return whether an interval in steps has ended since the previous checkpoint."""
         return passed_multiple(step, previous_step, self.every_steps)
 
     def is_due(self, step: int, previous_step: int, elapsed: float, *, requested_step: int) -> bool:
@@ -87,27 +103,30 @@ def metric_of(goal: str) -> str:
 
 
 def value_of(goal: str, evaluation: str, means: Mapping[str, float]) -> float | None:
-    """Return the value of the `--keep-best` metric in an evaluation's results, or None if missing or not finite."""
+    """Return an evaluation's `--keep-best` metric, or None if it is missing or not finite."""
     wanted = metric_of(goal)
-    found = next(
-        (v for k, v in means.items() if wanted in (k, f"{evaluation}_{k}", f"{evaluation}/{k}")),
-        math.nan,
-    )
-    return found if wanted and math.isfinite(found) else None
+    if not wanted:
+        return None
+    for name, value in means.items():
+        if wanted in (name, f"{evaluation}_{name}", f"{evaluation}/{name}"):
+            return value if math.isfinite(value) else None
+    return None
 
 
 def best(goal: str, manifests: Iterable[Manifest]) -> str:
-    """Return the ID of the checkpoint with the best value of the `--keep-best` metric, or "" if none has a value.
+    """Return the ID of the checkpoint with the best `--keep-best` metric, or "" if none has it.
 
     In case of a tie, the earliest checkpoint is selected.
     """
     metric = metric_of(goal)
-    known = [
-        (metric_cost(goal, m.measured[metric]), m.number, m.checkpoint)
-        for m in manifests
-        if metric in m.measured
-    ]
-    return min(known)[2] if known else ""
+    evaluated = [manifest for manifest in manifests if metric in manifest.measured]
+    if not evaluated:
+        return ""
+
+    def ranking(manifest: Manifest) -> tuple[float, int, str]:
+        return metric_cost(goal, manifest.measured[metric]), manifest.number, manifest.checkpoint
+
+    return min(evaluated, key=ranking).checkpoint
 
 
 def metric_cost(goal: str, value: float) -> float:
@@ -125,24 +144,25 @@ def best_so_far(goal: str, manifest: Manifest) -> BestCheckpoint | None:
 
     The earliest one wins a tie.
     """
-    known = _best_ancestors(goal, [manifest])
-    if manifest.finite and (value := manifest.measured.get(metric_of(goal))) is not None:
-        known.append(BestCheckpoint(goal, manifest.checkpoint, value))
-    return min(known, key=lambda one: metric_cost(goal, one.value), default=None)
+    candidates = _best_ancestors(goal, [manifest])
+    value = manifest.measured.get(metric_of(goal))
+    if manifest.finite and value is not None:
+        candidates.append(BestCheckpoint(goal, manifest.checkpoint, value))
+    return min(candidates, key=lambda candidate: metric_cost(goal, candidate.value), default=None)
 
 
 def _best_ancestors(goal: str, manifests: Iterable[Manifest]) -> list[BestCheckpoint]:
     return [
-        one.best_ancestor
-        for one in manifests
-        if one.best_ancestor is not None and one.best_ancestor.goal == goal
+        manifest.best_ancestor
+        for manifest in manifests
+        if manifest.best_ancestor is not None and manifest.best_ancestor.goal == goal
     ]
 
 
 def find_deletable(
     listed: Sequence[Listed], *, run: str, keep: int, goal: str = "", keep_every: float = 0.0
-) -> tuple[tuple[StoragePath, Manifest, str], ...]:
-    """Return `(directory, manifest, reason)` for each checkpoint that the retention policy may delete, oldest first.
+) -> tuple[Deletion, ...]:
+    """Return the checkpoints that the retention policy may delete, oldest first.
 
     Args:
         listed: The job's checkpoints, latest first.
@@ -153,63 +173,67 @@ def find_deletable(
         keep_every: The value of `--keep-every` in seconds, or 0 if it is not set.
     """
     keep = max(1, keep)
-    own = [
-        (item, item.manifest)
-        for item in listed
-        if item.manifest is not None and not item.problem and not item.foreign
-    ]
-    runs = ancestry([manifest for _, manifest in own], run)
-    related = [manifest for _, manifest in own if manifest.run in runs]
-    lineage = _lineage_checkpoints(related, run)
+    usable = usable_manifests(listed)
+    runs = ancestry(usable, run)
+    related = [manifest for manifest in usable if manifest.run in runs]
+
+    managed_ids = _lineage_checkpoints(related, run)
     # A protected checkpoint of an earlier run must expire eventually, although no chain of parents
     # leads to it.
-    linked = [manifest for manifest in related if manifest.checkpoint in lineage]
-    lineage |= _before_spikes(linked, related, keep)
-    lineage |= {ancestor.checkpoint for ancestor in _best_ancestors(goal, linked)}
-    other_branches = [manifest for _, manifest in own if manifest.run not in runs]
-    own = [(item, manifest) for item, manifest in own if manifest.checkpoint in lineage]
-    regular = [manifest.checkpoint for _, manifest in own if manifest.is_regular]
-    kept = {manifest.checkpoint for _, manifest in own[:1]} | set(regular[:keep])
-    kept |= {
-        manifest.best_ancestor.checkpoint
-        for manifest in other_branches
-        if manifest.best_ancestor is not None
-    }
-    kept.add(best(goal, [manifest for _, manifest in own if manifest.finite]))
-    kept |= _before_spikes([manifest for _, manifest in own[:1]], related, keep)
+    linked = [manifest for manifest in related if manifest.checkpoint in managed_ids]
+    managed_ids |= _before_spikes(linked, related, keep)
+    managed_ids |= {ancestor.checkpoint for ancestor in _best_ancestors(goal, linked)}
+    managed = [manifest for manifest in usable if manifest.checkpoint in managed_ids]
+
+    latest = managed[:1]
+    regular = [manifest for manifest in managed if manifest.is_regular]
+    pinned = usable_manifests(item for item in listed if item.pinned)
+    kept = {manifest.checkpoint for manifest in latest + regular[:keep] + pinned}
+    kept.add(best(goal, [manifest for manifest in managed if manifest.finite]))
+    kept |= _before_spikes(latest, related, keep)
     kept |= _first_of_intervals(related, keep_every)
-    expired = {manifest.checkpoint for item, manifest in own if not item.pinned} - kept
+    for manifest in usable:
+        is_other_branch = manifest.run not in runs
+        if is_other_branch and manifest.best_ancestor is not None:
+            kept.add(manifest.best_ancestor.checkpoint)
+
+    expired = {manifest.checkpoint for manifest in managed} - kept
+    return (*_obsolete_late(listed, managed, run), *_unless_required(listed, expired, keep))
+
+
+def _unless_required(listed: Sequence[Listed], expired: set[str], keep: int) -> Iterable[Deletion]:
+    """Yield the expired checkpoints that no remaining checkpoint requires, oldest first."""
     required = _required_directories(listed, without=expired)
-    deletable = [
-        (item.path, manifest, _reason_to_delete(manifest, keep))
-        for item, manifest in own
-        if manifest.checkpoint in expired and manifest.directory not in required
-    ]
-    return (*_obsolete_late(listed, [manifest for _, manifest in own], run), *reversed(deletable))
+    for item in reversed(listed):
+        manifest = item.manifest
+        if manifest is None or item.is_excluded:
+            continue
+        if manifest.checkpoint in expired and manifest.directory not in required:
+            yield Deletion(item.path, manifest, _reason_to_delete(manifest, keep))
 
 
 def latest_up_to(manifests: Iterable[Manifest], step: int) -> Manifest | None:
-    """Return the latest checkpoint with finite weights and at most `step` steps, given a lineage, latest first."""
-    return next(
-        (manifest for manifest in manifests if manifest.finite and manifest.step <= step), None
-    )
+    """Return the latest finite checkpoint up to `step` in a lineage that is sorted latest first."""
+    for manifest in manifests:
+        if manifest.finite and manifest.step <= step:
+            return manifest
+    return None
 
 
 def find_kept_for_spikes(listed: Sequence[Listed]) -> set[str]:
-    """Return the IDs of the checkpoints that any lineage keeps for a loss spike that has occurred."""
-    manifests = [item.manifest for item in listed if item.manifest is not None and not item.problem]
+    """Return the IDs of the checkpoints that any lineage keeps for a past loss spike."""
+    manifests = usable_manifests(listed)
     kept: set[str] = set()
     for lineage in group_lineages(manifests):
-        kept |= _before_spikes(
-            [lineage.latest], [one for one in manifests if one.run in lineage.runs], keep=1
-        )
+        related = [manifest for manifest in manifests if manifest.run in lineage.runs]
+        kept |= _before_spikes([lineage.latest], related, keep=1)
     return kept
 
 
 def _before_spikes(
     protectors: Sequence[Manifest], lineage: Sequence[Manifest], keep: int
 ) -> set[str]:
-    """Return the checkpoints that the manifests in `protectors` reserve for a rollback after a loss spike."""
+    """Return the checkpoints that `protectors` reserve for a rollback after a loss spike."""
     steps = {step for manifest in protectors for step in manifest.steps_before_spikes}
     if keep > 1:  # With `--keep 1`, this precaution would permanently double the disk usage.
         steps |= {
@@ -217,9 +241,8 @@ def _before_spikes(
             for manifest in protectors
             if manifest.normal_loss_step is not None
         }
-    return {
-        found.checkpoint for step in steps if (found := latest_up_to(lineage, step)) is not None
-    }
+    targets = [latest_up_to(lineage, step) for step in steps]
+    return {target.checkpoint for target in targets if target is not None}
 
 
 def _first_of_intervals(lineage: Sequence[Manifest], seconds: float) -> set[str]:
@@ -237,81 +260,73 @@ def _first_of_intervals(lineage: Sequence[Manifest], seconds: float) -> set[str]
 
 
 def _required_directories(listed: Sequence[Listed], *, without: set[str]) -> set[str]:
-    manifests = [item.manifest for item in listed if item.manifest is not None and not item.foreign]
-    return {
-        name
-        for manifest in manifests
-        if manifest.checkpoint not in without
-        for name in manifest.requires
-    }
+    required: set[str] = set()
+    for manifest in usable_manifests(listed):
+        if manifest.checkpoint not in without:
+            required.update(manifest.requires)
+    return required
 
 
 def _obsolete_late(
     listed: Sequence[Listed], lineage: Sequence[Manifest], run: str
-) -> Iterable[tuple[StoragePath, Manifest, str]]:
-    """Yield the checkpoints that were committed after their term, once the run has saved a later state."""
-    latest = next(
-        (manifest for manifest in lineage if manifest.run == run and manifest.finite), None
-    )
-    if latest is None:
+) -> Iterable[Deletion]:
+    """Yield the checkpoints committed after their term, once the run has saved a later state."""
+    saved = [manifest for manifest in lineage if manifest.run == run and manifest.finite]
+    if not saved:
         return
+
+    latest = saved[0]
     runs = ancestry(lineage, run)
+    for path, late in _unpinned(listed, CheckpointStatus.LATE):
+        may_be_committed_again = late.run == run and late.progress >= latest.progress
+        if late.run in runs and not may_be_committed_again:
+            yield Deletion(path, late, "it was committed after its term")
+
+
+def _unpinned(
+    listed: Sequence[Listed], status: CheckpointStatus
+) -> Iterable[tuple[StoragePath, Manifest]]:
     for item in listed:
-        late = item.manifest
-        if late is None or not item.is_late or item.pinned or late.run not in runs:
-            continue
-        may_be_committed_again = late.run == run and (late.generation, late.step) >= (
-            latest.generation,
-            latest.step,
-        )
-        if not may_be_committed_again:
-            yield item.path, late, "it was committed after its term"
+        if item.status is status and not item.pinned:
+            assert item.manifest is not None  # The status is derived from the manifest.
+            yield item.path, item.manifest
 
 
-def find_expired_abandoned(
-    listed: Sequence[Listed], *, run: str, keep: int
-) -> Iterable[tuple[StoragePath, Manifest, str]]:
-    """Yield the checkpoints that a rollback of this lineage has abandoned, once `keep` later ones are usable."""
-    manifests = [item.manifest for item in listed if item.manifest is not None]
+def find_expired_abandoned(listed: Sequence[Listed], *, run: str, keep: int) -> Iterable[Deletion]:
+    """Yield the checkpoints that a rollback has abandoned, once `keep` later ones are usable."""
+    manifests = readable_manifests(listed)
     runs = ancestry(manifests, run)
-    usable = [item.manifest for item in listed if item.manifest is not None and not item.problem]
+    usable = usable_manifests(listed)
     numbers = [manifest.number for manifest in usable if manifest.run in runs and manifest.finite]
-    # By a run that has branched off before the rollback.
+
+    # A run that has branched off before the rollback may still require an abandoned checkpoint.
     required = _required_directories(listed, without=set())
-    for item in listed:
-        abandoned = item.manifest
-        if (
-            abandoned is None
-            or not item.is_abandoned
-            or item.pinned
-            or abandoned.directory in required
-        ):
+    for path, abandoned in _unpinned(listed, CheckpointStatus.ABANDONED):
+        if abandoned.directory in required:
             continue
         is_expired = sum(number > abandoned.number for number in numbers) >= max(1, keep)
         if is_expired and not runs.isdisjoint(ancestry(manifests, abandoned.run)):
-            yield item.path, abandoned, "a rollback has abandoned it"
+            yield Deletion(path, abandoned, "a rollback has abandoned it")
 
 
 def _reason_to_delete(manifest: Manifest, keep: int) -> str:
     if not manifest.finite:
         return "its weights are not finite"
-    return (
-        "it was written after a failure"
-        if manifest.after_failure
-        else f"older than the latest {keep}"
-    )
+    if manifest.after_failure:
+        return "it was written after a failure"
+    return f"older than the latest {keep}"
 
 
 def find_dependent_run(listed: Sequence[Listed], checkpoint: str) -> str:
-    """Return the ID of the run that could no longer be resumed if `checkpoint` were deleted, or "" if there is none."""
-    own = [item.manifest for item in listed if item.manifest is not None and not item.problem]
-    directories = {one.directory for one in own if one.checkpoint == checkpoint}
-    for lineage in group_lineages(own):
+    """Return the ID of the run that needs `checkpoint` to resume, or "" if there is none."""
+    usable = usable_manifests(listed)
+    finite = [manifest for manifest in usable if manifest.finite]
+    directories = {manifest.directory for manifest in usable if manifest.checkpoint == checkpoint}
+    for lineage in group_lineages(usable):
         if not directories.isdisjoint(lineage.latest.requires):
             return lineage.run
-        if [one.checkpoint for one in own if one.finite and one.run in lineage.runs] == [
-            checkpoint
-        ]:
+        resumable = [manifest.checkpoint for manifest in finite if manifest.run in lineage.runs]
+        if resumable == [checkpoint]:
             return lineage.run
     return ""
 
@@ -321,7 +336,8 @@ def _lineage_checkpoints(manifests: Sequence[Manifest], run: str) -> set[str]:
     pending = [manifest.checkpoint for manifest in manifests if manifest.run == run]
     lineage: set[str] = set()
     while pending:
-        if (found := unvisited.pop(pending.pop(), None)) is not None:
-            lineage.add(found.checkpoint)
-            pending.extend(filter(None, (found.parent, found.regular_ancestor)))
+        manifest = unvisited.pop(pending.pop(), None)
+        if manifest is not None:
+            lineage.add(manifest.checkpoint)
+            pending.extend(filter(None, (manifest.parent, manifest.regular_ancestor)))
     return lineage

@@ -76,7 +76,8 @@ def read_report(checkpoint: StoragePath, writer: str) -> Report | None:
 
 def remove_reports(checkpoint: StoragePath, writer: str | None = None) -> None:
     """Remove the report of one writer, or by default all reports."""
-    for path in _files(checkpoint) if writer is None else [_path(checkpoint, writer)]:
+    paths = _files(checkpoint) if writer is None else [_path(checkpoint, writer)]
+    for path in paths:
         if path.name.endswith((_SUFFIX, TEMP_SUFFIX)):
             path.unlink(missing_ok=True)
     if isinstance(checkpoint, Path):

@@ -52,9 +52,10 @@ class CheckpointReader:
         self.manifest = self._data.manifest
         encoded = self._data.read_index_file()
         try:
-            self.index = (
-                self._derive_index(encoded) if self.manifest.has_parts else Index.decode(encoded)
-            )
+            if self.manifest.has_parts:
+                self.index = self._derive_index(encoded)
+            else:
+                self.index = Index.decode(encoded)
         except (StateError, WireError) as error:
             name = f"{path.name}/{self.manifest.index.file}"
             raise CheckpointError(f"invalid checkpoint index {name}: {error}") from error
@@ -69,8 +70,8 @@ class CheckpointReader:
         if self._segments is None:
             self._data.read(offset, target)
             return
-        for number, within, piece in split_range(self._segments.bounds, offset, target):
-            self._data.read(self._segments.stored_at[number] + within, piece)
+        for number, start, piece in split_range(self._segments.bounds, offset, target):
+            self._data.read(self._segments.stored_at[number] + start, piece)
 
     @parsing("the index of the checkpoint")
     def _derive_index(self, encoded: bytes) -> Index:
@@ -93,15 +94,13 @@ class CheckpointReader:
             return msgpack_codec.decode(data, Description)
 
         first = decode(read_description(0))
-        is_replicated = (
-            not first.has_shards and len({part.replicated_digest for part in parts}) == 1
-        )
-        others = () if is_replicated else range(1, len(parts))
+        digests = {part.replicated_digest for part in parts}
+        is_replicated = not first.has_shards and len(digests) == 1
+        other_ranks = () if is_replicated else range(1, len(parts))
         self._segments = Segments(parts)
         with ThreadPoolExecutor(_CONCURRENT_READS, "checkpoint-read") as pool:
-            layout = build_layout(
-                first, map(decode, pool.map(read_description, others)), self._segments
-            )
+            descriptions = map(decode, pool.map(read_description, other_ranks))
+            layout = build_layout(first, descriptions, self._segments)
         layout.check()
         return Index(layout=layout)
 
@@ -121,11 +120,11 @@ def read_checkpoint(
     layout = reader.index.layout
     memory = np.empty(layout.total, np.uint8).data
     spans = [(0, layout.total)] if wanted is None else _merge_adjacent(wanted(layout))
-    targets = {
-        at: memory[at:end][:_READ_BYTES]
-        for first, end in spans
-        for at in range(first, end, _READ_BYTES)
-    }
+    targets = {}
+    for first, end in spans:
+        for offset in range(first, end, _READ_BYTES):
+            targets[offset] = memory[offset : min(offset + _READ_BYTES, end)]
+
     with ThreadPoolExecutor(_CONCURRENT_READS, "checkpoint-read") as pool:
         list(pool.map(reader.read, targets, targets.values()))
     return Restored(reader.manifest, layout, memory, reader.index.script)
@@ -141,8 +140,8 @@ def open_verified(path: Path) -> CheckpointReader:
 
     def check(first: int) -> None:
         block = np.empty(BLOCK_BYTES, np.uint8).data
-        for at in range(first, min(first + _READ_BYTES, total), BLOCK_BYTES):
-            reader.read(at, block[: total - at])
+        for offset in range(first, min(first + _READ_BYTES, total), BLOCK_BYTES):
+            reader.read(offset, block[: total - offset])
 
     with ThreadPoolExecutor(_CONCURRENT_READS, "checkpoint-read") as pool:
         list(pool.map(check, range(0, total, _READ_BYTES)))

@@ -2,10 +2,10 @@
 
     <checkpoint_dir>/<job>/run-records/
         00000002.json           the record of term 2; creating it claims the term
-        00000001.end            the checkpoints that term 1 has left uncommitted, and may no longer commit
+        00000001.end            the checkpoints that term 1 may no longer commit
         00000001.change         a rollback or a skip; see `history_file`
         leases/00000002-<id>    one for each launcher, which renews it and removes it at its exit
-        marks/<run>             shows a node that it shares the directory in which the run has its term
+        marks/<run>             lets a node check that it shares the run's directory
 
 A claim creates its record and then lists the checkpoints. A commit writes its manifest and then
 reads the records. At least one of them therefore sees the other, however long either is delayed.
@@ -44,7 +44,7 @@ _CLAIM_PAUSES = (0.1, 0.4, 1.0, 1.5)
 
 
 class Fenced(CheckpointError):
-    """The caller does not hold the job's latest term, so it must neither commit nor delete checkpoints."""
+    """The caller does not hold the latest term, so it must not commit or delete checkpoints."""
 
 
 class RunRecords:
@@ -72,15 +72,16 @@ class RunRecords:
         return _read(self._path(self.latest_term()))
 
     def runs_before(self, term: int, among: Collection[str]) -> set[str]:
-        """Return those of some runs that have held an earlier term, as far as their records are readable."""
+        """Return the runs in `among` that have a readable record of an earlier term."""
+        if not among:
+            return set()
+
         missing = set(among)
-        for earlier in reversed(self._claimed_terms() if missing else []):
+        earlier_terms = [claimed for claimed in self._claimed_terms() if claimed < term]
+        while missing and earlier_terms:
             with contextlib.suppress(CheckpointError):
-                if (
-                    missing
-                    and earlier < term
-                    and (record := _read(self._path(earlier))) is not None
-                ):
+                record = _read(self._path(earlier_terms.pop()))
+                if record is not None:
                     missing.discard(record.run)
         return set(among) - missing
 
@@ -88,15 +89,16 @@ class RunRecords:
         """Return a run's latest record, unless it precedes the term in `spec`."""
         if spec.term is None:
             return None
-        records = (
-            _read(self._path(term)) for term in reversed(self._claimed_terms()) if term >= spec.term
-        )
-        return next(
-            (record for record in records if record is not None and record.run == spec.run), None
-        )
+        for term in reversed(self._claimed_terms()):
+            if term < spec.term:
+                break
+            record = _read(self._path(term))
+            if record is not None and record.run == spec.run:
+                return record
+        return None
 
     def mark(self, run: str, *, has_term: bool = True) -> None:
-        """Record, before a run is requested, that this is its directory, to which its term refers."""
+        """Mark this as the directory to which a run's term refers, before the run is requested."""
         _overwrite(self._mark_path(run, has_term=has_term), b"")
 
     def is_marked(self, run: str, *, has_term: bool = True) -> bool:
@@ -109,9 +111,8 @@ class RunRecords:
         latest_term = self.latest_term()
         # A new run can follow a damaged record.
         is_needed = spec.continuation is not None or latest_term >= spec.term
-        return terms.standing(
-            _read(self._path(latest_term)) if is_needed else None, spec, event_log
-        )
+        record = _read(self._path(latest_term)) if is_needed else None
+        return terms.standing(record, spec, event_log)
 
     def claim(self, spec: JobSubmitted, event_log: str) -> bool:
         """Claim a run's term and end all earlier ones.
@@ -126,6 +127,7 @@ class RunRecords:
             raise CheckpointError(f"{self._path(record.term)} was written, but is not visible yet")
         if standing == "superseded":
             return False
+
         for term in self._open_terms(before=record.term):
             unfinished = "\n".join(self._uncommitted_checkpoints())
             _write(
@@ -139,7 +141,7 @@ class RunRecords:
         return True
 
     def held_term(self, run: str, event_log: str) -> int | None:
-        """Return the term in which a run may commit and delete now, or None if it has no term in this directory.
+        """Return the term in which a run may commit and delete, or None if it has no term here.
 
         Raises:
             Fenced: If another run or event log holds the latest term, or the run's claim is
@@ -167,12 +169,11 @@ class RunRecords:
     def record_completion(self, run: str, event_log: str) -> None:
         """Mark the run as completed, unless it has lost its term."""
         latest = self.latest()
-        if latest is not None and terms.holds_term(latest, run, event_log) and not latest.completed:
-            _write(
-                self._path(latest.term),
-                _encode(msgspec.structs.replace(latest, completed=True)),
-                overwrite=True,
-            )
+        if latest is None or latest.completed:
+            return
+        if terms.holds_term(latest, run, event_log):
+            completed = msgspec.structs.replace(latest, completed=True)
+            _write(self._path(latest.term), _encode(completed), overwrite=True)
 
     def renew(self, term: int, holder: str, lease: terms.Lease) -> None:
         """Create or renew a launcher's lease."""
@@ -184,17 +185,17 @@ class RunRecords:
 
     def leases(self, since_term: int) -> dict[str, terms.Lease | None]:
         """Return the leases of a term and of later ones. A lease that is being written is None."""
-        found: dict[str, terms.Lease | None] = {}
+        leases: dict[str, terms.Lease | None] = {}
         for term, path in _numbered(self._directory / "leases", _LEASE):
             if term < since_term:
                 continue
             try:
-                found[path.name] = msgspec.json.decode(path.read_bytes(), type=terms.Lease)
+                leases[path.name] = msgspec.json.decode(path.read_bytes(), type=terms.Lease)
             except FileNotFoundError:
                 continue
             except msgspec.DecodeError:
-                found[path.name] = None
-        return found
+                leases[path.name] = None
+        return leases
 
     def _uncommitted_checkpoints(self) -> list[str]:
         names = []
@@ -208,27 +209,30 @@ class RunRecords:
     def _claimed_terms(self) -> list[int]:
         claimed = sorted(term for term, _ in _numbered(self._directory, _RECORD))
         # An object store's listing may omit recent writes.
-        while exists(self._path(following := max(claimed, default=0) + 1)):
+        following = max(claimed, default=0) + 1
+        while exists(self._path(following)):
             claimed.append(following)
+            following += 1
         return claimed
 
     def _open_terms(self, *, before: int) -> list[int]:
         """Return the earlier terms that have no end yet. Terms are ended in ascending order."""
-        found: list[int] = []
+        open_terms: list[int] = []
         for term in reversed(self._claimed_terms()):
             if term >= before:
                 continue
             if exists(term_end_path(self._root / self._job, term)):
                 break
-            found.insert(0, term)
-        return found
+            open_terms.insert(0, term)
+        return open_terms
 
     def _path(self, term: int) -> StoragePath:
         return self._directory / f"{term:08d}.json"
 
     def _mark_path(self, run: str, *, has_term: bool) -> StoragePath:
         # The names differ because `held_term` must not fence a run that claims no term.
-        return self._directory / "marks" / (run if has_term else f"{run}.independent")
+        name = run if has_term else f"{run}.independent"
+        return self._directory / "marks" / name
 
     def _lease_path(self, term: int, holder: str) -> StoragePath:
         return self._directory / "leases" / f"{term:08d}-{holder}"
@@ -236,15 +240,12 @@ class RunRecords:
 
 def _numbered(directory: StoragePath, pattern: re.Pattern[str]) -> list[tuple[int, StoragePath]]:
     try:
-        return [
-            (int(match[1]), path)
-            for path in directory.iterdir()
-            if (match := pattern.fullmatch(path.name))
-        ]
+        matches = [(pattern.fullmatch(path.name), path) for path in directory.iterdir()]
     except FileNotFoundError:
         return []
     except OSError as error:
         raise CheckpointError(f"failed to list {directory}: {error.strerror or error}") from error
+    return [(int(match[1]), path) for match, path in matches if match is not None]
 
 
 def _overwrite(path: StoragePath, data: bytes) -> None:

@@ -1,4 +1,4 @@
-"""Stores the digests of the steps that follow a checkpoint, with which a resume from that checkpoint is verified.
+"""Stores the digests of the steps after a checkpoint, with which a resume from it is verified.
 
     <checkpoint_dir>/<job>/step-00000120-<id>/step-record
 

@@ -3,7 +3,7 @@
 This module does no I/O of its own.
 
 Code that lists, reads, commits or deletes checkpoints uses only `StoragePath`, which both
-`pathlib.Path` and `ObjectPath` implement. On disk, `runtime.atomic_file` makes a file durable. In
+`pathlib.Path` and `ObjectPath` implement. On disk, `_utils.atomic_file` makes a file durable. In
 an object store, each write is atomic.
 
 An object store has no locks, and its listings may omit recent writes. Before its manifest is
@@ -45,7 +45,7 @@ def is_address(text: str) -> bool:
 
 
 def is_outage(error: BaseException) -> bool:
-    """Return whether an error or its cause shows that a file system is unavailable, rather than that a file is bad."""
+    """Return whether an error or its cause indicates an unavailable file system, not a bad file."""
     if isinstance(error, OSError):
         return error.errno in _OUTAGE_ERRORS
     return error.__cause__ is not None and is_outage(error.__cause__)
@@ -151,7 +151,7 @@ def claim(job: Objects, directory: str, first: int) -> int:
 
 
 def find_unlisted(job: StoragePath, latest: int) -> Iterator[str]:
-    """Yield the directory names of checkpoints numbered above `latest`, which an object store listing may omit.
+    """Yield the directory names of checkpoints numbered above `latest`, which a listing may omit.
 
     Some of these checkpoints may not have been committed yet.
     """

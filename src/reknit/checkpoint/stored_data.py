@@ -1,4 +1,4 @@
-"""Reads byte ranges of a checkpoint's data, which is the concatenation of the data in its chunks."""
+"""Reads byte ranges of a checkpoint's data, which is the concatenation of its chunks."""
 
 from __future__ import annotations
 
@@ -56,14 +56,13 @@ class StoredData:
         for number, start, piece in split_range(self._bounds, offset, target):
             chunk = self._chunk(number)
             blocks = range(0, chunk.size + BLOCK_BYTES, BLOCK_BYTES)
-            for block, within, wanted in split_range(blocks, start, piece):
+            for block, block_offset, wanted in split_range(blocks, start, piece):
                 is_whole_block = len(wanted) == min(BLOCK_BYTES, chunk.size - blocks[block])
                 if is_whole_block:
                     chunk.read_block(blocks[block], wanted)
                 else:
-                    wanted[:] = self._cached_block(chunk, blocks[block])[
-                        within : within + len(wanted)
-                    ]
+                    cached = self._cached_block(chunk, blocks[block])
+                    wanted[:] = cached[block_offset : block_offset + len(wanted)]
 
     def read_unverified(self, offset: int, target: memoryview, *, download: bool) -> None:
         """Fill `target` with data for which the caller has a checksum.

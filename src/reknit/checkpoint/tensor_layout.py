@@ -1,4 +1,4 @@
-"""Describes how training state is laid out in one flat buffer and split into chunks, without importing torch.
+"""Describes the layout of training state in one flat buffer, without importing torch.
 
 A `Layout` holds the position of each tensor (`entries`) and the serialized non-tensor state
 (`skeleton`). It accompanies the buffer when state is sent to a joining worker, and is the index of
@@ -46,7 +46,7 @@ ITEM_BYTES: dict[str, int] = {
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The name, dtype, shape and byte offset of a tensor in the flat buffer that holds the training state."""
+    """The name, dtype, shape and byte offset of a tensor in the flat buffer."""
 
     path: str  # Name within the tracked state, such as `model.layers.0.weight`.
     dtype: str  # A key of `ITEM_BYTES`.
@@ -81,26 +81,24 @@ class Layout(msgspec.Struct, frozen=True, kw_only=True):
 
     def check(self) -> None:
         """Raise `StateError` if a tensor in the layout has an invalid dtype, shape or offset."""
-        at = 0
+        previous_end = 0
         for entry in self.entries:
-            item = ITEM_BYTES.get(entry.dtype)
-            if item is None:
+            item_bytes = ITEM_BYTES.get(entry.dtype)
+            if item_bytes is None:
                 raise StateError(f"{entry.path} has the unsupported dtype {entry.dtype!r}")
-            if any(n < 0 for n in entry.shape) or entry.size != math.prod(entry.shape) * item:
+            has_negative_length = any(length < 0 for length in entry.shape)
+            if has_negative_length or entry.size != math.prod(entry.shape) * item_bytes:
                 raise StateError(
                     f"{entry.path} has shape {entry.shape}, which does not match its size of "
                     f"{entry.size} bytes"
                 )
-            if (
-                entry.offset < at
-                or entry.offset % ALIGNMENT
-                or entry.offset + entry.size > self.total
-            ):
+            is_in_bounds = previous_end <= entry.offset <= self.total - entry.size
+            if not is_in_bounds or entry.offset % ALIGNMENT != 0:
                 raise StateError(
                     f"{entry.path} has the invalid offset {entry.offset} in a buffer of "
                     f"{self.total} bytes"
                 )
-            at = entry.offset + entry.size
+            previous_end = entry.offset + entry.size
 
 
 def aligned(size: int) -> int:
@@ -109,7 +107,7 @@ def aligned(size: int) -> int:
 
 
 def chunk_count(total: int, chunk_bytes: int) -> int:
-    """Return the number of chunks into which a checkpoint of `total` bytes is split, which is at least 1."""
+    """Return the number of chunks for a checkpoint of `total` bytes, which is at least 1."""
     return max(1, -(-total // chunk_bytes))
 
 
@@ -125,7 +123,7 @@ def chunk_span(total: int, chunk_bytes: int, chunk: int) -> tuple[int, int]:
 def split_range(
     bounds: Sequence[int], offset: int, target: memoryview
 ) -> Iterator[tuple[int, int, memoryview]]:
-    """Split the buffer for the bytes from `offset` on among the intervals between ascending `bounds`.
+    """Split `target`, which is for the bytes from `offset` on, at the ascending `bounds`.
 
     Yields:
         The number of an interval, the offset within that interval, and the corresponding piece of

@@ -5,8 +5,7 @@
 * `modes` checks that the mode of a job uses the settings that were given.
 * `child_process_env` defines what the launcher passes to services and agents, and what an agent
   passes to its workers.
-* `home` is the layout of the state directory. `socket_directory` and `worker_log_tail` locate
-  sockets and read logs.
+* `home` is the layout of the state directory, and `socket_directory` locates Unix sockets.
 * `scaling_goal` parses `--autoscale`, and `host_discovery` and `host_list` parse the host list of
   `--discover`.
 * `address` and `labels` parse network addresses and node labels.

@@ -47,13 +47,13 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True):
     member: str = "-"  # The worker or node whose heartbeats this connection may publish.
 
     def acting_as(self, role: str, job: str, member: str = "-") -> Endpoint:
-        """Return a copy of the broker endpoint that connects with the permissions of one role in one job.
+        """Return a copy that connects with the permissions of one role in one job.
 
         If the broker is not secured, the endpoint is returned unchanged.
         """
-        return (
-            msgspec.structs.replace(self, role=role, job=job, member=member) if self.key else self
-        )
+        if not self.key:
+            return self
+        return msgspec.structs.replace(self, role=role, job=job, member=member)
 
 
 class RunContext(msgspec.Struct, frozen=True, kw_only=True):
@@ -132,14 +132,15 @@ class RunContext(msgspec.Struct, frozen=True, kw_only=True):
 def matching_fields(
     target: type[msgspec.Struct], *sources: object, without: Collection[str] = ()
 ) -> dict[str, Any]:
-    """Collect keyword arguments for the struct class ``target`` from same-named attributes of ``sources``.
+    """Collect keyword arguments for ``target`` from the same-named attributes of ``sources``.
 
     Later sources take precedence. Fields listed in ``without`` are skipped.
     """
     names = [name for name in target.__struct_fields__ if name not in without]
-    return {
-        name: getattr(source, name) for source in sources for name in names if hasattr(source, name)
-    }
+    fields: dict[str, Any] = {}
+    for source in sources:
+        fields |= {name: getattr(source, name) for name in names if hasattr(source, name)}
+    return fields
 
 
 class RankOptions(msgspec.Struct, frozen=True, kw_only=True):
@@ -178,7 +179,7 @@ class RankOptions(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class AgentContext(RunContext, frozen=True, kw_only=True):
-    """The configuration that the launcher passes to the agent, which starts and supervises a node's workers."""
+    """The configuration that the launcher passes to a node's agent."""
 
     nproc: int
     script: str
@@ -228,7 +229,7 @@ class WorkerContext(RunContext, frozen=True, kw_only=True):
 
     @property
     def processes(self) -> int:
-        """The nominal world size: `--slots` if set, otherwise the number of processes that torchrun would start."""
+        """The nominal world size: `--slots`, or the number of processes that torchrun starts."""
         return self.slots or max(1, self.nproc_per_node) * max(1, self.max_nodes)
 
 
@@ -248,12 +249,12 @@ C = TypeVar("C", Endpoint, AgentContext, WorkerContext, ServerContext)
 
 
 def to_env(context: msgspec.Struct) -> str:
-    """Serialize a child process's configuration as JSON, to be passed in an environment variable."""
+    """Serialize a child process's configuration as JSON for an environment variable."""
     return to_json(context).decode()
 
 
 def from_env(name: str, kind: type[C]) -> C:
-    """Read this process's configuration from an environment variable that contains JSON or `@/path/to/file`."""
+    """Read this process's configuration from a variable that has JSON or `@/path/to/file`."""
     value = os.environ.get(name, "")
     if not value:
         raise UsageError(

@@ -35,10 +35,11 @@ from reknit.events.subjects import valid_name
 from .child_process_env import Endpoint
 
 SECRET_BYTES = 32
+_NOT_RUNNING = -1  # The start time of a process that has exited.
 
 
 class ProcessId(msgspec.Struct, frozen=True, kw_only=True):
-    """Identifies a process by its PID and start time, so that a reused PID is not mistaken for the same process."""
+    """Identifies a process by its PID and start time, because a PID can be reused."""
 
     pid: int
     started: int  # Start time in clock ticks since boot (field 22 of /proc/<pid>/stat).
@@ -47,11 +48,11 @@ class ProcessId(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def alive(self) -> bool:
         """Whether this process still exists and is not a zombie."""
-        return 0 <= self.started == _started(self.pid)
+        return self.started != _NOT_RUNNING and self.started == _started(self.pid)
 
     @classmethod
     def of(cls, pid: int, what: str = "") -> ProcessId:
-        """Record the PID and start time of a process, so that it can be identified even if its PID is reused."""
+        """Identify the process that currently has a PID."""
         return cls(pid=pid, started=_started(pid), what=what)
 
 
@@ -59,10 +60,12 @@ def _started(pid: int) -> int:
     try:
         stat = Path(f"/proc/{pid}/stat").read_text(errors="replace")
     except OSError:
-        return -1
+        return _NOT_RUNNING
     # The command name in parentheses may itself contain spaces and parentheses.
     fields = stat.rpartition(")")[2].split()
-    return -1 if fields[0] in "ZX" else int(fields[19])
+    state = fields[0]
+    start_time = int(fields[19])
+    return _NOT_RUNNING if state in ("Z", "X") else start_time
 
 
 class NodeRun(msgspec.Struct, frozen=True, kw_only=True):
@@ -91,13 +94,13 @@ class RunFile(msgspec.Struct, frozen=True, kw_only=True):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ControlDirectory:
-    """A directory that holds a NATS broker's data and logs, either for one job or for `reknit up`."""
+    """A directory with a NATS broker's data and logs, for one job or for `reknit up`."""
 
     path: Path
 
     @property
     def name(self) -> str:
-        """The name of the job that this directory belongs to, or `up` for the directory of `reknit up`."""
+        """The name of the job, or `up` for the directory of `reknit up`."""
         return self.path.name
 
     @property
@@ -126,7 +129,7 @@ class ControlDirectory:
         return self.path / "endpoint.json"
 
     def make(self) -> None:
-        """Create this directory and its subdirectories for logs and traces, accessible only to the current user."""
+        """Create this directory and those for logs and traces, accessible only to the user."""
         try:
             for directory in (self.path, self.logs, self.traces):
                 directory.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -138,11 +141,11 @@ class ControlDirectory:
             ) from error
 
     def endpoint(self) -> Endpoint | None:
-        """Return the broker's URL and credentials from `endpoint.json`, or None if the file is missing or damaged."""
+        """Return the broker's URL and credentials, or None if their file is missing or damaged."""
         return read_endpoint(self.endpoint_file) if self.endpoint_file.is_file() else None
 
     def save_endpoint(self, endpoint: Endpoint) -> None:
-        """Save the broker's URL and credentials to `endpoint.json`, readable only by the current user."""
+        """Save the broker's URL and credentials in a file that only the user can read."""
         write_private(self.endpoint_file, to_json(endpoint, indent=2))
 
     @contextlib.contextmanager
@@ -160,14 +163,14 @@ class ControlDirectory:
 
     @property
     def controlled(self) -> bool:
-        """Whether a process currently holds this directory's lock, which means that its broker is running."""
+        """Whether a process holds this directory's lock, so that its broker is running."""
         if not (self.path / "control.lock").is_file():
             return False
         with _lock_file(self.path / "control.lock") as fd:
             return not lock(fd)
 
     def holder(self) -> str:
-        """Return `<name> <pid>` of the process that last locked this directory in order to run its broker."""
+        """Return `<name> <pid>` of the process that last locked this directory."""
         try:
             return (self.path / "control.lock").read_text()
         except OSError:
@@ -176,11 +179,11 @@ class ControlDirectory:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class JobDirectory(ControlDirectory):
-    """The directory that holds one job's logs, event log and default checkpoint location on this machine."""
+    """The directory with one job's logs, event log and, by default, checkpoints."""
 
     @property
     def home(self) -> Path:
-        """The root of reknit's state directory (`REKNIT_HOME`), which contains this job's directory."""
+        """The root of reknit's state directory (`REKNIT_HOME`)."""
         return self.path.parent.parent
 
     @property
@@ -215,7 +218,7 @@ class JobDirectory(ControlDirectory):
             yield lock(fd)
 
     def launchers(self) -> dict[str, bool]:
-        """Return whether the launcher is still running, for each node that was ever launched from this directory."""
+        """Map each node that was launched from this directory to whether its launcher runs."""
         running = {}
         for file in (self.path / "nodes").glob("*.lock"):
             with self.claim(file.stem) as free:
@@ -227,7 +230,7 @@ class JobDirectory(ControlDirectory):
         return {node for node, running in self.launchers().items() if running}
 
     def runs(self) -> RunFile:
-        """Read the job's processes from `run.json`, or return an empty record if the file is missing or damaged."""
+        """Return the contents of `run.json`, or an empty record if it is missing or damaged."""
         try:
             return from_json(self.run_file.read_bytes(), RunFile)
         except (OSError, ValueError):
@@ -240,18 +243,19 @@ class JobDirectory(ControlDirectory):
     def note(
         self, node: NodeRun | None, name: str, checkpoint_dir: str = "", *, ended: str = ""
     ) -> None:
-        """Record a node's processes in the job's `run.json`, or remove the entry `name` if `node` is None.
+        """Record a node's processes in `run.json`, or remove the entry `name` if `node` is None.
 
         A file lock protects against concurrent updates.
         """
         with _lock_file(self.path / "run.lock") as fd:
             fcntl.flock(fd, fcntl.LOCK_EX)
             before = self.runs()
-            nodes = {n: r for n, r in before.nodes.items() if n != name and r.launcher.alive}
+            nodes = {key: run for key, run in before.nodes.items() if run.launcher.alive}
+            nodes.pop(name, None)
             if node is not None:
                 nodes[name] = node
-            where = checkpoint_dir or before.checkpoint_dir
-            file = RunFile(job=self.name, nodes=nodes, checkpoint_dir=where, ended=ended)
+            checkpoint_dir = checkpoint_dir or before.checkpoint_dir
+            file = RunFile(job=self.name, nodes=nodes, checkpoint_dir=checkpoint_dir, ended=ended)
             write_private(self.run_file, to_json(file, indent=2))
 
     @property
@@ -270,7 +274,7 @@ class JobDirectory(ControlDirectory):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Home:
-    """The state directory, in which reknit stores the logs, event logs and checkpoints of jobs on this machine."""
+    """The state directory, which holds the logs, event logs and checkpoints of local jobs."""
 
     root: Path
 
@@ -306,10 +310,10 @@ class Home:
     def jobs(self) -> list[JobDirectory]:
         """Return the jobs on this machine: running jobs first, then by most recent use."""
         try:
-            found = [JobDirectory(path) for path in (self.root / "jobs").iterdir() if path.is_dir()]
+            jobs = [JobDirectory(path) for path in (self.root / "jobs").iterdir() if path.is_dir()]
         except OSError:
             return []
-        return sorted(found, key=lambda job: (not job.running, -job.used, job.name))
+        return sorted(jobs, key=lambda job: (not job.running, -job.used, job.name))
 
 
 @contextlib.contextmanager
@@ -348,7 +352,7 @@ def name_holder(fd: int, holder: str) -> None:
 
 
 def read_endpoint(file: Path) -> Endpoint | None:
-    """Read a broker's URL and credentials from a JSON file, or return None if the file is missing or invalid."""
+    """Read a broker's URL and credentials, or return None if the file is missing or invalid."""
     try:
         return from_json(file.read_bytes(), Endpoint)
     except (OSError, ValueError):
@@ -385,7 +389,7 @@ def read_secret(file: Path) -> str:
 
 
 def secret_check(secret: str, job: str) -> str:
-    """Return the HMAC-SHA256 of the job name, which lets nodes compare their secrets without revealing them."""
+    """Return an HMAC of the job name, with which nodes compare secrets without revealing them."""
     return hmac.new(secret.encode(), job.encode(), hashlib.sha256).hexdigest()
 
 

@@ -21,7 +21,7 @@ _NAME = re.compile(r"[A-Za-z0-9_]([A-Za-z0-9_.-]{0,252}[A-Za-z0-9_])?\.?")
 
 
 def parse(text: str) -> dict[str, int]:
-    """Parse a host list into a mapping from hosts to worker counts, in which 0 means that no count was given.
+    """Parse a host list, and map each host to its worker count, or to 0 if none is given.
 
     Blank lines and `#` comments are ignored. An IPv6 address with a count needs brackets:
     `[fd00::7]:4`.
@@ -51,7 +51,7 @@ def parse(text: str) -> dict[str, int]:
 
 def _parse_line(entry: str, number: int) -> tuple[str, int]:
     host = entry
-    slots = ""
+    slots = 0
     if entry.startswith("["):
         host, closed, rest = entry[1:].partition("]")
         if not closed:
@@ -60,17 +60,12 @@ def _parse_line(entry: str, number: int) -> tuple[str, int]:
             raise _line_error(
                 number, entry, "expected a colon and a number after the closing bracket"
             )
-        slots = rest[1:]
-        has_count = bool(rest)
+        if rest:
+            slots = _parse_slots(rest.removeprefix(":"), entry, number)
     elif entry.count(":") == 1:
-        host, _, slots = entry.partition(":")
-        has_count = True
-    else:
-        has_count = False
-    if has_count and not (slots.isascii() and slots.isdecimal() and 0 < int(slots) <= MAX_SLOTS):
-        raise _line_error(
-            number, entry, f"invalid worker count {slots!r} (expected 1 to {MAX_SLOTS})"
-        )
+        host, _, count = entry.partition(":")
+        slots = _parse_slots(count, entry, number)
+
     if ":" in host:
         try:
             host = str(ipaddress.IPv6Address(host))
@@ -78,19 +73,27 @@ def _parse_line(entry: str, number: int) -> tuple[str, int]:
             raise _line_error(number, entry, f"invalid IPv6 address {host!r}") from None
     elif not _NAME.fullmatch(host):
         raise _line_error(number, entry, f"invalid host name {host!r}")
-    return host, int(slots) if slots else 0
+    return host, slots
 
 
-def _line_error(number: int, entry: str, why: str) -> UsageError:
+def _parse_slots(count: str, entry: str, number: int) -> int:
+    if not re.fullmatch("[0-9]+", count) or not 0 < int(count) <= MAX_SLOTS:
+        raise _line_error(
+            number, entry, f"invalid worker count {count!r} (expected 1 to {MAX_SLOTS})"
+        )
+    return int(count)
+
+
+def _line_error(number: int, entry: str, reason: str) -> UsageError:
     shown = entry if len(entry) <= 80 else entry[:79] + "…"
     return UsageError(
-        f"line {number} of the host list, {shown!r}: {why}",
+        f"line {number} of the host list, {shown!r}: {reason}",
         hint="write one HOST or HOST:SLOTS per line",
     )
 
 
 class HostIndex:
-    """An index of the `--discover` host list by name and address, for finding the host that a node runs on."""
+    """An index of the host list by name and address, for finding the host of a node."""
 
     def __init__(self, hosts: Sequence[ListedHost]) -> None:
         self._by_name: dict[str, ListedHost] = {}
@@ -103,22 +106,26 @@ class HostIndex:
             self._first_label.setdefault(host.host.partition(".")[0], []).append(host)
 
     def find(self, node: str, address: str, labels: Mapping[str, str]) -> ListedHost | None:
-        """Return the entry of the host list that matches a node, or None if the node's host is not listed."""
-        own = labels.get(HOSTNAME, "")
-        for entry in (node, address, own):
+        """Return the entry that matches a node, or None if the node's host is not listed."""
+        hostname = labels.get(HOSTNAME, "")
+        for entry in (node, address, hostname):
             if entry and entry in self._by_name:
                 return self._by_name[entry]
-        candidates = self._first_label.get(own.partition(".")[0], []) if own else []
-        return next((host for host in candidates if _is_short_form(host.host, own)), None)
+        for host in self._first_label.get(hostname.partition(".")[0], []):
+            if _is_short_form(host.host, hostname):
+                return host
+        return None
 
 
-def unresolved(hosts: Sequence[ListedHost], found: Iterable[ListedHost | None]) -> tuple[str, ...]:
-    """Return the names in the host list that neither resolve to an address nor match a running node."""
-    known = {host.host for host in found if host is not None}
-    return tuple(h.host for h in hosts if not h.addresses and h.host not in known)
+def unresolved(
+    hosts: Sequence[ListedHost], matches: Iterable[ListedHost | None]
+) -> tuple[str, ...]:
+    """Return the listed names that neither resolve to an address nor match a running node."""
+    matched = {host.host for host in matches if host is not None}
+    return tuple(host.host for host in hosts if not host.addresses and host.host not in matched)
 
 
 def _is_short_form(a: str, b: str) -> bool:
-    """Return whether one name is the unqualified form of the other, like `n7` and `n7.example.org`."""
+    """Return whether one name is the unqualified form of the other, like `n7` of `n7.org`."""
     short, long = sorted((a.rstrip("."), b.rstrip(".")), key=len)
     return "." not in short and not short.isdecimal() and long.startswith(f"{short}.")

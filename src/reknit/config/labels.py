@@ -21,12 +21,12 @@ _VALUE = re.compile(r"[A-Za-z0-9_.:/-]+")
 
 
 def parse(source: str | Iterable[str] | Mapping[str, object]) -> dict[str, str]:
-    """Parse a node's `KEY=VALUE` labels from a comma-separated string, a list of such strings, or a mapping."""
+    """Parse `KEY=VALUE` labels from a comma-separated string, a list of those, or a mapping."""
     if isinstance(source, Mapping):
         source = [f"{key}={value}" for key, value in source.items()]
     texts = [source] if isinstance(source, str) else list(source)
     labels: dict[str, str] = {}
-    for part in (part.strip() for text in texts for part in text.split(",")):
+    for part in map(str.strip, ",".join(texts).split(",")):
         if not part:
             continue
         key, _, value = part.partition("=")
@@ -39,6 +39,7 @@ def parse(source: str | Iterable[str] | Mapping[str, object]) -> dict[str, str]:
                 f"the label {key!r} is set twice: {labels[key]!r} and {value!r}",
                 hint="remove one of the values",
             )
+
     if SPEED in labels and speed_of(labels) is None:
         raise UsageError(
             f"invalid label speed={labels[SPEED]}: expected a positive number",
@@ -56,7 +57,7 @@ def parse(source: str | Iterable[str] | Mapping[str, object]) -> dict[str, str]:
 
 
 def speed_of(labels: Mapping[str, str]) -> float | None:
-    """Return a node's relative speed from its `speed` label, or None if the label is missing or invalid."""
+    """Return the value of the `speed` label, or None if it is missing or invalid."""
     try:
         speed = float(labels.get(SPEED, ""))
     except ValueError:

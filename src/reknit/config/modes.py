@@ -36,29 +36,30 @@ class _Mismatch:
         return self.describe(flag)
 
     def remove_from(self, settings: Settings) -> Settings:
-        if self.items and (
-            remaining := [item for item in split_list(self.value) if item not in self.items]
-        ):
-            return settings.with_value(self.name, ",".join(remaining), settings.sources[self.name])
+        if self.items:
+            remaining = [item for item in split_list(self.value) if item not in self.items]
+            if remaining:
+                source = settings.sources[self.name]
+                return settings.with_value(self.name, ",".join(remaining), source)
         return settings.with_value(self.name, about(self.name).default, "default")
 
 
 def restrict_to_mode(settings: Settings) -> tuple[Settings, list[str]]:
-    """Return the settings without the values that only the other mode uses, and a warning for each of these values.
+    """Drop the values that only the other mode uses, and return the settings and the warnings.
 
     Raises:
         UsageError: If a command-line flag applies only to the other mode.
     """
     (other,) = set(BOTH) - {settings.mode}
     mismatches = list(_find_mismatches(settings))
-    if flags := [
-        mismatch.as_flag() for mismatch in mismatches if settings.is_from_flag(mismatch.name)
-    ]:
+    flags = [mismatch.as_flag() for mismatch in mismatches if settings.is_from_flag(mismatch.name)]
+    if flags:
         listed = ", ".join(flags)
         raise UsageError(
             f"{listed} can be used only in {other} mode, but this job runs in {settings.mode} mode",
             hint=f"remove {listed}, or {_how_to_switch_modes(settings)}",
         )
+
     warnings = []
     for mismatch in mismatches:
         source = settings.sources[mismatch.name]
@@ -78,7 +79,8 @@ def _find_mismatches(settings: Settings) -> Iterator[_Mismatch]:
             yield _Mismatch(name, value)
         elif value_modes := about(name).metadata["value_modes"]:
             keys = {key for key, modes in value_modes.items() if settings.mode not in modes}
-            if items := tuple(item for item in split_list(value) if item.partition("=")[0] in keys):
+            items = tuple(item for item in split_list(value) if item.partition("=")[0] in keys)
+            if items:
                 yield _Mismatch(name, value, items)
 
 

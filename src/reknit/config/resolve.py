@@ -1,4 +1,4 @@
-"""Resolves each setting from a flag, an environment variable, a config file or its default, in that order.
+"""Resolves each setting from a flag, a variable, a config file or its default, in that order.
 
 The config file is `reknit.toml`, or the table `[tool.reknit]` of `pyproject.toml`, in the working
 directory. Only the top-level command reads this file. Its child processes receive their settings
@@ -44,9 +44,8 @@ INTERNAL_ENV = (
 )
 """Environment variables that reknit uses internally to configure its child processes."""
 
-SECRET_ENV = tuple(
-    variable for name in NAMES if about(name).metadata["secret"] for variable in env_names(name)
-)
+_SECRET_NAMES = [name for name in NAMES if about(name).metadata["secret"]]
+SECRET_ENV = tuple(variable for name in _SECRET_NAMES for variable in env_names(name))
 """Environment variables that hold secrets.
 
 The agent, and therefore the user's script, must not inherit them.
@@ -70,7 +69,7 @@ class InvalidSettingError(UsageError):
 
 
 def resolve(flags: Mapping[str, Any], env: Mapping[str, str], directory: Path) -> Settings:
-    """Resolve all reknit settings from `flags`, `env` and the config file in `directory`, in order of precedence.
+    """Resolve all settings from `flags`, `env` and the config file in `directory`, in that order.
 
     Flags whose value is None and empty environment variables are ignored.
 
@@ -82,36 +81,35 @@ def resolve(flags: Mapping[str, Any], env: Mapping[str, str], directory: Path) -
         name: (value, f"flag {flag_of(name)}") for name, value in flags.items() if value is not None
     }
     given = _given_in_directory(directory) | _given_in_environment(env) | from_flags
-    return Settings(
-        **{attribute: _build(group, given) for attribute, group in GROUPS.items()},
-        sources={name: given[name][1] if name in given else "default" for name in NAMES},
-    )
+    groups = {attribute: _build(group, given) for attribute, group in GROUPS.items()}
+    sources = dict.fromkeys(NAMES, "default")
+    sources |= {name: source for name, (_, source) in given.items() if name in NAMES}
+    return Settings(**groups, sources=sources)
 
 
 def from_environment(group: type[G], env: Mapping[str, str]) -> G:
-    """Build a settings dataclass from the environment variables that a child process has inherited."""
+    """Build a group of settings from the environment that a child process has inherited."""
     return _build(group, _given_in_environment(env))
 
 
 def unknown_env(env: Mapping[str, str]) -> list[tuple[str, str]]:
-    """Return each unrecognized `REKNIT_*` environment variable, paired with the most similar valid name, if any."""
-    known = [variable for name in NAMES for variable in env_names(name)] + list(INTERNAL_ENV)
+    """Return each unrecognized `REKNIT_*` variable, with the most similar valid name, if any."""
+    valid_names = [variable for name in NAMES for variable in env_names(name)] + list(INTERNAL_ENV)
     return [
-        (v, closest_match(v, known))
-        for v in sorted(env)
-        if v.startswith("REKNIT_") and v not in known
+        (variable, closest_match(variable, valid_names))
+        for variable in sorted(env)
+        if variable.startswith("REKNIT_") and variable not in valid_names
     ]
 
 
 def _build(group: type[G], given: _Given) -> G:
     types = get_type_hints(group, include_extras=True)
-    return group(
-        **{
-            name: _convert(name, kind, *given[name])
-            for name, kind in types.items()
-            if name in given
-        }
-    )
+    values = {}
+    for name, kind in types.items():
+        if name in given:
+            value, source = given[name]
+            values[name] = _convert(name, kind, value, source)
+    return group(**values)
 
 
 def _convert(name: str, kind: Any, value: Any, source: str) -> Any:
@@ -126,8 +124,10 @@ def _convert(name: str, kind: Any, value: Any, source: str) -> Any:
 def _given_in_environment(env: Mapping[str, str]) -> _Given:
     given: _Given = {}
     for name in NAMES:
-        if variable := next(filter(env.get, env_names(name)), None):
-            given[name] = env[variable], f"environment {variable}"
+        for variable in env_names(name):
+            if env.get(variable):
+                given[name] = env[variable], f"environment {variable}"
+                break
     return given
 
 
@@ -143,7 +143,9 @@ def _given_in_directory(directory: Path) -> _Given:
         if "tool.reknit" in file.read_text(encoding="utf-8", errors="replace"):
             raise
         return {}  # An invalid file that does not configure reknit must not prevent a run.
-    return _given_in_table(file, "[tool.reknit] ", table) if isinstance(table, dict) else {}
+    if not isinstance(table, dict):
+        return {}
+    return _given_in_table(file, "[tool.reknit] ", table)
 
 
 def _given_in_table(file: Path, title: str, table: dict[str, Any]) -> _Given:

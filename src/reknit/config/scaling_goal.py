@@ -1,4 +1,4 @@
-"""Parses and formats the goal of `--autoscale`, such as `act,efficiency=0.8` or `act,deadline=6h`."""
+"""Parses and formats the goal of `--autoscale`, such as `act,efficiency=0.8` or `deadline=6h`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _UNITS = {"": 1.0, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Goal:
-    """The objective of the autoscaler, its limits, and whether it scales the job or only makes suggestions."""
+    """The objective of the autoscaler, its limits, and whether it acts or only suggests."""
 
     kind: Literal["efficiency", "deadline", "cost"] = "efficiency"
     # Minimum efficiency (0 to 1), or the deadline as seconds or Unix time. Unused for cost.
@@ -30,7 +30,7 @@ class Goal:
     most: int = 0
 
     def by(self, now: float) -> Goal:
-        """Return a copy of the autoscaling goal with a relative deadline converted to Unix time, starting at `now`."""
+        """Return a copy in which a deadline relative to `now` is converted to Unix time."""
         is_relative = self.kind == "deadline" and self.value < _MIN_UNIX_TIME
         return dataclasses.replace(self, value=now + self.value) if is_relative else self
 
@@ -63,48 +63,52 @@ def text_of(goal: Goal | None) -> str:
     if goal is None:
         return ""
     objective = goal.kind if goal.kind == "cost" else f"{goal.kind}={goal.value:.15g}"
-    options = ["act" if goal.act else "suggest", objective]
-    options += [f"min={goal.least}"] if goal.least > 1 else []
-    return ",".join(options + ([f"max={goal.most}"] if goal.most else []))
+    mode = "act" if goal.act else "suggest"
+    options = [mode, objective]
+    if goal.least > 1:
+        options.append(f"min={goal.least}")
+    if goal.most:
+        options.append(f"max={goal.most}")
+    return ",".join(options)
 
 
 def _apply_option(goal: Goal, option: str) -> Goal:
     name, _, value = option.partition("=")
-    change = dataclasses.replace
     match name.strip(), value.strip():
         case ("act" | "suggest") as mode, "":
-            return change(goal, act=mode == "act")
+            return dataclasses.replace(goal, act=mode == "act")
         case "cost", "":
-            return change(goal, kind="cost", value=0.0)
+            return dataclasses.replace(goal, kind="cost", value=0.0)
         case "efficiency", argument:
-            return change(
-                goal,
-                kind="efficiency",
-                value=_parse_efficiency(argument) if argument else EFFICIENCY,
-            )
+            return dataclasses.replace(goal, kind="efficiency", value=_parse_efficiency(argument))
         case "deadline", argument if argument:
-            return change(goal, kind="deadline", value=_parse_deadline(argument))
-        case ("min" | "max") as bound, argument if argument.isdecimal() and int(argument) > 0:
-            return (
-                change(goal, least=int(argument))
-                if bound == "min"
-                else change(goal, most=int(argument))
-            )
+            return dataclasses.replace(goal, kind="deadline", value=_parse_deadline(argument))
+        case "min", argument if _is_positive_integer(argument):
+            return dataclasses.replace(goal, least=int(argument))
+        case "max", argument if _is_positive_integer(argument):
+            return dataclasses.replace(goal, most=int(argument))
     raise UsageError(f"invalid autoscaling goal {option!r}", hint=HINT)
 
 
+def _is_positive_integer(text: str) -> bool:
+    return text.isdecimal() and int(text) > 0
+
+
 def _parse_efficiency(text: str) -> float:
+    if not text:
+        return EFFICIENCY
+    scale = 100 if text.endswith("%") else 1
     try:
-        share = float(text.removesuffix("%")) / (100 if text.endswith("%") else 1)
+        share = float(text.removesuffix("%")) / scale
     except ValueError:
-        share = -1.0
-    if not 0 < share <= 1:
+        share = None
+    if share is None or not 0 < share <= 1:
         raise UsageError(f"efficiency={text} is not between 0 and 1", hint=HINT)
     return share
 
 
 def _parse_deadline(text: str) -> float:
-    """Parse a duration such as 90m or 6h into seconds, or an ISO 8601 date and time into Unix time."""
+    """Parse a duration such as 90m into seconds, or an ISO 8601 date and time into Unix time."""
     match = re.fullmatch(r"(\d+(?:\.\d+)?)([smhd]?)", text)
     if match:
         return float(match[1]) * _UNITS[match[2]]

@@ -99,16 +99,14 @@ def _setting(
             the user's script.
         exported: Pass the value to child processes as `REKNIT_<NAME>`.
     """
+    flag_names = None if flags is None else tuple(flags.split())
     metadata = {
         "doc": doc,
         "modes": modes,
         "value_modes": value_modes or {},
         "also": also,
-        "flags": None if flags is None else tuple(flags.split()),
-        "metavar": metavar
-        or (
-            "N" if isinstance(default, int) else "SECONDS" if isinstance(default, float) else "TEXT"
-        ),
+        "flags": flag_names,
+        "metavar": metavar or _default_metavar(default),
         "hidden": hidden,
         "secret": secret,
         "exported": exported,
@@ -116,8 +114,16 @@ def _setting(
     return dataclasses.field(default=default, repr=not secret, metadata=metadata)
 
 
+def _default_metavar(default: Any) -> str:
+    if isinstance(default, int):
+        return "N"
+    if isinstance(default, float):
+        return "SECONDS"
+    return "TEXT"
+
+
 def _exported(default: Any, doc: str, *, modes: Modes, secret: bool = False) -> Any:
-    """Declare a setting that has no command-line flag and is passed to child processes as an environment variable."""
+    """Declare a setting that has no flag, and that child processes receive as a variable."""
     return _setting(default, doc, modes=modes, flags=None, secret=secret, exported=True)
 
 
@@ -179,8 +185,8 @@ class JobSettings:
     )
     spares: NonNegativeInt = _setting(
         0,
-        "Number of standby workers that keep a copy of the training state and replace failed "
-        "workers. In restart mode, nodes beyond the maximum of --nnodes are on standby instead.",
+        "Number of spare workers that keep a copy of the training state and replace failed "
+        "workers. In restart mode, nodes beyond the maximum of --nnodes are the spares instead.",
         modes=RING,
     )
     ring: bool = _setting(
@@ -592,7 +598,7 @@ class CheckpointSettings:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ControlSettings:
-    """Settings for finding or starting the control plane, which consists of the NATS broker and the services."""
+    """Settings for finding or starting the control plane: the NATS broker and the services."""
 
     home: str = _setting(
         "",
@@ -926,7 +932,7 @@ class Settings:
         return "ring" if self.job.ring else "restart"
 
     def given(self, name: str) -> bool:
-        """Return whether the user has set the setting `name` through a flag, environment variable or config file."""
+        """Return whether a flag, an environment variable or a config file has set `name`."""
         return self.sources[name] != "default"
 
     def is_from_flag(self, name: str) -> bool:
@@ -949,7 +955,7 @@ class Settings:
                 yield field.name, value, self.sources[field.name], field.metadata["doc"]
 
     def exported(self) -> dict[str, str]:
-        """Return the environment variables through which child processes receive settings such as the log level."""
+        """Return the environment variables through which child processes receive settings."""
         return {
             env_names(name)[0]: str(value)
             for name, value, _source, _doc in self.items()
@@ -962,18 +968,20 @@ GROUPS: dict[str, Any] = {
 }
 """Maps each attribute of `Settings`, such as `job` or `node`, to its dataclass."""
 _FIELDS: dict[str, dataclasses.Field[Any]] = {
-    f.name: f for group in GROUPS.values() for f in dataclasses.fields(group)
+    field.name: field for group in GROUPS.values() for field in dataclasses.fields(group)
 }
 NAMES = tuple(_FIELDS)
 
 
 def masked(name: str, value: Any) -> Any:
-    """Return a setting's value with passwords and other secrets masked, so that it is safe to print."""
+    """Return a setting's value with passwords and other secrets masked."""
     if name == "nats" and isinstance(value, str):
         return ",".join(
             re.sub(r"\A(\s*\w+://)?.+@", rf"\1{MASK}@", address) for address in value.split(",")
         )
-    return MASK if value and _FIELDS[name].metadata["secret"] else value
+    if value and _FIELDS[name].metadata["secret"]:
+        return MASK
+    return value
 
 
 def about(name: str) -> dataclasses.Field[Any]:
@@ -1013,7 +1021,9 @@ def env_names(name: str) -> tuple[str, ...]:
 
 def flag_of(name: str) -> str:
     """Return the primary command-line flag of a setting, such as `--nproc-per-node`."""
-    return str((*(_FIELDS[name].metadata["flags"] or ()), "--" + name.replace("_", "-"))[0])
+    if flags := _FIELDS[name].metadata["flags"]:
+        return str(flags[0])
+    return "--" + name.replace("_", "-")
 
 
 def usable_cores() -> int:

@@ -23,11 +23,10 @@ _FALLBACKS = ("/tmp", "/var/tmp", "/dev/shm")  # noqa: S108 - mkdtemp creates a 
 
 
 def make() -> str:
-    """Create a private temporary directory for Unix sockets, in TMPDIR if its path is short enough, and return it."""
+    """Create a private directory for Unix sockets, preferably in TMPDIR, and return its path."""
     tried: list[str] = []
-    for parent in dict.fromkeys(
-        (*_preferred(), *_FALLBACKS, os.environ.get("XDG_RUNTIME_DIR", ""))
-    ):
+    parents = (_preferred(), *_FALLBACKS, os.environ.get("XDG_RUNTIME_DIR"))
+    for parent in dict.fromkeys(parents):
         if not parent:
             continue
         if len(os.fsencode(parent)) + _SUFFIX_LENGTH > _MAX_SOCKET_PATH:
@@ -45,14 +44,15 @@ def make() -> str:
 
 
 def check() -> str:
-    """Check that a temporary directory for Unix sockets can be created, and return its parent directory."""
+    """Check that a directory for Unix sockets can be created, and return its parent."""
     created = Path(make())
     created.rmdir()
     return str(created.parent)
 
 
-def _preferred() -> tuple[str, ...]:
+def _preferred() -> str | None:
     try:
-        return (os.path.abspath(tempfile.gettempdir()),)  # noqa: PTH100 - must not resolve symbolic links
+        # `Path.resolve` would follow symbolic links, which can make the path longer.
+        return os.path.abspath(tempfile.gettempdir())  # noqa: PTH100
     except OSError:  # No candidate is writable. `make` reports the reasons.
-        return (os.environ.get("TMPDIR", ""),)
+        return os.environ.get("TMPDIR")

@@ -13,7 +13,7 @@ import signal
 from typing import Any
 
 from reknit._utils.errors import UsageError
-from reknit.config.address import join
+from reknit.config.address import MAX_PORT, join
 from reknit.config.child_process_env import RankOptions
 from reknit.config.settings import NAMES, Settings, TorchrunSettings, flag_of
 from reknit.config.value_types import (
@@ -27,6 +27,10 @@ from reknit.events.job import JOIN_TIMEOUT
 from reknit.events.subjects import MAX_NAME
 
 _DEFAULT_PORT = 29400
+_NO_NODE_RANK = -1
+_ALL_RANKS = -1
+# An IPv6 address needs brackets unless a port follows it.
+_ENDPOINT = re.compile(r"(?P<host>\[[\w.:]+\]|[\w.-]+|[\w.:-]+(?=:))(?::(?P<port>\d{1,5}))?")
 _NO_EFFECT = {
     "monitor_interval": "reknit is notified as soon as a rank exits",
     "start_method": "reknit starts every rank as its own program",
@@ -48,7 +52,7 @@ _TORCHRUN_FLAGS = (
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Rendezvous:
-    """The address and options of the rendezvous through which the nodes of a job find each other."""
+    """The address and options with which the nodes of a job find each other."""
 
     host: str
     port: int
@@ -62,7 +66,7 @@ class Rendezvous:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class TorchrunConfig:
-    """The job name, rendezvous address and rank options that result from the torchrun flags of ``reknit run``."""
+    """The job name, rendezvous and rank options that result from the torchrun flags."""
 
     job: str  # The job name from --job or --rdzv-id; empty if neither applies.
     module: bool
@@ -82,7 +86,9 @@ def full_name(typed: str) -> str:
     name = typed.replace("_", "-")
     matches = [flag for flag in _TORCHRUN_FLAGS if flag.startswith(name)]
     is_exact = len(name) == 1 or name.replace("-", "_") in NAMES
-    return matches[0] if len(matches) == 1 and not is_exact else name
+    if is_exact or len(matches) != 1:
+        return name
+    return matches[0]
 
 
 def name_from(text: str, suffix: str = "") -> str:
@@ -93,14 +99,18 @@ def name_from(text: str, suffix: str = "") -> str:
     If `suffix` is given, it is always appended, in place of the hash.
     """
     name = re.sub(r"[^A-Za-z0-9_-]", "-", text).lstrip("-_")
-    if not suffix and name == text and 0 < len(name) <= MAX_NAME:
-        return name
-    suffix = suffix or hashlib.sha256(text.encode(errors="surrogateescape")).hexdigest()[:6]
-    return f"{name.rstrip('-_')[: MAX_NAME - len(suffix) - 1] or 'job'}-{suffix}"
+    if not suffix:
+        if name == text and 0 < len(name) <= MAX_NAME:
+            return name
+        suffix = hashlib.sha256(text.encode(errors="surrogateescape")).hexdigest()[:6]
+
+    max_stem = MAX_NAME - len(suffix) - 1
+    stem = name.rstrip("-_")[:max_stem] or "job"
+    return f"{stem}-{suffix}"
 
 
 def interpret(settings: Settings, *, unique_id: str) -> TorchrunConfig:
-    """Derive the job name, rendezvous address and rank options from the torchrun flags in `settings`.
+    """Derive the job name, rendezvous and rank options from the torchrun flags in `settings`.
 
     ``unique_id`` is used as ``TORCHELASTIC_RUN_ID`` in the cases where torchrun would generate a
     random ID.
@@ -112,29 +122,30 @@ def interpret(settings: Settings, *, unique_id: str) -> TorchrunConfig:
         raise UsageError(
             "--no-python cannot be combined with --module", hint="remove one of the two flags"
         )
+
     conf, unknown_keys = _parse_conf(flags.rdzv_conf)
-    static = flags.rdzv_backend == "static" and not flags.standalone
-    address = _address(settings)
-    rdzv_id = "" if flags.standalone else flags.rdzv_id
-    single_node = settings.job.nnodes.most == 1
-    generates_id = flags.standalone or (
-        single_node and static and not (flags.rdzv_endpoint or settings.given("master_port"))
-    )
-    node_rank = flags.node_rank if static else -1
     join_timeout = conf.get("join_timeout", conf.get("timeout", JOIN_TIMEOUT))
-    rendezvous = None
-    if address is not None and address[1] and not single_node and not settings.control.nats:
-        is_host = node_rank == 0 if node_rank >= 0 else conf.get("is_host")
-        rendezvous = Rendezvous(*address, is_host, join_timeout or math.inf)
-        if static:
-            node_rank = max(node_rank, 0)  # This is torchrun's default.
+    last_call = settings.job.last_call
+    if not settings.given("last_call"):
+        last_call = conf.get("last_call_timeout", last_call)
+
+    node_rank = flags.node_rank if _is_static(flags) else _NO_NODE_RANK
+    is_host = conf.get("is_host") if node_rank == _NO_NODE_RANK else node_rank == 0
+    rendezvous = _rendezvous(settings, is_host=is_host, timeout=join_timeout or math.inf)
+    if rendezvous is not None and _is_static(flags):
+        node_rank = max(node_rank, 0)  # This is torchrun's default.
+
+    job = settings.job.job
+    run_id = unique_id if _generates_id(settings) else "none"
+    if flags.rdzv_id and not flags.standalone:
+        run_id = flags.rdzv_id
+        job = job or name_from(flags.rdzv_id)
+
     ranks = RankOptions(
-        run_id=rdzv_id or (unique_id if generates_id else "none"),
+        run_id=run_id,
         role=flags.role,
         node_rank=node_rank,
-        master_port=address[1]
-        if address is not None and single_node and static and not generates_id
-        else 0,
+        master_port=_master_port(settings),
         no_python=no_python,
         virtual_local_rank=flags.virtual_local_rank,
         numa_binding=flags.numa_binding,
@@ -147,18 +158,51 @@ def interpret(settings: Settings, *, unique_id: str) -> TorchrunConfig:
         stop_signals=_parse_signals(flags.signals_to_handle),
         tf_config=settings.job.tf_config,
     )
-    last_call = settings.job.last_call
     return TorchrunConfig(
-        job=settings.job.job or (name_from(rdzv_id) if rdzv_id else ""),
+        job=job,
         module=module,
         rendezvous=rendezvous,
         ranks=ranks,
-        last_call=last_call
-        if settings.given("last_call")
-        else conf.get("last_call_timeout", last_call),
+        last_call=last_call,
         join_timeout=join_timeout,
         notes=_notes(settings, unknown_keys),
     )
+
+
+def _is_static(flags: TorchrunSettings) -> bool:
+    return flags.rdzv_backend == "static" and not flags.standalone
+
+
+def _is_static_single_node(settings: Settings) -> bool:
+    return settings.job.nnodes.most == 1 and _is_static(settings.torchrun)
+
+
+def _generates_id(settings: Settings) -> bool:
+    """Return whether torchrun would generate a run ID and select a free port."""
+    if settings.torchrun.standalone:
+        return True
+    if settings.torchrun.rdzv_endpoint or settings.given("master_port"):
+        return False
+    return _is_static_single_node(settings)
+
+
+def _master_port(settings: Settings) -> int:
+    """Return the port for the store of rank 0, or 0 to select a free port."""
+    address = _address(settings)
+    if address is None or _generates_id(settings):
+        return 0
+    _, port = address
+    return port if _is_static_single_node(settings) else 0
+
+
+def _rendezvous(settings: Settings, *, is_host: bool | None, timeout: float) -> Rendezvous | None:
+    address = _address(settings)
+    if address is None or settings.control.nats:
+        return None
+    host, port = address
+    if port == 0 or settings.job.nnodes.most == 1:
+        return None
+    return Rendezvous(host, port, is_host, timeout)
 
 
 def _address(settings: Settings) -> tuple[str, int] | None:
@@ -177,18 +221,19 @@ def _address(settings: Settings) -> tuple[str, int] | None:
 
 
 def parse_endpoint(endpoint: str) -> tuple[str, int]:
-    """Parse a value of ``--rdzv-endpoint`` (``HOST``, ``HOST:PORT`` or ``[IPV6]:PORT``) into a host and a port."""
-    match = re.fullmatch(r"(?:\[([\w.:]+)\]|([\w.:-]+?))(?::(\d{1,5}))?", endpoint.strip())
-    if match is None or int(match[3] or 0) > 65535 or (":" in (match[2] or "") and not match[3]):
-        raise UsageError(
-            f"invalid --rdzv-endpoint {endpoint.rpartition('@')[2]!r}: expected HOST or HOST:PORT",
-            hint="to use a NATS broker that is already running, pass its address to --nats",
-        )
-    return match[1] or match[2], int(match[3] or _DEFAULT_PORT)
+    """Parse ``HOST``, ``HOST:PORT`` or ``[IPV6]:PORT`` into a host and a port."""
+    if match := _ENDPOINT.fullmatch(endpoint.strip()):
+        port = int(match["port"] or _DEFAULT_PORT)
+        if port <= MAX_PORT:
+            return match["host"].strip("[]"), port
+    raise UsageError(
+        f"invalid --rdzv-endpoint {endpoint.rpartition('@')[2]!r}: expected HOST or HOST:PORT",
+        hint="to use a NATS broker that is already running, pass its address to --nats",
+    )
 
 
 def _parse_conf(text: str) -> tuple[dict[str, Any], list[str]]:
-    """Parse ``--rdzv-conf`` into a dict of the supported options and a list of the unsupported keys."""
+    """Parse ``--rdzv-conf`` into the supported options and the unsupported keys."""
     options = {}
     unknown = []
     for item in split_list(text):
@@ -205,24 +250,21 @@ def _parse_conf(text: str) -> tuple[dict[str, Any], list[str]]:
 
 def _parse_streams(text: str) -> dict[int, int]:
     items = (item.rpartition(":") for item in text.split(","))
-    return {int(rank or -1): int(mask) for rank, _, mask in items if mask not in ("", "0")}
+    return {int(rank or _ALL_RANKS): int(mask) for rank, _, mask in items if mask not in ("", "0")}
 
 
 def _parse_filters(text: str) -> tuple[str, ...]:
     """Split a comma-separated list of log filters. A double comma stands for a literal comma."""
-    return (
-        tuple(item.replace("\0", ",") for item in text.replace(",,", "\0").split(","))
-        if text
-        else ()
-    )
+    if not text:
+        return ()
+    items = text.replace(",,", "\0").split(",")
+    return tuple(item.replace("\0", ",") for item in items)
 
 
 def _parse_signals(text: str) -> tuple[int, ...]:
-    return tuple(
-        dict.fromkeys(
-            int(signal.Signals[name]) for name in (*split_list(text), "SIGTERM", "SIGINT")
-        )
-    )
+    names = [*split_list(text), "SIGTERM", "SIGINT"]
+    numbers = [int(signal.Signals[name]) for name in names]
+    return tuple(dict.fromkeys(numbers))
 
 
 def _notes(settings: Settings, unknown_conf_keys: list[str]) -> tuple[str, ...]:
@@ -244,6 +286,7 @@ def _notes(settings: Settings, unknown_conf_keys: list[str]) -> tuple[str, ...]:
         reasons |= dict.fromkeys(
             ("rdzv_endpoint", *master), "the nodes meet at the broker of --nats"
         )
+
     notes = [
         f"{flag_of(name)} has no effect: {reason}"
         for name, reason in reasons.items()

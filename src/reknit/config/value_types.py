@@ -1,4 +1,4 @@
-"""The types of settings and command-line values, and `convert`, which validates a value against one of them.
+"""The types of settings and command-line values, and their validation.
 
 A type is `str`, `bool`, a `Literal`, or an `Annotated` type with `msgspec.Meta` constraints. The
 description in `Meta` completes the error message "NAME must be ...". A function after `Meta`
@@ -11,6 +11,7 @@ import dataclasses
 import re
 import signal
 import sys
+from collections.abc import Sequence
 from typing import Annotated, Any, Literal, get_args, get_origin
 
 import msgspec
@@ -27,9 +28,10 @@ from .host_discovery import source_of
 MAX_NODE = 56
 _MAX_INT = 2**31 - 1
 _MAX_FLOAT = sys.float_info.max  # Excludes infinity.
-_BOOLEANS = dict.fromkeys(("1", "true", "yes", "on"), True) | dict.fromkeys(
-    ("0", "false", "no", "off"), False
-)
+_BOOLEANS = {
+    **dict.fromkeys(("1", "true", "yes", "on"), True),
+    **dict.fromkeys(("0", "false", "no", "off"), False),
+}
 _SECONDS_PER_UNIT = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 
 
@@ -52,7 +54,9 @@ def convert(value: Any, kind: Any) -> Any:
         UsageError: If the type has its own parser, as node labels do, and that parser rejects the
             value.
     """
-    base, meta, *steps = get_args(kind) if get_origin(kind) is Annotated else (kind, Meta())
+    if get_origin(kind) is not Annotated:
+        kind = Annotated[kind, Meta()]
+    base, meta, *steps = get_args(kind)
     try:
         for step in steps:
             value = step(value)
@@ -63,16 +67,22 @@ def convert(value: Any, kind: Any) -> Any:
             value = base(value)
         return msgspec.convert(value, kind)
     except (ValueError, TypeError, msgspec.ValidationError):
-        plain = {str: "a string", bool: "true or false"}.get(base) or " or ".join(
-            map(str, get_args(base))
-        )
-        raise InvalidValueError(meta.description or plain) from None
+        raise InvalidValueError(meta.description or _describe_type(base)) from None
+
+
+def _describe_type(kind: Any) -> str:
+    if kind is str:
+        return "a string"
+    if kind is bool:
+        return "true or false"
+    return " or ".join(map(str, get_args(kind)))
 
 
 def split_list(value: Any) -> list[str]:
     """Return the items of a comma-separated string, of a repeated flag, or of a TOML list."""
     texts = [value] if isinstance(value, str) else msgspec.convert(value, list[str])
-    return [item.strip() for text in texts for item in text.split(",") if item.strip()]
+    items = [item.strip() for item in ",".join(texts).split(",")]
+    return [item for item in items if item]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -92,14 +102,18 @@ ONE_NODE = NodeSpan()
 
 def _node_span(value: Any) -> NodeSpan:
     text = ",".join(map(str, value)) if isinstance(value, list) else str(value)
-    counts = _node_range(text) if ":" in text else sorted({int(count) for count in text.split(",")})
+    counts = _node_counts(text)
     if not counts or counts[0] < 1:
         raise ValueError(value)
     has_gaps = len(counts) <= counts[-1] - counts[0]
-    return NodeSpan(counts[0], counts[-1], tuple(counts) if has_gaps else ())
+    if has_gaps:
+        return NodeSpan(counts[0], counts[-1], tuple(counts))
+    return NodeSpan(counts[0], counts[-1])
 
 
-def _node_range(text: str) -> range:
+def _node_counts(text: str) -> Sequence[int]:
+    if ":" not in text:
+        return sorted({int(count) for count in text.split(",")})
     match [int(number) for number in text.split(":")]:
         case [least, most]:
             return range(least, most + 1)
@@ -109,12 +123,10 @@ def _node_range(text: str) -> range:
 
 
 def _worker_count(value: Any) -> Any:
-    """Parse `--nproc-per-node` as a positive integer or a device type such as `gpu`, which torch validates later."""
-    return (
-        _lowercase(value)
-        if isinstance(value, str) and value.strip().isalpha()
-        else convert(value, PositiveInt)
-    )
+    """Parse `--nproc-per-node` as a number, or as a device type that torch validates later."""
+    if isinstance(value, str) and value.strip().isalpha():
+        return _lowercase(value)
+    return convert(value, PositiveInt)
 
 
 def _optional_step(value: Any) -> Any:
@@ -123,14 +135,18 @@ def _optional_step(value: Any) -> Any:
 
 def _duration(value: Any) -> float:
     text = str(value).strip()
-    if match := re.fullmatch(r"(\d+(?:\.\d+)?)([smhd])", "0s" if text in ("0", "0.0") else text):
+    if text in ("0", "0.0"):
+        return 0.0
+    if match := re.fullmatch(r"(\d+(?:\.\d+)?)([smhd])", text):
         return float(match[1]) * _SECONDS_PER_UNIT[match[2]]
     raise ValueError(value)
 
 
 def _metric_goal(value: Any) -> str:
     text = str(value).strip()
-    return f"min:{text}" if text.endswith("loss") and ":" not in text else text
+    if text.endswith("loss") and ":" not in text:
+        return f"min:{text}"
+    return text
 
 
 def _signal_names(value: Any) -> str:
@@ -141,7 +157,9 @@ def _signal_names(value: Any) -> str:
 
 
 def _labels(value: Any) -> str:
-    return labels.text_of(labels.parse(value if isinstance(value, dict) else split_list(value)))
+    if not isinstance(value, dict):
+        value = split_list(value)
+    return labels.text_of(labels.parse(value))
 
 
 def _scaling_goal(value: Any) -> str:

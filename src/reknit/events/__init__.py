@@ -160,7 +160,7 @@ field has a default. tests/unit/events/test_wire_format.py checks this against s
 
 
 def kind_of(event: Event | type[Event]) -> str:
-    """Return the event's type tag, such as `job.finished`, which is also the suffix of its NATS subject."""
+    """Return an event's type tag, such as `job.finished`, which ends its NATS subject."""
     tag = event.__struct_config__.tag
     assert isinstance(tag, str)
     return tag
@@ -170,7 +170,7 @@ def _by_area() -> dict[str, object]:
     kinds: dict[str, list[type[Event]]] = {}
     for kind in Event.__subclasses__():
         kinds.setdefault(kind_of(kind).partition(".")[0], []).append(kind)
-    return {area: functools.reduce(operator.or_, found) for area, found in kinds.items()}
+    return {area: functools.reduce(operator.or_, classes) for area, classes in kinds.items()}
 
 
 AREAS = {**_by_area(), "heartbeat": AnyHeartbeat}

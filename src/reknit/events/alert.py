@@ -34,7 +34,7 @@ class Alert(Event, frozen=True, tag="monitor.alert"):
 
     @property
     def incident(self) -> str:
-        """A unique ID for this occurrence of the alert, which ensures that an automatic fix is applied only once."""
+        """The ID of this occurrence, which ensures that a remediation is applied only once."""
         return f"{self.alert}/{self.subject}/{self.number}"
 
 
@@ -55,7 +55,7 @@ class AlertSilenced(Event, frozen=True, tag="monitor.silenced"):
 
 
 class NodesRequested(Event, frozen=True, tag="monitor.nodes"):
-    """Reports that the autoscaler requested a new total number of nodes, for example from Slurm or Kubernetes.
+    """The autoscaler requested a new total number of nodes from a provider such as Slurm.
 
     The event is appended with compare-and-set, so only one of several monitor instances makes the
     request.

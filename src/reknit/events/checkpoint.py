@@ -37,7 +37,7 @@ class CheckpointFailed(Event, frozen=True, tag="checkpoint.failed"):
 
 
 class CheckpointRestored(Event, frozen=True, tag="checkpoint.restored"):
-    """Reports that a run loaded its initial training state because no running worker could provide it.
+    """A run loaded its initial training state, because no running worker could provide it.
 
     If `checkpoint` is empty, the run started from step 0 or from an in-memory snapshot.
     """

@@ -35,7 +35,7 @@ class Part(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Content(Part, frozen=True):
-    """A fingerprint of a worker's dataset, used to check that all workers train on the same data."""
+    """A fingerprint of a dataset, used to check that all workers train on the same data."""
 
     samples: dict[str, int] = {}  # Maps a few sample indices to the digests of those samples.
     # Maps a sample count to checksums over that many samples.
@@ -54,7 +54,7 @@ Order = Literal["shuffled", "in order", "drawn", "draws", "stream"]
 
 
 class Terms(Part, frozen=True):
-    """The run configuration that a joining worker must share with the other workers in order to be admitted.
+    """The run configuration that a joining worker must share with the job to be admitted.
 
     Configurations are compared field by field, and the first difference is reported.
     """
@@ -116,8 +116,8 @@ class Member(Part, frozen=True, gc=False):
     pid: int  # Process ID of the worker on its node.
     address: str  # `host:port` at which the worker accepts ring connections.
     role: Literal["active", "spare"] = "active"
-    """Whether the worker computes micro-batches (`active`) or only keeps its state up to date as a
-    standby (`spare`).
+    """Whether the worker computes micro-batches (`active`) or only keeps its state up to date in
+    reserve (`spare`).
 
     The role does not indicate whether the worker is still syncing its state.
     """
@@ -136,7 +136,7 @@ class RankError(Part, frozen=True):
 
 
 class Range(Part, frozen=True):
-    """The range of micro-batch indices `[first, end)` that one worker computes in a training step."""
+    """The micro-batch indices `[first, end)` that one worker computes in a training step."""
 
     worker: str  # The worker that computes these slots.
     first: int  # Index of the first slot.
@@ -144,7 +144,7 @@ class Range(Part, frozen=True):
 
 
 class ListedHost(Part, frozen=True):
-    """An entry in the `--discover` host list, which specifies the hosts that should take part in the job."""
+    """An entry in the `--discover` list of the hosts that should take part in the job."""
 
     host: str  # Host name as it appears in the host list.
     # Total number of workers to run on the host. 0 keeps the number that its nodes started with.
@@ -162,7 +162,7 @@ class SlotNotFinite(Part, frozen=True):
 
 
 class Scores(Part, frozen=True):
-    """Metric values from a group of evaluation micro-batches that all reported the same metric names."""
+    """The metrics of a group of evaluation micro-batches that reported the same metric names."""
 
     names: tuple[str, ...]
     numbers: tuple[int, ...]  # Indices of the micro-batches.
@@ -179,7 +179,7 @@ EvidenceSource: TypeAlias = Literal[_Conclusive, _Inconclusive]
 
 
 class Evidence(Part, frozen=True):
-    """An observation that the membership service uses to decide whether a worker or node has failed."""
+    """An observation from which the membership service decides whether a worker or node failed."""
 
     about: str  # Name of the worker or node that was observed.
     source: EvidenceSource  # The kind of observation, such as `exit` or `heartbeat`.

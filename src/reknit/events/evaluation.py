@@ -34,7 +34,10 @@ class EvaluationFinished(Event, frozen=True, tag="evaluation.finished"):
 
 
 class EvaluationDiffers(Event, frozen=True, tag="evaluation.differs"):
-    """Two workers got different metrics for the same micro-batches, so their weights or numerics differ."""
+    """Two workers computed different metrics for the same micro-batches.
+
+    This means that their weights or numerics differ.
+    """
 
     run: str
     evaluation: str

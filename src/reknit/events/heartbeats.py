@@ -1,4 +1,4 @@
-"""Heartbeats, which workers, agents and reduction servers send several times per second and which are not stored."""
+"""The heartbeats of workers, agents and reduction servers, which are frequent and not stored."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ two seconds.
 
 
 def heartbeat_stride(members: int) -> int:
-    """Return the factor by which workers lengthen their heartbeat interval in a job with `members` workers.
+    """Return the factor by which the workers of a job lengthen their heartbeat interval.
 
     Every service receives every heartbeat, so its CPU load grows with the number of workers. Large
     jobs therefore send fewer heartbeats, at most 1,000 per second for up to 1,000 workers. This
@@ -32,7 +32,7 @@ def heartbeat_stride(members: int) -> int:
 
 
 class Stall(Part, frozen=True):
-    """The state of a rank that has not started or completed a collective for some time (restart mode)."""
+    """The state of a rank that has made no progress in collectives for a while (restart mode)."""
 
     seconds: float  # Time since the last collective started or completed.
     # The collective that the rank waits in, such as "all_reduce #12 in group 0"; empty if none.
@@ -40,9 +40,8 @@ class Stall(Part, frozen=True):
     shapes: str = ""  # Input shapes of that collective.
     initializing: bool = False  # The rank waits in `init_process_group`.
     stack: str = ""  # Python stack of the main thread.
-    idle_seconds: float | None = (
-        None  # While the rank is in `state.loop()`, the time since its last step or collective.
-    )
+    # While the rank is in `state.loop()`, the time since its last step or collective.
+    idle_seconds: float | None = None
     first_step: bool = False  # The rank has not completed a step in that loop yet.
     group: str | None = None  # The name of the collective's process group, if it is known.
     # The ranks of that group. None means that any rank may belong to it.
@@ -69,7 +68,7 @@ class WaitWindow(Part, frozen=True):
 
 
 class Waits(Part, frozen=True):
-    """A rank's recent time in collectives, from which the monitor detects stragglers (restart mode)."""
+    """A rank's recent time in collectives, which reveals stragglers (restart mode)."""
 
     windows: tuple[WaitWindow, ...]  # The latest `WAIT_WINDOWS` windows, oldest first.
     # The most frequent Python stack outside collectives. Agents omit it for most ranks.

@@ -64,12 +64,13 @@ class StepRanges(Part, frozen=True):
         return self.of(self.ranges + other.ranges)
 
     def __str__(self) -> str:
-        return (
-            ",".join(
-                str(first) if first == last else f"{first}-{last}" for first, last in self.ranges
-            )
-            or _NO_STEPS
-        )
+        if not self.ranges:
+            return _NO_STEPS
+        return ",".join(_format_range(first, last) for first, last in self.ranges)
+
+
+def _format_range(first: int, last: int) -> str:
+    return str(first) if first == last else f"{first}-{last}"
 
 
 class HistoryRequest(Part, frozen=True):
@@ -87,7 +88,7 @@ class HistoryRequest(Part, frozen=True):
 
     @property
     def is_from_submission(self) -> bool:
-        """Whether the request is part of a `reknit run` command, which must not train without it."""
+        """Whether the request is part of a `reknit run` command, which cannot train without it."""
         return self.resume is not None
 
 
@@ -135,7 +136,7 @@ class HistoryChanged(Event, frozen=True, tag="job.history_changed"):
 
 
 class HistoryChangeRefused(Event, frozen=True, tag="job.history_refused"):
-    """Reports that the ranks have refused a rollback or a skip, and continue from their latest state."""
+    """The ranks have refused a rollback or a skip, and continue from their latest state."""
 
     run: str
     request: HistoryRequest

@@ -85,10 +85,8 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     join_timeout: float = JOIN_TIMEOUT
     # Restart mode: seconds that ranks wait for one of them before an alert is raised.
     hang_alert_after: float = 30.0
-    test_resume: bool = (
-        # Restart mode: restart the ranks on purpose, to test that `reknit.State` resumes exactly.
-        False
-    )
+    # Restart mode: restart the ranks on purpose, to test that `reknit.State` resumes exactly.
+    test_resume: bool = False
     test_resume_at: int = 0  # Restart mode: the step of a further resume test. 0 disables it.
     # Restart mode: the response to a resume that differs.
     on_resume_mismatch: Literal["alert", "stop"] = "alert"
@@ -157,12 +155,12 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
 
     @property
     def ring_stuck_after(self) -> float:
-        """The timeout in seconds for an unresponsive worker in ring mode: ``stuck_after``, or 120 if that is 0."""
+        """The timeout for an unresponsive worker in ring mode, which is 120 seconds by default."""
         return self.stuck_after or 120.0
 
 
 class ImportsRecorded(Event, frozen=True, tag="job.imports"):
-    """Lists the Python packages that the ranks of a node have imported, so that other nodes can preload them."""
+    """Lists the packages that a node's ranks have imported, for other nodes to preload."""
 
     run: str
     imports: bytes  # An encoded `worker.process.preloading.record.ImportRecord`.
@@ -177,7 +175,7 @@ class HostsListed(Event, frozen=True, tag="job.hosts"):
 
 
 class JobScaled(Event, frozen=True, tag="job.scaled"):
-    """A request to change the job's total number of active workers, made by a user or in response to an alert."""
+    """A request by a user or an alert to change the job's total number of active workers."""
 
     workers: int
     reason: str = ""
@@ -186,7 +184,7 @@ class JobScaled(Event, frozen=True, tag="job.scaled"):
 
 
 class DrainRequested(Event, frozen=True, tag="job.drain"):
-    """A request to gracefully remove a node or worker from the job after the current training step."""
+    """A request to gracefully remove a node or worker after the current training step."""
 
     target: str
     reason: str = ""
@@ -237,7 +235,7 @@ class JobExpired(Event, frozen=True, tag="job.expired"):
 
 
 class RunRefused(Event, frozen=True, tag="job.refused"):
-    """The membership service does not continue a remembered run, because a later run has replaced it."""
+    """The membership service refused a remembered run, because a later run has replaced it."""
 
     run: str
     reason: str
@@ -271,7 +269,7 @@ ResumeVerdict = Literal["verified", "differs", "nondeterministic", "inconclusive
 
 
 class ResumeChecked(Event, frozen=True, tag="job.resume_checked"):
-    """Reports whether the steps that `reknit.State` repeated after a restart gave the same results as before."""
+    """Reports whether the steps that were repeated after a restart gave the same results."""
 
     run: str
     generation: int  # The generation of the attempt that repeated the steps.
@@ -290,7 +288,7 @@ Milestone = Literal["setup", "restore", "first_step", "repeated_steps"]
 
 
 class Workload(Part, frozen=True):
-    """Describes the steps of an attempt, so that its speed can be compared with that at another world size."""
+    """Describes the steps of an attempt, so that speeds can be compared across world sizes."""
 
     # The work of one step on all ranks, in a unit that does not depend on the world size.
     step_work: float
@@ -328,7 +326,7 @@ class LastStepReported(Event, frozen=True, tag="job.last_step"):
 
 
 class JobUnverified(Event, frozen=True, tag="job.unverified"):
-    """Reports that a training step committed by a single worker may be corrupt and cannot be verified.
+    """A step that a single worker has committed may be corrupt and cannot be verified.
 
     Workers that have applied the step discard their training state.
     """

@@ -1,4 +1,4 @@
-"""Events for `reknit.lease`, which distributes independent work items (shards) to workers without an all-reduce."""
+"""Events for `reknit.lease`, which distributes independent work items (shards) to workers."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ Spans = tuple[tuple[int, int], ...]
 
 
 class Taken(Part, frozen=True):
-    """A group of work items (shards) assigned to a worker together, and a token that identifies the assignment."""
+    """The work items (shards) that were assigned to a worker together."""
 
     # Fencing token of the `lease.granted` event, which invalidates earlier holders of the shards.
     token: int
@@ -50,7 +50,7 @@ class LeaseGranted(Event, frozen=True, tag="lease.granted"):
 
 
 class ShardsReported(Event, frozen=True, tag="work.reported"):
-    """A worker's report of the work items (shards) that it has processed, and its request for more."""
+    """A worker reports the work items (shards) that it has processed, and requests more."""
 
     run: str
     lease: str

@@ -35,7 +35,7 @@ class AgentJoined(Event, frozen=True, tag="node.joined"):
 
 
 class NodeReady(Event, frozen=True, tag="node.ready"):
-    """Reports that a node is ready to start its ranks in restart mode, with one idle process waiting for each rank."""
+    """A node is ready to start its ranks in restart mode, and has an idle process for each."""
 
     node: str
     run: str
@@ -65,20 +65,20 @@ class NodeUnhealthy(Event, frozen=True, tag="node.unhealthy"):
 
 
 class NodeResizing(Event, frozen=True, tag="node.resizing"):
-    """Reports that a node will change its number of ranks as soon as all nodes have prepared their standbys."""
+    """A node will change its number of ranks as soon as all nodes have prepared their standbys."""
 
     node: str
     run: str
-    generation: int  # That of the running attempt.
+    generation: int  # The generation of the running attempt.
     ranks: int  # 0 if the node will leave.
 
 
 class NodePrepared(Event, frozen=True, tag="node.prepared"):
-    """Reports that a node has standbys for its ranks in a planned layout, or has given up waiting for them."""
+    """A node has standbys for its ranks in a planned layout, or has stopped waiting for them."""
 
     node: str
     run: str
-    generation: int  # That of the running attempt.
+    generation: int  # The generation of the running attempt.
     layout: Layout
 
 

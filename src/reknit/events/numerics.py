@@ -39,7 +39,7 @@ class NumericalChecks(Part, frozen=True):
 
 
 class NumericalFaultReported(Event, frozen=True, tag="job.numerical_fault"):
-    """Reports that the ranks have found a suspect state, or what the replay of its steps has shown."""
+    """Reports a suspect state, or the result of the replay of its steps."""
 
     run: str
     generation: int  # The generation of the attempt that reports.
@@ -61,10 +61,10 @@ class NumericalFaultReported(Event, frozen=True, tag="job.numerical_fault"):
         return self.outcome == "detected" or self.is_recurring_non_finite
 
     def requires_health_check(self, node: str) -> bool:
-        """Return whether a node of the attempt must pass its health check before it runs ranks again."""
-        return self.is_recurring_non_finite or (
-            self.outcome != "transient" and node == self.fault.node
-        )
+        """Return whether a node must pass its health check before it runs ranks again."""
+        if self.is_recurring_non_finite:
+            return True
+        return self.outcome != "transient" and node == self.fault.node
 
 
 class LossSpike(Part, frozen=True):
@@ -83,7 +83,7 @@ class LossSpike(Part, frozen=True):
 
 
 class LossSpikesChanged(Event, frozen=True, tag="job.loss_spikes"):
-    """Reports that the loss has spiked or recovered, or that the ranks have restored a state with earlier spikes."""
+    """The loss has spiked or recovered, or the ranks have restored a state with earlier spikes."""
 
     run: str
     spikes: tuple[LossSpike, ...]  # All spikes for which a checkpoint is retained, oldest first.

@@ -23,7 +23,7 @@ class RingBroken(Event, frozen=True, tag="ring.broken"):
 
 
 class RingLinked(Event, frozen=True, tag="ring.linked"):
-    """Reports that a worker has connected to its all-reduce ring neighbors and agreed with them on how to resume."""
+    """A worker has connected to its ring neighbors and agreed with them on how to resume."""
 
     worker: str
     incarnation: int
@@ -38,7 +38,7 @@ class RingLinked(Event, frozen=True, tag="ring.linked"):
 
 
 class RingRecovered(Event, frozen=True, tag="ring.recovered"):
-    """Reports that training has resumed: the workers committed their first step after a membership change.
+    """The workers committed their first step after a membership change.
 
     The worker that computes the first micro-batch of the step publishes this event.
     """
@@ -51,7 +51,7 @@ class RingRecovered(Event, frozen=True, tag="ring.recovered"):
 
 
 class RingRepaired(Event, frozen=True, tag="ring.repaired"):
-    """Reports that the remaining workers bypassed a failed worker and committed a step without the control plane.
+    """The workers bypassed a failed worker and committed a step without the control plane.
 
     This happens when the membership service does not respond to the failure, for example because
     the broker is down.

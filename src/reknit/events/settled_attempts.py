@@ -47,13 +47,17 @@ class Cut:
 
 def find_cut(log: Iterable[Logged]) -> Cut | None:
     """Return the latest possible cut in a job's log, or in its last part."""
-    worlds = ((one.seq, one.event) for one in log if isinstance(one.event, WorldChanged))
+    worlds = ((entry.seq, entry.event) for entry in log if isinstance(entry.event, WorldChanged))
     starts = [(seq, world) for seq, world in worlds if world.status == "running"]
     for index in reversed(range(1, len(starts) - 1)):
-        (previous_seq, _), (seq, world), (_, following) = starts[index - 1 : index + 2]
+        previous_seq, _ = starts[index - 1]
+        seq, world = starts[index]
+        _, following = starts[index + 1]
         _, latest = starts[-1]
+
         is_old = latest.worked_seconds - world.worked_seconds >= SETTLED_AFTER
         continues_failures = following.restarts_without_progress > 1
-        if world.run != latest.run or (is_old and not continues_failures):
+        is_settled = is_old and not continues_failures
+        if world.run != latest.run or is_settled:
             return Cut(previous_seq, seq, world.spare_announcements)
     return None

@@ -24,7 +24,7 @@ class ShardsPlanned(Event, frozen=True, tag="shards.planned"):
 
 
 class StepsCommitted(Event, frozen=True, tag="shards.committed"):
-    """Reports that the training steps `first` to `last` (inclusive) completed with the same micro-batch assignment.
+    """The steps `first` to `last` (inclusive) completed with the same micro-batch assignment.
 
     These events record which samples each step used. The worker that computes the first micro-batch
     publishes them.

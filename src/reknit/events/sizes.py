@@ -18,7 +18,7 @@ class UsableSizes(Part, frozen=True):
 
     @classmethod
     def divisors_of(cls, number: int, reason: str) -> UsableSizes:
-        """Return the world sizes that divide a positive number, such as the micro-batches of an optimizer step."""
+        """Return the world sizes that divide a positive number, such as a micro-batch count."""
         small = [size for size in range(1, math.isqrt(number) + 1) if number % size == 0]
         large = [number // size for size in small]
         return cls(tuple(sorted({*small, *large})), reason)
@@ -62,7 +62,7 @@ class SizeLimits(Part, frozen=True):
 
 
 class SizeLimited(Event, frozen=True, tag="world.limited"):
-    """Explains why a running job does not use all of its nodes, or the number of ranks that was requested."""
+    """Explains why a job does not use all of its nodes, or the requested number of ranks."""
 
     run: str
     generation: int  # The generation of the running attempt.

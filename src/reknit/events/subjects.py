@@ -1,4 +1,4 @@
-"""NATS subjects of the form `reknit.<job>.<area>.<name>`, and validation of the names used in them."""
+"""NATS subjects of the form `reknit.<job>.<area>.<name>`, and validation of their names."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ a job.
 
 
 def root_of(area: str) -> str:
-    """Return the NATS subject prefix for an event category: `reknit-data` for large results, otherwise `reknit`."""
+    """Return the NATS subject prefix for an event category."""
     return DATA if area == "results" else ROOT
 
 
@@ -44,14 +44,14 @@ curves.
 
 def narrow(filters: Iterable[str], kinds: Collection[str]) -> list[str]:
     """Return subject filters for those of the given event types that `filters` select."""
-    found = []
+    selected = []
     for subject in filters:
         root, job, pattern = subject.split(".", 2)
         for kind in kinds:
             area = kind.partition(".")[0]
             if root == root_of(area) and pattern in (">", f"{area}.>", kind):
-                found.append(f"{root}.{job}.{kind}")
-    return found
+                selected.append(f"{root}.{job}.{kind}")
+    return selected
 
 
 def without(filters: Iterable[str], kinds: Collection[str]) -> list[str]:
@@ -59,18 +59,18 @@ def without(filters: Iterable[str], kinds: Collection[str]) -> list[str]:
 
     NATS has no negative filter.
     """
-    found = []
+    selected = []
     for subject in filters:
         root, job, pattern = subject.split(".", 2)
         if not narrow([subject], kinds):
-            found.append(subject)
+            selected.append(subject)
         elif pattern == ">":
-            found += without(
+            selected += without(
                 (f"{root}.{job}.{area}.>" for area in _STORED_AREAS if root_of(area) == root), kinds
             )
         else:
-            found += narrow([subject], [kind for kind in _KINDS if kind not in kinds])
-    return found
+            selected += narrow([subject], [kind for kind in _KINDS if kind not in kinds])
+    return selected
 
 
 _STORED_AREAS = tuple(area for area in AREAS if area != "heartbeat")
@@ -118,7 +118,7 @@ def service_subject(service: str, endpoint: str) -> str:
 
 
 def job_and_area(subject: str) -> tuple[str, str]:
-    """Extract the job name and the event category from a NATS subject such as `reknit.<job>.worker.failed`."""
+    """Extract the job and the event category from a subject like `reknit.<job>.worker.failed`."""
     tokens = subject.removeprefix(f"{LIVE}.").split(".")
     if len(tokens) < 4 or tokens[0] not in (ROOT, DATA):
         raise UsageError(f"{subject!r} is not a reknit event subject")

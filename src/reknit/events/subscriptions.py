@@ -26,6 +26,7 @@ from .worker import (
     WorkerStuck,
 )
 
+_RING_REPORTS = (WorkerStarted, WorkerCaughtUp, WorkerDying, WorkerExited)
 _RESTART_REPORTS = (
     WorkerStarted,
     WorkerLeaving,
@@ -43,11 +44,7 @@ Other nodes need only the resulting decisions.
 
 def for_agent(mode: Mode) -> list[str]:
     """Return the events that an agent needs."""
-    reports = (
-        (WorkerStarted, WorkerCaughtUp, WorkerDying, WorkerExited)
-        if mode == "ring"
-        else _RESTART_REPORTS
-    )
+    reports = _RING_REPORTS if mode == "ring" else _RESTART_REPORTS
     areas = ("job", "node", "worker", "world", "reduction", "checkpoint")
     return _without(areas, {*reports, CheckpointFailed, CheckpointDeleted})
 
@@ -55,7 +52,9 @@ def for_agent(mode: Mode) -> list[str]:
 def for_launcher(mode: Mode) -> list[str]:
     """Return the events that a launcher needs if its broker runs elsewhere."""
     areas = (area for area in AREAS if area != "heartbeat" and root_of(area) == ROOT)
-    return _without(areas, {RingLinked} if mode == "ring" else _RESTART_REPORTS)
+    if mode == "ring":
+        return _without(areas, {RingLinked})
+    return _without(areas, _RESTART_REPORTS)
 
 
 def for_submission() -> list[str]:
@@ -92,5 +91,8 @@ def _without(areas: Iterable[str], excluded: Collection[type[Event]]) -> list[st
     for area in areas:
         kinds = [kind for kind in Event.__subclasses__() if kind_of(kind).startswith(f"{area}.")]
         wanted = [kind_of(kind) for kind in kinds if kind not in excluded]
-        selected += [area] if len(wanted) == len(kinds) else wanted
+        if len(wanted) == len(kinds):
+            selected.append(area)
+        else:
+            selected.extend(wanted)
     return selected

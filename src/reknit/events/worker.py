@@ -19,7 +19,7 @@ class WorkerStarted(Event, frozen=True, tag="worker.started"):
 
 
 class WorkerRegistered(Event, frozen=True, tag="worker.registered"):
-    """A worker's request to join the job, sent after it has built its model and opened its all-reduce port."""
+    """A worker has built its model and opened its all-reduce port, and requests to join."""
 
     worker: str
     incarnation: int
@@ -34,7 +34,7 @@ class WorkerRegistered(Event, frozen=True, tag="worker.registered"):
 
 
 class WorkerDying(Event, frozen=True, tag="worker.dying"):
-    """The kernel has started to terminate a worker process, which is conclusive evidence of its exit.
+    """The kernel has started to terminate a worker, which is conclusive evidence of its exit.
 
     A `worker.exited` event with the exit status follows.
     """
@@ -157,7 +157,7 @@ class WorkerLeaving(Event, frozen=True, tag="worker.leaving"):
 
 
 class WorkerCaughtUp(Event, frozen=True, tag="worker.caught_up"):
-    """Reports that a joining worker has received the current training state and can be assigned micro-batches."""
+    """A joining worker has received the current state and can be assigned micro-batches."""
 
     worker: str
     incarnation: int
@@ -231,7 +231,7 @@ class WorkerDiverged(Event, frozen=True, tag="worker.diverged"):
 
 
 class WorkerUnreachable(Event, frozen=True, tag="worker.unreachable"):
-    """Reports that the membership service could not open a TCP connection to a worker that may have failed."""
+    """The membership service could not open a TCP connection to a suspect worker."""
 
     worker: str
     incarnation: int

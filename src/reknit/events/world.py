@@ -79,20 +79,20 @@ class WorldChanged(Event, frozen=True, tag="world.changed"):
 
 
 class ResizePlanned(Event, frozen=True, tag="world.planned"):
-    """Announces the layout that is expected after a planned resize in restart mode, while the ranks still train."""
+    """Announces the layout after a planned resize in restart mode, while the ranks still train."""
 
     run: str
-    generation: int  # That of the running attempt.
+    generation: int  # The generation of the running attempt.
     # Empty if there is nothing to prepare, for example because the joining node has left.
     layout: Layout
     ready: bool = False  # Whether all nodes are prepared, so that the ranks may stop.
 
 
 class GrowthDeferred(Event, frozen=True, tag="world.deferred"):
-    """Reports that a job in restart mode keeps training at its current size, although further nodes are ready."""
+    """A job in restart mode keeps its current size, although further nodes are ready."""
 
     run: str
-    generation: int  # That of the running attempt.
+    generation: int  # The generation of the running attempt.
     nodes: tuple[str, ...]
     reason: str
     # Unix time on the broker's clock, or None until the attempt has completed a step.
@@ -100,7 +100,7 @@ class GrowthDeferred(Event, frozen=True, tag="world.deferred"):
 
 
 class TargetsSet(Event, frozen=True, tag="world.targets"):
-    """The membership service set the desired number of workers per node, without changing the membership.
+    """Sets the desired number of workers per node, without changing the membership.
 
     The event is appended with compare-and-set on the previous `world.targets` event.
     """

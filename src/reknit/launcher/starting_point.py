@@ -48,7 +48,7 @@ def choose_starting_point(
     saved = {run_of_listed(checkpoint) for checkpoint in stored if checkpoint.is_visible}
     spec = history_options.select_run(spec, job, last, saved)
 
-    listed = [checkpoint for checkpoint in stored if not checkpoint.foreign]
+    listed = [checkpoint for checkpoint in stored if not checkpoint.is_excluded]
     check_formats(listed, _runs_to_read(spec, last, automatic=automatic))
     unfinished_run = None
     if automatic and not spec.resume:

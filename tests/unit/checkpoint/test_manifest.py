@@ -209,7 +209,7 @@ def test_foreign_directories_are_ignored(tmp_path: Path) -> None:
     assert found is not None
     assert found.step == 40
     assert skipped == ()
-    assert [item.foreign for item in list_manifests(tmp_path, JOB)] == [True, False]
+    assert [item.is_excluded for item in list_manifests(tmp_path, JOB)] == [True, False]
 
 
 def test_renamed_copy_of_checkpoint_is_skipped(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ import msgspec
 import pytest
 from hypothesis import given
 
-from reknit.checkpoint.manifest import Listed, Manifest, StoredFile
+from reknit.checkpoint.manifest import CheckpointStatus, Listed, Manifest, StoredFile
 from reknit.checkpoint.policy import (
     best_so_far,
     find_deletable,
@@ -48,7 +48,8 @@ def item(
         finite=finite,
         measured={} if measured is None else {"val_loss": measured},
     )
-    return Listed(Path(manifest.directory), manifest, problem, foreign=job != "j", pinned=pinned)
+    status = CheckpointStatus.INCLUDED if job == "j" else CheckpointStatus.FOREIGN
+    return Listed(Path(manifest.directory), manifest, problem, status, pinned=pinned)
 
 
 def deleted_steps(listed: list[Listed], **rule: int) -> list[int]:
@@ -250,7 +251,7 @@ def test_superseded_best_checkpoint_is_kept_for(reason: str) -> None:
 
 def test_abandoned_checkpoint_is_kept_while_another_branch_requires_it() -> None:
     abandoned = [
-        dataclasses.replace(item(step), is_abandoned=True, foreign=True, problem="x")
+        dataclasses.replace(item(step), status=CheckpointStatus.ABANDONED, problem="x")
         for step in (30, 20)
     ]
     listed = [item(60), requiring(item(40, run="branch"), 30), *abandoned]

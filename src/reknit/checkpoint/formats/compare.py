@@ -13,7 +13,7 @@ import torch
 from reknit._utils.errors import UsageError
 
 from .state_dicts import ABOUT, MODEL, find_model
-from .weight_names import COMMON_KEYS, unwrap_names
+from .weight_names import COMMON_KEYS, join_path, unwrap_names
 
 _MISSING = object()
 # Elements per comparison, which limits the memory used by the float64 differences.
@@ -51,7 +51,9 @@ def _weights(state: Mapping[str, Any]) -> dict[str, torch.Tensor]:
     if ABOUT in state:
         group = state[find_model(state, MODEL)]
     else:
-        groups = [path for path in state if path.rpartition(".")[2] in COMMON_KEYS] or list(state)
+        groups = [path for path in state if path.rpartition(".")[2] in COMMON_KEYS]
+        if not groups:
+            groups = list(state)
         if len(groups) > 1:
             raise UsageError(
                 f"the file contains several groups of weights: {', '.join(groups)}",
@@ -69,10 +71,10 @@ def compare(a: Mapping[str, Any], b: Mapping[str, Any]) -> tuple[list[Difference
     ours = dict(_leaves(a))
     theirs = dict(_leaves(b))
     names = [*ours, *(name for name in theirs if name not in ours)]
-    found = (
+    differences = (
         _difference(name, ours.get(name, _MISSING), theirs.get(name, _MISSING)) for name in names
     )
-    return [item for item in found if item is not None], len(names)
+    return [item for item in differences if item is not None], len(names)
 
 
 def _leaves(value: Any, path: str = "") -> Iterator[tuple[str, Any]]:
@@ -86,44 +88,50 @@ def _leaves(value: Any, path: str = "") -> Iterator[tuple[str, Any]]:
         yield path, value
         return
     for key, item in parts:
-        yield from _leaves(item, f"{path}.{key}" if path else str(key))
+        yield from _leaves(item, join_path(path, key))
 
 
 def _difference(name: str, a: Any, b: Any) -> Difference | None:
-    if not (isinstance(a, torch.Tensor) and isinstance(b, torch.Tensor)):
-        return (
-            None
-            if type(a) is type(b) and repr(a) == repr(b)
-            else Difference(name, _describe(a), _describe(b))
-        )
+    if isinstance(a, torch.Tensor) and isinstance(b, torch.Tensor):
+        return _tensor_difference(name, a, b)
+    if type(a) is type(b) and repr(a) == repr(b):
+        return None
+    return Difference(name, _describe(a), _describe(b))
+
+
+def _tensor_difference(name: str, a: torch.Tensor, b: torch.Tensor) -> Difference | None:
     if a.shape != b.shape or a.dtype != b.dtype:
         return Difference(name, _describe(a), _describe(b))
+
     changed = 0
     largest = 0.0
-    squares = 0.0
-    length = 0.0
-    for x, y in zip(
-        a.reshape(-1).split(_BLOCK_SIZE), b.reshape(-1).split(_BLOCK_SIZE), strict=True
-    ):
-        differs = (_bytes(x) != _bytes(y)).any(1)
+    squared_error = 0.0
+    squared_norm = 0.0
+    wide_dtype = torch.complex128 if a.is_complex() else torch.float64
+    blocks_a = a.reshape(-1).split(_BLOCK_SIZE)
+    blocks_b = b.reshape(-1).split(_BLOCK_SIZE)
+    for block_a, block_b in zip(blocks_a, blocks_b, strict=True):
+        differs = (_bytes(block_a) != _bytes(block_b)).any(1)
         changed += int(differs.sum())
-        wide = torch.complex128 if x.is_complex() else torch.float64
-        delta = (x.to(wide) - y.to(wide)).abs()[differs]
-        squares += float(delta.square().sum())
-        length += float(x.to(wide).abs().square().sum())
+        delta = (block_a.to(wide_dtype) - block_b.to(wide_dtype)).abs()[differs]
+        squared_error += float(delta.square().sum())
+        squared_norm += float(block_a.to(wide_dtype).abs().square().sum())
         if delta.numel():
-            block_max = float(delta.max())  # NaN if any difference is NaN.
-            largest = (
-                block_max
-                if math.isnan(block_max)
-                else max(largest, block_max)
-                if not math.isnan(largest)
-                else largest
-            )
+            # Unlike the built-in `max`, this propagates NaN.
+            largest = float(np.maximum(largest, float(delta.max())))
+
     if not changed:
         return None
-    relative = math.sqrt(squares / length) if length else math.inf
-    return Difference(name, _describe(a), _describe(b), changed, a.numel(), largest, relative)
+    relative = math.sqrt(squared_error / squared_norm) if squared_norm else math.inf
+    return Difference(
+        name,
+        _describe(a),
+        _describe(b),
+        changed=changed,
+        elements=a.numel(),
+        largest=largest,
+        relative=relative,
+    )
 
 
 def _bytes(flat: torch.Tensor) -> torch.Tensor:

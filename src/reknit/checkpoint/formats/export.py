@@ -1,4 +1,4 @@
-"""Exports a checkpoint as a safetensors file, a torch file, a Hugging Face directory or a DCP directory."""
+"""Exports a checkpoint in the safetensors, torch, Hugging Face or DCP format."""
 
 from __future__ import annotations
 
@@ -32,13 +32,8 @@ _SUFFIXES: dict[str, Form] = {
     ".bin": "pt",
     ".ckpt": "pt",
 }
-_UNSUPPORTED_SUFFIXES = (
-    ".onnx",
-    ".gguf",
-    ".h5",
-    ".npz",
-    ".pkl",
-)  # Unsupported formats, not to be mistaken for directory names.
+# These must not be mistaken for the names of Hugging Face directories.
+_UNSUPPORTED_SUFFIXES = (".onnx", ".gguf", ".h5", ".npz", ".pkl")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -65,19 +60,21 @@ def infer_format(to: Path, form: str | None, what: str) -> Form:
         UsageError: If the format is unknown or cannot store the objects that `what` selects, or if
             `to` already exists.
     """
-    found = form or _SUFFIXES.get(to.suffix, "hf")
-    if found not in FORMS or (form is None and to.suffix in _UNSUPPORTED_SUFFIXES):
+    selected = form or _SUFFIXES.get(to.suffix, "hf")
+    has_unsupported_suffix = form is None and to.suffix in _UNSUPPORTED_SUFFIXES
+    if selected not in FORMS or has_unsupported_suffix:
         raise UsageError(
             f"unsupported export format: {form or to.name}", hint=f"use --format {'|'.join(FORMS)}"
         )
-    if what == ALL and found in ("safetensors", "hf"):
+    if what == ALL and selected in ("safetensors", "hf"):
         raise UsageError(
             "this format can store only the weights of one model",
             hint="to export everything, use a .pt file or --format dcp",
         )
-    if to.exists() and not (to.is_dir() and not any(to.iterdir())):
+    is_empty_directory = to.is_dir() and not any(to.iterdir())
+    if to.exists() and not is_empty_directory:
         raise UsageError(f"{to} already exists", hint="remove it, or choose another name")
-    return found
+    return selected
 
 
 def read(path: Path, what: str) -> Restored:
@@ -86,7 +83,9 @@ def read(path: Path, what: str) -> Restored:
     `what` is the name of a model, or `"all"`. Raises `CheckpointError` if the checkpoint is
     damaged.
     """
-    return read_checkpoint(path, None if what == ALL else module_entries)
+    if what == ALL:
+        return read_checkpoint(path)
+    return read_checkpoint(path, module_entries)
 
 
 def export(restored: Restored, to: Path, form: Form, what: str = MODEL) -> Exported:
@@ -113,20 +112,28 @@ def export(restored: Restored, to: Path, form: Form, what: str = MODEL) -> Expor
         state = {
             name: state[what][original] for original, name in unwrap_names(state[what]).items()
         }
+
     with _atomic_output(to) as temp:
         if form == "dcp":
-            _write_dcp(temp, state if what == ALL else {MODEL: state})
+            contents = state if what == ALL else {MODEL: state}
+            _write_dcp(temp, contents)
         elif form == "pt":
             torch.save(_loadable_entries(state, left_out), temp)
         elif form == "hf":
-            _write_hf_directory(
-                temp, state, read_skeleton(restored.layout).configurations.get(what, {})
-            )
+            config = read_skeleton(restored.layout).configurations.get(what, {})
+            _write_hf_directory(temp, state, config)
         else:
             _write_safetensors(temp, state)
+
     manifest = restored.manifest
     return Exported(
-        manifest.checkpoint, manifest.step, to, form, what, manifest.finite, tuple(left_out)
+        checkpoint=manifest.checkpoint,
+        step=manifest.step,
+        path=to,
+        form=form,
+        what=what,
+        finite=manifest.finite,
+        left_out=tuple(left_out),
     )
 
 
@@ -158,10 +165,10 @@ def _sync(path: Path) -> None:
         os.close(fd)
 
 
-def _write_safetensors(file: Path, state: Mapping[str, Any], *, once: bool = False) -> None:
+def _write_safetensors(file: Path, state: Mapping[str, Any], *, deduplicate: bool = False) -> None:
     """Write named tensors to a safetensors file.
 
-    Tied tensors are stored under each name unless `once` is set.
+    Tied tensors are stored under each name unless `deduplicate` is set.
     """
     tensors: dict[str, torch.Tensor] = {}
     seen: set[int] = set()
@@ -173,9 +180,10 @@ def _write_safetensors(file: Path, state: Mapping[str, Any], *, once: bool = Fal
             )
         if id(item) not in seen:
             tensors[name] = item
-        elif not once:
+        elif not deduplicate:
             tensors[name] = item.clone()
         seen.add(id(item))
+
     try:
         save_file(tensors, file, {"format": "pt"})  # transformers requires this metadata.
         file.chmod(0o644)  # safetensors creates the file readable only by its owner.
@@ -199,17 +207,18 @@ def _write_hf_directory(
                 "model.save_pretrained(…) in a script"
             ),
         )
-    if others := config.keys() - {"config.json", "generation_config.json"}:
+    if unexpected := config.keys() - {"config.json", "generation_config.json"}:
         raise UsageError(
-            f"the checkpoint contains the unexpected configuration file {others.pop()!r} and may "
+            f"the checkpoint contains the unexpected configuration file {unexpected.pop()!r} and may "
             "have been tampered with",
             hint=(
                 "check who has write access to the checkpoint; exporting to model.safetensors "
                 "writes only the weights"
             ),
         )
+
     directory.mkdir()
-    _write_safetensors(directory / "model.safetensors", state, once=True)
+    _write_safetensors(directory / "model.safetensors", state, deduplicate=True)
     for name, text in config.items():
         (directory / name).write_text(text, encoding="utf-8")
 
@@ -223,14 +232,16 @@ def _write_dcp(directory: Path, state: Mapping[str, Any]) -> None:
 
 
 def _loadable_entries(state: Mapping[str, Any], left_out: list[str]) -> dict[str, Any]:
-    """Return a copy of `state` without the entries that `torch.load(weights_only=True)` would reject.
+    """Return the entries of `state` that `torch.load(weights_only=True)` accepts.
 
     A message for each omitted entry is appended to `left_out`.
     """
     loadable = {}
     for name, value in state.items():
-        if found := _find_unloadable(value, name):
-            left_out.append(f"{name}: {found}, which torch.load(…, weights_only=True) cannot load")
+        if problem := _find_unloadable(value, name):
+            left_out.append(
+                f"{name}: {problem}, which torch.load(…, weights_only=True) cannot load"
+            )
         else:
             loadable[name] = value
     return loadable
@@ -251,18 +262,21 @@ _LOADABLE_TYPES = (
 )
 
 
-def _find_unloadable(value: Any, path: str) -> str:
-    """Describe the first nested value that `torch.load(weights_only=True)` would reject, or return "" if none."""
+def _find_unloadable(value: Any, path: str) -> str | None:
+    """Describe the first nested value that `torch.load(weights_only=True)` rejects, if any."""
     kind = type(value)
     if isinstance(value, torch.Tensor) or kind in _LOADABLE_TYPES:
-        return ""
-    parts: list[tuple[Any, Any]] = []
+        return None
+
     if kind in (dict, collections.OrderedDict, collections.Counter):
-        parts = [(f"{path} (key)", key) for key in value] + [
-            (f"{path}.{key}", item) for key, item in value.items()
-        ]
+        parts = [(f"{path} (key)", key) for key in value]
+        parts += [(f"{path}.{key}", item) for key, item in value.items()]
     elif kind in (list, tuple, set):
         parts = [(f"{path}.{number}", item) for number, item in enumerate(value)]
     else:
         return f"{path} is a {kind.__module__}.{kind.__qualname__}"
-    return next((found for where, item in parts if (found := _find_unloadable(item, where))), "")
+
+    for item_path, item in parts:
+        if problem := _find_unloadable(item, item_path):
+            return problem
+    return None

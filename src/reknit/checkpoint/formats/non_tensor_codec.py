@@ -31,7 +31,7 @@ from reknit._utils import msgpack_codec
 from reknit._utils.errors import RESTART_MODE_HINT, ReknitError, StateError, WireError
 from reknit.checkpoint.tensor_layout import ITEM_BYTES
 
-# Each level uses five Python frames, and the recursion limit must leave room for the caller.
+# Each level uses five Python frames, and the caller's frames also count toward the recursion limit.
 _MAX_DEPTH = 60
 _FACTORIES: dict[str, Any] = {
     "None": None,
@@ -46,6 +46,9 @@ _FACTORIES: dict[str, Any] = {
 }
 _MIN_INT = -(2**63)
 _MAX_INT = 2**64 - 1
+_NATIVE_TYPES = (type(None), bool, float, bytes)
+_SEQUENCE_TAGS = {list: "l", tuple: "t"}
+_SET_TAGS = {set: "s", frozenset: "f"}
 _PLAIN = (torch.Tensor, torch.nn.Parameter, torch.nn.Buffer)
 _HINT = (
     "state_dict() may contain only tensors, NumPy arrays, None, bool, int, float, str, bytes, "
@@ -89,11 +92,8 @@ def check_tensor(tensor: torch.Tensor, path: str) -> None:
             f"{path} is on the meta device and has no data",
             hint="materialize the module before training starts",
         )
-    if (
-        tensor.layout != torch.strided
-        or tensor.is_quantized
-        or dtype_name(tensor.dtype) not in ITEM_BYTES
-    ):
+    is_dense = tensor.layout == torch.strided and not tensor.is_quantized
+    if not is_dense or dtype_name(tensor.dtype) not in ITEM_BYTES:
         raise StateError(
             f"{path} is {tensor.dtype} with layout {tensor.layout}, which cannot be serialized",
             hint=RESTART_MODE_HINT,
@@ -101,7 +101,7 @@ def check_tensor(tensor: torch.Tensor, path: str) -> None:
 
 
 def has_plain_data(tensor: torch.Tensor) -> bool:
-    """Return whether the state of a tensor is a dense array of elements, as `check_tensor` requires."""
+    """Return whether a tensor is a dense array of elements, as `check_tensor` requires."""
     try:
         check_tensor(tensor, "")
     except StateError:
@@ -110,14 +110,14 @@ def has_plain_data(tensor: torch.Tensor) -> bool:
 
 
 def _behaves_like_plain_tensor(tensor: torch.Tensor) -> bool:
-    """Return whether the elements of a tensor subclass are its entire state, unlike in a sharded tensor."""
+    """Return whether the elements of a tensor subclass are its entire state, unlike a DTensor's."""
     if type(tensor) is type(torch.empty(0, device=tensor.device)):
         return True  # All tensors on this device have this type.
     return not torch_internals.has_custom_storage(tensor)
 
 
 class Encoder:
-    """Converts the values of a state dict to structures that msgpack can serialize, without using pickle.
+    """Converts the values of a state dict to structures that msgpack can serialize.
 
     Each tensor is passed to `take(tensor, path)`, which stores it and returns the index that
     replaces it.
@@ -133,7 +133,7 @@ class Encoder:
         Raises `StateError` if the value contains an unsupported type.
         """
         kind = type(value)
-        if value is None or kind is bool or kind is float or kind is bytes:
+        if kind in _NATIVE_TYPES:
             return value
         if kind is int:
             return value if _MIN_INT <= value <= _MAX_INT else ["i", str(value)]
@@ -155,10 +155,9 @@ class Encoder:
                 "serialized",
                 hint=_HINT,
             )
-        contiguous = (
-            value if value.flags.c_contiguous and value.flags.writeable else value.copy(order="C")
-        )
-        raw = contiguous.reshape(-1).view(np.uint8) if contiguous.nbytes else np.empty(0, np.uint8)
+        if not value.flags.c_contiguous or not value.flags.writeable:
+            value = value.copy(order="C")
+        raw = value.reshape(-1).view(np.uint8) if value.nbytes else np.empty(0, np.uint8)
         return ["N", value.dtype.str, list(value.shape), self._take(torch.from_numpy(raw), path)]
 
     def _container(self, value: Any, path: str) -> Any:
@@ -176,15 +175,12 @@ class Encoder:
         kind = type(value)
         if kind is dict:
             return ["d", *self._pairs(value, path)]
-        if kind is list or kind is tuple:
-            return ["l" if kind is list else "t", *self._items(value, path)]
-        if kind is set or kind is frozenset:
+        if kind in _SEQUENCE_TAGS:
+            return [_SEQUENCE_TAGS[kind], *self._items(value, path)]
+        if kind in _SET_TAGS:
             # Sort, because set order differs between processes and all workers must produce the
             # same encoding.
-            return [
-                "s" if kind is set else "f",
-                *sorted(self._items(value, path), key=msgpack_codec.pack),
-            ]
+            return [_SET_TAGS[kind], *sorted(self._items(value, path), key=msgpack_codec.pack)]
         if kind is collections.OrderedDict:
             metadata = torch_internals.state_dict_metadata(value)
             return ["o", self.encode(metadata, f"{path}._metadata"), *self._pairs(value, path)]
@@ -217,7 +213,7 @@ class Encoder:
 
 
 def decode(encoded: Any, tensor: Callable[[int], torch.Tensor]) -> Any:
-    """Restore a state dict value that `Encoder.encode` produced, calling `tensor(index)` to get each tensor.
+    """Restore a value that `Encoder.encode` produced, calling `tensor(index)` for each tensor.
 
     Raises `WireError` if the encoding is malformed.
     """
@@ -232,22 +228,22 @@ def decode(encoded: Any, tensor: Callable[[int], torch.Tensor]) -> Any:
 
 
 def leaves(encoded: Any, path: str) -> Iterator[tuple[str, Any]]:
-    """Yield the path and the encoding of each value in an encoded state dict that is not a dict or a sequence."""
-    tag = encoded[0] if isinstance(encoded, list) else None
-    if tag in ("d", "c", "o", "dd"):
-        pairs = encoded[2:] if tag in ("o", "dd") else encoded[1:]
-        for key, value in zip(pairs[::2], pairs[1::2], strict=True):
-            yield from leaves(value, f"{path}.{key}")
-    elif tag in ("l", "t", "q"):
-        for index, value in enumerate(encoded[2:] if tag == "q" else encoded[1:]):
-            yield from leaves(value, f"{path}.{index}")
-    else:
-        yield path, encoded
+    """Yield the path and encoding of each nested value that is not a dict or a sequence."""
+    match encoded:
+        case ["d" | "c", *pairs] | ["o" | "dd", _, *pairs]:
+            for key, value in zip(pairs[::2], pairs[1::2], strict=True):
+                yield from leaves(value, f"{path}.{key}")
+        case ["l" | "t", *items] | ["q", _, *items]:
+            for index, value in enumerate(items):
+                yield from leaves(value, f"{path}.{index}")
+        case _:
+            yield path, encoded
 
 
 def tensor_index(leaf: Any) -> int | None:
-    """Return the index of the tensor or array that an encoded value refers to, or None for other values."""
-    return leaf[-1] if isinstance(leaf, list) and leaf[0] in ("T", "N") else None
+    """Return the index of the tensor or array that an encoded value refers to, if any."""
+    is_tensor = isinstance(leaf, list) and leaf[0] in ("T", "N")
+    return leaf[-1] if is_tensor else None
 
 
 def _decode_array(rest: list[Any], tensor: Callable[[int], torch.Tensor]) -> np.ndarray[Any, Any]:
@@ -305,12 +301,12 @@ _DECODERS: dict[str, Callable[[list[Any], Callable[[int], torch.Tensor]], Any]] 
     "timedelta": lambda rest, _: datetime.timedelta(*rest),
     "path": lambda rest, _: pathlib.Path(*rest),
     "enum": lambda rest, _: _decode_member(*rest),
-    "l": lambda rest, tensor: [decode(x, tensor) for x in rest],
-    "t": lambda rest, tensor: tuple(decode(x, tensor) for x in rest),
-    "s": lambda rest, tensor: {decode(x, tensor) for x in rest},
-    "f": lambda rest, tensor: frozenset(decode(x, tensor) for x in rest),
+    "l": lambda rest, tensor: [decode(item, tensor) for item in rest],
+    "t": lambda rest, tensor: tuple(decode(item, tensor) for item in rest),
+    "s": lambda rest, tensor: {decode(item, tensor) for item in rest},
+    "f": lambda rest, tensor: frozenset(decode(item, tensor) for item in rest),
     "q": lambda rest, tensor: collections.deque(
-        (decode(x, tensor) for x in rest[1:]), maxlen=rest[0]
+        (decode(item, tensor) for item in rest[1:]), maxlen=rest[0]
     ),
     "d": lambda rest, tensor: dict(_decode_pairs(rest, tensor)),
     "o": _decode_ordered,
@@ -352,36 +348,32 @@ def _encode_time(value: Any) -> list[Any] | None:
 
 
 def _encode_member(value: enum.Enum) -> list[Any] | None:
-    """Encode an enum member, or return None if its class cannot be looked up by name, such as a local class."""
+    """Encode an enum member, or return None if it cannot be looked up by name."""
     kind = type(value)
-    if (
-        _find_enum_class(kind.__module__, kind.__qualname__) is not kind
-        or value.name not in kind.__members__
-    ):
+    if _find_enum_class(kind.__module__, kind.__qualname__) is not kind:
+        return None  # For example, the class is local to a function.
+    if value.name not in kind.__members__:
         return None
     return ["enum", kind.__module__, kind.__qualname__, value.name]
 
 
 def _find_enum_class(module: str, name: str) -> Any:
-    found: Any = sys.modules.get(module)  # Never import, so that loading a state cannot run code.
+    scope: Any = sys.modules.get(module)  # Never import, so that loading a state cannot run code.
     for part in name.split("."):
         # getattr on a lazy module could trigger an import.
-        found = getattr(found, "__dict__", {}).get(part)
-    return found
+        scope = getattr(scope, "__dict__", {}).get(part)
+    return scope
 
 
 def _decode_member(module: str, kind: str, name: str) -> Any:
-    found = _find_enum_class(module, kind)
-    if (
-        not (isinstance(found, type) and issubclass(found, enum.Enum))
-        or name not in found.__members__
-    ):
+    enum_class = _find_enum_class(module, kind)
+    if not isinstance(enum_class, enum.EnumType) or name not in enum_class.__members__:
         raise StateError(
             f"the state contains the enum member {module}.{kind}.{name}, which is not defined in "
             "this process",
             hint="import the module that defines the enum before loading the state",
         )
-    return found[name]
+    return enum_class[name]
 
 
 def _is_utf8(text: str) -> bool:
@@ -396,11 +388,9 @@ def _is_utf8(text: str) -> bool:
 
 def _type_name(value: object) -> str:
     kind = type(value)
-    return (
-        kind.__qualname__
-        if kind.__module__ == "builtins"
-        else f"{kind.__module__}.{kind.__qualname__}"
-    )
+    if kind.__module__ == "builtins":
+        return kind.__qualname__
+    return f"{kind.__module__}.{kind.__qualname__}"
 
 
 def size_of(shape: tuple[int, ...], dtype: str) -> int:

@@ -1,4 +1,4 @@
-"""Reads model weights from untrusted files in any supported format, without executing code from them."""
+"""Reads model weights from untrusted files, without executing code from them."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from reknit.checkpoint.restore import read_checkpoint
 
 from .state_dicts import module_entries, state_dicts
 from .weight_files import WeightFiles
+from .weight_names import join_path
 
 Groups = Mapping[str, Mapping[str, torch.Tensor]]
 """Maps the path of each state dict in a file, such as `model` or "" for the top level, to its named
@@ -26,7 +27,7 @@ tensors.
 """
 
 
-def read_weights(found: WeightFiles) -> Groups:
+def read_weights(source: WeightFiles) -> Groups:
     """Load all weights from a file or directory onto the CPU.
 
     Raises:
@@ -34,28 +35,31 @@ def read_weights(found: WeightFiles) -> Groups:
         CheckpointError: If the path is a damaged reknit checkpoint.
     """
     try:
-        groups = dict(find_groups(_read(found)))
+        groups = dict(find_groups(_read(source)))
     except (SafetensorError, OSError, EOFError, pickle.UnpicklingError, *MALFORMED) as error:
-        first = str(error).partition("\n")[0]
+        summary = str(error).partition("\n")[0]
         raise UsageError(
-            f"failed to read weights from {found.path}: {first}",
+            f"failed to read weights from {source.path}: {summary}",
             hint="save the weights as a state dict: torch.save(model.state_dict(), path)",
         ) from error
     if not groups:
         raise UsageError(
-            f"{found.path} contains no named tensors", hint="save the result of model.state_dict()"
+            f"{source.path} contains no named tensors", hint="save the result of model.state_dict()"
         )
     return groups
 
 
-def _read(found: WeightFiles) -> Mapping[Any, Any]:
-    if found.form == "reknit":
-        return state_dicts(read_checkpoint(fetch(found.path), module_entries), modules_only=True)[0]
-    if found.form == "dcp":
-        return _read_dcp(found.files[0].parent)
+def _read(source: WeightFiles) -> Mapping[Any, Any]:
+    if source.form == "reknit":
+        restored = read_checkpoint(fetch(source.path), module_entries)
+        modules, _ = state_dicts(restored, modules_only=True)
+        return modules
+    if source.form == "dcp":
+        return _read_dcp(source.files[0].parent)
+
     state: dict[Any, Any] = {}
-    for file in found.files:
-        if found.form == "safetensors":
+    for file in source.files:
+        if source.form == "safetensors":
             part = load_file(file)
         else:
             part = torch.load(file, map_location="cpu", weights_only=True)
@@ -66,7 +70,7 @@ def _read(found: WeightFiles) -> Mapping[Any, Any]:
 
 
 class _MetadataUnpickler(pickle.Unpickler):
-    """A restricted unpickler that can create only the metadata classes of a distributed checkpoint (DCP)."""
+    """An unpickler that creates only the metadata classes of a distributed checkpoint (DCP)."""
 
     def find_class(self, module: str, name: str) -> Any:
         # The path that the checkpoint was saved to is not needed.
@@ -85,8 +89,9 @@ def _refuse_object(*_: object) -> None:
 
 
 def _read_dcp(directory: Path) -> Mapping[Any, Any]:
+    # DCP is slow to import.
     from torch.distributed.checkpoint.default_planner import DefaultLoadPlanner  # noqa: PLC0415
-    from torch.distributed.checkpoint.filesystem import FileSystemReader  # noqa: PLC0415 - slow import
+    from torch.distributed.checkpoint.filesystem import FileSystemReader  # noqa: PLC0415
     from torch.distributed.checkpoint.metadata import TensorStorageMetadata  # noqa: PLC0415
     from torch.distributed.checkpoint.state_dict_loader import load  # noqa: PLC0415
 
@@ -94,32 +99,38 @@ def _read_dcp(directory: Path) -> Mapping[Any, Any]:
         metadata = _MetadataUnpickler(file).load()
     if any(type(name) is not str for name in metadata.state_dict_metadata):
         raise pickle.UnpicklingError(".metadata contains keys that are not strings")
+
     planner: Any = DefaultLoadPlanner()
     planner.load_bytes = _refuse_object  # torch's implementation would unpickle the bytes.
     reader: Any = FileSystemReader(directory)
     # torch's implementation uses an unrestricted unpickler.
     reader.read_metadata = lambda *_, **__: metadata
-    paths = {
-        name: (metadata.planner_data or {}).get(name, (name,))
-        for name in metadata.state_dict_metadata
-    }
-    flat = {
-        name: torch.empty(item.size, dtype=item.properties.dtype)
-        for name, item in metadata.state_dict_metadata.items()
+
+    saved_paths = metadata.planner_data or {}
+    paths = {name: saved_paths.get(name, (name,)) for name in metadata.state_dict_metadata}
+    flat = {}
+    for name, item in metadata.state_dict_metadata.items():
         # An integer in the path indicates optimizer state.
-        if isinstance(item, TensorStorageMetadata)
-        and all(isinstance(key, str) for key in paths[name])
-    }
+        has_named_path = all(isinstance(key, str) for key in paths[name])
+        if isinstance(item, TensorStorageMetadata) and has_named_path:
+            flat[name] = torch.empty(item.size, dtype=item.properties.dtype)
+
     # DCP warns about running without a process group.
     with warnings.catch_warnings(action="ignore"):
         load(flat, storage_reader=reader, planner=planner, no_dist=True)
+    return _unflatten(flat, paths)
+
+
+def _unflatten(
+    flat: Mapping[str, torch.Tensor], paths: Mapping[str, tuple[str, ...]]
+) -> dict[str, Any]:
     state: dict[str, Any] = {}
     for name, tensor in flat.items():
         *outer, last = paths[name]
-        at = state
+        parent = state
         for key in outer:
-            at = at.setdefault(key, {})
-        at[last] = tensor
+            parent = parent.setdefault(key, {})
+        parent[last] = tensor
     return state
 
 
@@ -136,4 +147,4 @@ def find_groups(
         yield path, tensors
     for name, item in value.items():
         if isinstance(name, str) and isinstance(item, Mapping):
-            yield from find_groups(item, f"{path}.{name}" if path else name)
+            yield from find_groups(item, join_path(path, name))

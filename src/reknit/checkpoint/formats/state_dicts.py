@@ -25,7 +25,7 @@ ABOUT = "reknit"
 
 
 def load(path: str | os.PathLike[str] = "latest") -> dict[str, Any]:
-    """Load a checkpoint and return the state dict or the value of each item of the `State`, by name.
+    """Load a checkpoint, and return the state dict or value of each item of the `State` by name.
 
     Parameter names have no `torch.compile` or DistributedDataParallel prefixes, and all tensors are
     on the CPU. `state["reknit"]` contains the job, run, checkpoint ID, step and epoch. Every file
@@ -45,11 +45,11 @@ def load(path: str | os.PathLike[str] = "latest") -> dict[str, Any]:
         model.load_state_dict(state["model"])
     """
     restored, skipped = find(os.fspath(path), read_checkpoint, latest_job)
-    for why in skipped:
-        warnings.warn(f"a newer checkpoint was skipped: {why}", stacklevel=2)
+    for reason in skipped:
+        warnings.warn(f"a newer checkpoint was skipped: {reason}", stacklevel=2)
     state, left_out = state_dicts(restored)
-    for why in left_out:
-        warnings.warn(f"skipped an object that cannot be loaded: {why}", stacklevel=2)
+    for reason in left_out:
+        warnings.warn(f"skipped an object that cannot be loaded: {reason}", stacklevel=2)
     return state
 
 
@@ -68,7 +68,7 @@ def read_skeleton(layout: Layout) -> Skeleton:
 def state_dicts(
     restored: Restored, *, modules_only: bool = False
 ) -> tuple[dict[str, Any], list[str]]:
-    """Return a checkpoint's state dicts by name, and an error message for each object that cannot be decoded.
+    """Return a checkpoint's state dicts by name, and an error for each undecodable object.
 
     The tensors are views of `restored.memory`.
     """
@@ -96,7 +96,9 @@ def state_dicts(
             state[name] = {
                 strip_wrappers(key, parallel=parallel): item for key, item in state[name].items()
             }
-            models += [name] if state[name] else []
+            if state[name]:
+                models.append(name)
+
     manifest = restored.manifest
     metadata = {
         "job": manifest.job,
@@ -120,19 +122,16 @@ def find_model(state: Mapping[str, Any], what: str) -> str:
     if what in models:
         return what
     # Exclude averaged (EMA or SWA) copies.
-    own = [name for name in models if COUNT not in state[name]]
-    if what == MODEL and len(own) == 1:
-        return own[0]
-    hint = (
-        f"select one with --what {'|'.join(models)}"
-        if models
-        else "none of the saved objects has weights"
-    )
-    raise UsageError(
-        "the checkpoint has "
-        f"{'several models' if what == MODEL and models else f'no model {what!r}'}",
-        hint=hint,
-    )
+    trained = [name for name in models if COUNT not in state[name]]
+    if what == MODEL and len(trained) == 1:
+        return trained[0]
+
+    hint = "none of the saved objects has weights"
+    if models:
+        hint = f"select one with --what {'|'.join(models)}"
+    if what == MODEL and models:
+        raise UsageError("the checkpoint has several models", hint=hint)
+    raise UsageError(f"the checkpoint has no model {what!r}", hint=hint)
 
 
 @parsing("the index of the checkpoint")
@@ -140,13 +139,12 @@ def module_entries(layout: Layout) -> list[Entry]:
     """Return the entries of a checkpoint's index that hold the state dicts of modules."""
     skeleton = read_skeleton(layout)
     states = [encoded for kind, encoded, *_ in skeleton.declared.values() if kind == "module"]
-    indices = {tensor_index(leaf) for encoded in states for _, leaf in leaves(encoded, "")}
-    numbers = {
-        entry
-        for index in indices
-        if index is not None
-        for entry, _ in skeleton.tensors[index].shards
-    }
+    numbers: set[int] = set()
+    for encoded in states:
+        for _, leaf in leaves(encoded, ""):
+            index = tensor_index(leaf)
+            if index is not None:
+                numbers.update(entry for entry, _ in skeleton.tensors[index].shards)
     return [layout.entries[number] for number in sorted(numbers)]
 
 
@@ -155,18 +153,20 @@ def _assemble(restored: Restored, saved: SavedTensor) -> torch.Tensor:
         (_view(restored.memory, restored.layout.entries[entry]), offset)
         for entry, offset in saved.shards
     ]
+    first_shard, _ = shards[0]
     if not saved.shape:
-        return shards[0][0]
-    whole = shards[0][0].new_empty(saved.shape)
+        return first_shard
+
+    whole = first_shard.new_empty(saved.shape)
     for shard, offset in shards:
-        whole[tuple(slice(at, at + size) for at, size in zip(offset, shard.shape, strict=True))] = (
-            shard
-        )
+        extents = zip(offset, shard.shape, strict=True)
+        region = tuple(slice(start, start + size) for start, size in extents)
+        whole[region] = shard
     return whole
 
 
 def _view(memory: memoryview, entry: Entry) -> torch.Tensor:
-    """Return a tensor view whose storage covers only its own bytes, so that `torch.save` writes nothing else."""
+    """Return a view whose storage covers one entry, so that `torch.save` writes nothing else."""
     if not entry.size:
         return torch.empty(entry.shape, dtype=parse_dtype(entry.dtype))
     flat = torch.frombuffer(memory, dtype=torch.uint8, count=entry.size, offset=entry.offset)

@@ -7,7 +7,7 @@ ignored. Apart from that, the names must match exactly, as with `load_state_dict
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 
 from reknit._compat.torch_internals import WRAPPER_PREFIXES
 
@@ -27,8 +27,13 @@ class Match:
 
     @property
     def whole(self) -> bool:
-        """Whether the weights file matches the model exactly, with no missing or unexpected keys."""
+        """Whether the file matches the model, with no missing or unexpected keys."""
         return not (self.missing or self.unexpected)
+
+
+def join_path(path: str, key: object) -> str:
+    """Append a key to a dotted path in a nested state dict. The top level has the empty path."""
+    return f"{path}.{key}" if path else str(key)
 
 
 def strip_wrappers(name: str, *, parallel: bool = False) -> str:
@@ -47,62 +52,67 @@ def unwrap_names(names: Collection[str]) -> dict[str, str]:
     Prefixes such as `_orig_mod.` are removed, and the `n_averaged` buffer of an `AveragedModel` is
     omitted.
     """
-    found = {name: strip_wrappers(name) for name in names}
-    if COUNT in found.values() and all(
-        item == COUNT or item.startswith(_MODULE_PREFIX) for item in found.values()
-    ):
-        found = {
-            name: item.removeprefix(_MODULE_PREFIX) for name, item in found.items() if item != COUNT
-        }
-    return found
+    stripped = {name: strip_wrappers(name) for name in names}
+    outside_module = {key for key in stripped.values() if not key.startswith(_MODULE_PREFIX)}
+    is_averaged_model = outside_module == {COUNT}
+    if not is_averaged_model:
+        return stripped
+    return {
+        name: key.removeprefix(_MODULE_PREFIX) for name, key in stripped.items() if key != COUNT
+    }
 
 
 def _strip_all_prefixes(names: Collection[str]) -> dict[str, str]:
-    found = unwrap_names(names)
-    while found and all(item.startswith(_MODULE_PREFIX) for item in found.values()):
-        found = {name: item.removeprefix(_MODULE_PREFIX) for name, item in found.items()}
-    return found
+    renamed = unwrap_names(names)
+    while renamed and all(item.startswith(_MODULE_PREFIX) for item in renamed.values()):
+        renamed = {name: item.removeprefix(_MODULE_PREFIX) for name, item in renamed.items()}
+    return renamed
 
 
-def match(theirs: Collection[str], ours: Mapping[str, int]) -> Match:
+def match(file_names: Collection[str], model_names: Mapping[str, int]) -> Match:
     """Match a file's tensor names to a model's, either unchanged or with wrapper prefixes removed.
 
     Args:
-        theirs: The names in the file.
-        ours: Maps the model's names to tensor IDs. Tied tensors share an ID, and the file needs
+        file_names: The names in the file.
+        model_names: Maps the model's names to tensor IDs. Tied tensors share an ID, and the file needs
             only one of their names.
     """
-    unchanged: Callable[[Collection[str]], dict[str, str]] = lambda names: {
-        name: name for name in names
-    }  # noqa: E731
-    found = [
-        _match(rename(theirs), rename(ours), ours) for rename in (unchanged, _strip_all_prefixes)
-    ]
-    return min(found, key=lambda item: len(item.missing) + len(item.unexpected))
+    literal = _match(_unchanged(file_names), _unchanged(model_names), model_names)
+    stripped = _match(
+        _strip_all_prefixes(file_names), _strip_all_prefixes(model_names), model_names
+    )
+    return min(literal, stripped, key=lambda result: len(result.missing) + len(result.unexpected))
 
 
-def _match(theirs: Mapping[str, str], ours: Mapping[str, str], numbers: Mapping[str, int]) -> Match:
-    originals = {name: original for original, name in theirs.items()}
-    taken = {name: originals[item] for name, item in ours.items() if item in originals}
+def _unchanged(names: Collection[str]) -> dict[str, str]:
+    return {name: name for name in names}
+
+
+def _match(
+    file_names: Mapping[str, str], model_names: Mapping[str, str], numbers: Mapping[str, int]
+) -> Match:
+    originals = {name: original for original, name in file_names.items()}
+    taken = {name: originals[item] for name, item in model_names.items() if item in originals}
+
+    # A tied tensor that the file lacks is read from one of its other names.
     by_number = {numbers[name]: original for name, original in taken.items()}
     taken = {
-        name: taken.get(name) or by_number[numbers[name]]
-        for name in ours
+        name: taken.get(name, by_number[numbers[name]])
+        for name in model_names
         if numbers[name] in by_number
     }
+
     used = set(taken.values())
-    return Match(
-        taken,
-        missing=tuple(name for name in ours if name not in taken),
-        unexpected=tuple(name for name in theirs if name not in used),
-    )
+    missing = tuple(name for name in model_names if name not in taken)
+    unexpected = tuple(name for name in file_names if name not in used)
+    return Match(taken, missing, unexpected)
 
 
-def choose(found: Mapping[str, Match], name: str, *, alone: bool) -> str | None:
-    """Return the path of the state dict in a file that belongs to the model `name`, or None if none matches.
+def choose(matches: Mapping[str, Match], name: str, *, alone: bool) -> str | None:
+    """Return the path of the state dict in a file that belongs to the model `name`, if any.
 
     Args:
-        found: Maps the path of each state dict in the file (such as `model` or `ema`) to its match
+        matches: Maps the path of each state dict in the file (such as `model` or `ema`) to its match
             result.
         name: The name under which the script tracks the model.
         alone: Whether this is the only model, in which case the state dict may have any name.
@@ -110,10 +120,10 @@ def choose(found: Mapping[str, Match], name: str, *, alone: bool) -> str | None:
     Raises:
         LookupError: If the choice is ambiguous. The exception's arguments are the matching paths.
     """
-    matching = [path for path, item in found.items() if item.whole]
-    known = (name, *COMMON_KEYS) if alone else (name,)
-    for word in known:
-        same = [path for path in matching if path.rpartition(".")[2] == word]
+    matching = [path for path, item in matches.items() if item.whole]
+    preferred_keys = (name, *COMMON_KEYS) if alone else (name,)
+    for key in preferred_keys:
+        same = [path for path in matching if path.rpartition(".")[2] == key]
         if len(same) == 1:
             return same[0]
     if not alone or not matching:
