@@ -74,9 +74,40 @@ def test_provider_serves_only_listed_jobs_when_secured(listed: str, starts: bool
     assert provision.serves("mine", secured=False)
 
 
-def test_valid_distributed_checkpoint_is_read(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("owner", "attribute"),
+    [
+        ("_MEM_FORMAT_ENCODING", "__new__"),
+        ("_MEM_FORMAT_ENCODING", "mro"),
+        ("Metadata", "__init__"),
+    ],
+)
+def test_dcp_metadata_can_look_up_only_enum_members(
+    tmp_path: Path, owner: str, attribute: str
+) -> None:
+    from torch.distributed.checkpoint import metadata
+
+    class Lookup:
+        def __reduce__(self) -> tuple:
+            return getattr, (getattr(metadata, owner), attribute)
+
+    (tmp_path / ".metadata").write_bytes(pickle.dumps(Lookup()))
+    with pytest.raises(UsageError, match=f"would read the attribute '{attribute}'"):
+        read_weights(weight_files(str(tmp_path)))
+
+
+@pytest.mark.parametrize(
+    "reduce_enum",
+    [
+        pytest.param(lambda member, _: (type(member), (member.value,)), id="by value"),
+        pytest.param(lambda member, _: (getattr, (type(member), member.name)), id="by name"),
+    ],
+)
+def test_valid_distributed_checkpoint_is_read(tmp_path: Path, monkeypatch, reduce_enum) -> None:
+    """The version of Python that saved the checkpoint determines how its enums are pickled."""
     from torch.distributed import checkpoint
 
+    monkeypatch.setattr(checkpoint.metadata._MEM_FORMAT_ENCODING, "__reduce_ex__", reduce_enum)
     checkpoint.save(
         {"model": {"w": torch.ones(1, dtype=torch.bfloat16)}, "step": 3},
         checkpoint_id=tmp_path,

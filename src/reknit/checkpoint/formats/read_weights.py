@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 import pickle
 import warnings
 from collections.abc import Iterator, Mapping
@@ -76,12 +77,25 @@ class _MetadataUnpickler(pickle.Unpickler):
         # The path that the checkpoint was saved to is not needed.
         if module.partition(".")[0] == "pathlib":
             return lambda *_: None
+        # Some versions of Python, such as 3.11.2, pickle an enum member as `getattr(cls, name)`.
+        if (module, name) == ("builtins", "getattr"):
+            return _get_enum_member
+
         is_dtype = module == "torch" and isinstance(vars(torch).get(name), torch.dtype)
         if not is_dtype and name not in DCP_METADATA_GLOBALS.get(module, ()):
             raise pickle.UnpicklingError(
                 f"loading .metadata would call {module}.{name}, which is not allowed"
             )
         return super().find_class(module, name)
+
+
+def _get_enum_member(owner: object, name: str) -> Any:
+    """Replace `getattr`, through which a pickle could reach any function."""
+    if not isinstance(owner, enum.EnumType) or name not in owner.__members__:
+        raise pickle.UnpicklingError(
+            f"loading .metadata would read the attribute {name!r}, which is not allowed"
+        )
+    return owner[name]
 
 
 def _refuse_object(*_: object) -> None:
