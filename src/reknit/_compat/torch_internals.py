@@ -571,7 +571,7 @@ class DistributedCall:
 
 
 def distributed_call(frames: Sequence[FrameType]) -> DistributedCall | None:
-    """Return the call in which a thread waits for other ranks, given its frames, innermost first."""
+    """Return the call that waits for other ranks, given a thread's frames, innermost first."""
     for frame in frames:
         module = str(frame.f_globals.get("__name__"))
         if not module.startswith("torch."):

@@ -449,7 +449,10 @@ def decode_manifest(data: bytes) -> Manifest:
 
 
 def _check_format(version: int) -> None:
-    message = f"the checkpoint has format {version}, but this version of reknit reads only format {FORMAT}"
+    message = (
+        f"the checkpoint has format {version}, but this version of reknit reads only "
+        f"format {FORMAT}"
+    )
     if version > FORMAT:
         raise UnsupportedFormat(message, hint="upgrade reknit")
     if version < FORMAT:

@@ -54,8 +54,10 @@ class Segments:
         slices = []
         part_start = 0
         for part in parts:
-            for piece in part.slices:
-                slices.append((piece.segment, piece.start, piece.size, part_start + piece.offset))
+            slices += [
+                (piece.segment, piece.start, piece.size, part_start + piece.offset)
+                for piece in part.slices
+            ]
             part_start += part.size
 
         self.starts: dict[int, int] = {}

@@ -66,7 +66,9 @@ def report_parent(pipe):
 
 def parent_of_next_fork():
     read_end, write_end = os.pipe()
-    child = multiprocessing.get_context("forkserver").Process(target=report_parent, args=(Descriptor(write_end),))
+    child = multiprocessing.get_context("forkserver").Process(
+        target=report_parent, args=(Descriptor(write_end),)
+    )
     child.start()
     assert compat.read_exit_code(child.sentinel) == 7
     return int(os.read(read_end, 20))
@@ -96,7 +98,9 @@ if __name__ == "__main__":
 
     listener = socket.create_server(f"{directory}/second", family=socket.AF_UNIX)
     alive, keep_alive = context.Pipe(duplex=False)
-    second = context.Process(target=serve, args=(listener, alive, compat.forkserver_key()), daemon=True)
+    second = context.Process(
+        target=serve, args=(listener, alive, compat.forkserver_key()), daemon=True
+    )
     second.start()
     first = compat.switch_forkserver(listener.getsockname())
     assert os.path.dirname(first) == directory
@@ -120,7 +124,8 @@ pool = ThreadPoolExecutor()
 pool.submit(print, "pool")
 atexit.register(print, "atexit", flush=True)
 compat.shut_down_threads()
-assert not any(thread.is_alive() for thread in threading.enumerate() if thread is not threading.main_thread())
+threads = set(threading.enumerate()) - {threading.main_thread()}
+assert not any(thread.is_alive() for thread in threads)
 compat.run_exit_functions()
 os._exit(0)
 """

@@ -255,7 +255,7 @@ def test_directory_copied_from_store_is_valid_checkpoint_directory(
         verify(tmp_path / "copy" / JOB / here.name)
 
 
-# ------------------------------------------------------------------------------------ writing, commit and retention
+# --- Writing, commit and retention ---
 
 
 def draft(step: int) -> Manifest:

@@ -39,7 +39,7 @@ def test_empty_state_has_index_and_one_chunk(tmp_path: Path) -> None:
     assert len(read_checkpoint(save(tmp_path, 0, tracked=Tracked())).memory) == 0
 
 
-# ------------------------------------------------------------------------------------------------- durable files
+# --- Durable files ---
 
 
 def test_file_is_fsynced_before_rename(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -85,7 +85,7 @@ def test_make_directory_creates_parents(tmp_path: Path) -> None:
     assert (tmp_path / "a" / "b" / "c").is_dir()
 
 
-# ----------------------------------------------------------------------------------------------------- full disk
+# --- Full disk ---
 
 
 FULL_DISK = """
@@ -93,7 +93,8 @@ import os, sys, subprocess
 from pathlib import Path
 sys.path.insert(0, sys.argv[2])
 root = Path(sys.argv[1])
-mounted = subprocess.run(["mount", "-t", "tmpfs", "-o", "size=168k", "tmpfs", root], capture_output=True, text=True)
+command = ["mount", "-t", "tmpfs", "-o", "size=168k", "tmpfs", root]
+mounted = subprocess.run(command, capture_output=True, text=True)
 if mounted.returncode:
     print("SKIP", mounted.stderr.strip()); sys.exit()
 from reknit.checkpoint.commit import commit
@@ -102,7 +103,8 @@ from support.checkpoints import JOB, Saver, latest_verified
 from support.ring.rings import wait_until
 
 saver = Saver("w0", root)
-first, second, failed = (saver.reach(saver.save(step)) for step in (1, 2, 3))  # Each needs about 68 kB.
+# Each checkpoint needs about 68 kB.
+first, second, failed = (saver.reach(saver.save(step)) for step in (1, 2, 3))
 assert "No space left on device" in failed.error, failed.error
 manifest, skipped = latest_verified(root, JOB)
 assert manifest.step == 2 and skipped == (), (manifest, skipped)

@@ -35,7 +35,7 @@ def listing(directory: Path, text: str) -> HostSource:
     return HostSource("file", str(path))
 
 
-# --------------------------------------------------------------------------------------------------------------- lines
+# --- Lines ---
 
 
 def test_host_list_is_parsed() -> None:
@@ -101,7 +101,7 @@ def test_invalid_discovery_source_is_rejected(text: str) -> None:
         source_of(text)
 
 
-# -------------------------------------------------------------------------------------------------------------- labels
+# --- Labels ---
 
 
 def test_labels_are_parsed_and_formatted() -> None:
@@ -131,7 +131,7 @@ def test_invalid_label_is_rejected(text: str) -> None:
         labels.parse(text)
 
 
-# ------------------------------------------------------------------------------------------------------------- reading
+# --- Reading ---
 
 
 def test_hosts_are_read_from_script(tmp_path: Path) -> None:
@@ -189,7 +189,7 @@ def test_hanging_script_is_killed_with_its_children(tmp_path: Path) -> None:
         time.sleep(0.01)
 
 
-# --------------------------------------------------------------------------------------------------------------- names
+# --- Names ---
 
 
 def test_host_names_are_resolved() -> None:
@@ -204,7 +204,7 @@ def test_overlong_host_name_raises_usage_error() -> None:
         asyncio.run(resolve_host("x" * 80 + ".example.org"))
 
 
-# --------------------------------------------------------------------------------------------------------------- watch
+# --- Watch ---
 
 
 def host(name: str, slots: int = 0, *addresses: str) -> ListedHost:
@@ -302,7 +302,7 @@ def test_localhost_entry_includes_own_address(tmp_path: Path) -> None:
     asyncio.run(scenario())
 
 
-# --------------------------------------------------------------------------------------------------------------- match
+# --- Match ---
 
 
 def test_node_is_matched_to_listed_host() -> None:

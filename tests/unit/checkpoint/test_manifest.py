@@ -71,7 +71,7 @@ def test_manifest_round_trips() -> None:
     assert decode_manifest(encode_manifest(manifest)) == manifest
 
 
-# --------------------------------------------------------------------------------------------------- corruption
+# --- Corruption ---
 
 
 def flip(path: Path) -> str:
@@ -192,7 +192,7 @@ def test_checkpoint_without_manifest_is_ignored(tmp_path: Path) -> None:
     assert latest_verified(tmp_path, JOB) == (None, ())
 
 
-# ---------------------------------------------------------------------------------------- other jobs and runs
+# --- Other jobs and runs ---
 
 
 def test_foreign_directories_are_ignored(tmp_path: Path) -> None:
@@ -300,7 +300,7 @@ def test_written_checkpoint_verifies_and_manifest_is_json(tmp_path: Path) -> Non
     assert json.loads((path / MANIFEST).read_text())["manifest"]["step"] == 10
 
 
-# --------------------------------------------------------------------------------------------- file assignment
+# --- File assignment ---
 
 
 @pytest.mark.parametrize("chunks", [1, 2, 3, 7, 100])

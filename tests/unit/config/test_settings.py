@@ -194,7 +194,8 @@ def test_secrets_appear_in_neither_errors_nor_repr(tmp_path: Path) -> None:
 
 def test_child_process_receives_the_exported_settings_of_the_file(tmp_path: Path) -> None:
     (tmp_path / "reknit.toml").write_text(
-        'alert_webhook = "http://x/"\nprovider_jobs = ["a", "b"]\nmonitor_port = 8080\nsecret = "s"\n'
+        'alert_webhook = "http://x/"\nprovider_jobs = ["a", "b"]\n'
+        'monitor_port = 8080\nsecret = "s"\n'
     )
     found = resolve({}, {"REKNIT_MONITOR_PORT": "9090"}, tmp_path)
     assert found.monitor == settings.MonitorSettings(

@@ -21,7 +21,7 @@ _BLOCK_SIZE = 2**22
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Difference:
+class StateDifference:
     """A tensor or other value that is not bitwise identical in two checkpoints."""
 
     name: str
@@ -63,7 +63,7 @@ def _weights(state: Mapping[str, Any]) -> dict[str, torch.Tensor]:
     return {name: group[original] for original, name in unwrap_names(group).items()}
 
 
-def compare(a: Mapping[str, Any], b: Mapping[str, Any]) -> tuple[list[Difference], int]:
+def compare(a: Mapping[str, Any], b: Mapping[str, Any]) -> tuple[list[StateDifference], int]:
     """Compare two nested state dicts bitwise.
 
     Return the differences and the number of entries compared.
@@ -91,17 +91,17 @@ def _leaves(value: Any, path: str = "") -> Iterator[tuple[str, Any]]:
         yield from _leaves(item, join_path(path, key))
 
 
-def _difference(name: str, a: Any, b: Any) -> Difference | None:
+def _difference(name: str, a: Any, b: Any) -> StateDifference | None:
     if isinstance(a, torch.Tensor) and isinstance(b, torch.Tensor):
         return _tensor_difference(name, a, b)
     if type(a) is type(b) and repr(a) == repr(b):
         return None
-    return Difference(name, _describe(a), _describe(b))
+    return StateDifference(name, _describe(a), _describe(b))
 
 
-def _tensor_difference(name: str, a: torch.Tensor, b: torch.Tensor) -> Difference | None:
+def _tensor_difference(name: str, a: torch.Tensor, b: torch.Tensor) -> StateDifference | None:
     if a.shape != b.shape or a.dtype != b.dtype:
-        return Difference(name, _describe(a), _describe(b))
+        return StateDifference(name, _describe(a), _describe(b))
 
     changed = 0
     largest = 0.0
@@ -123,7 +123,7 @@ def _tensor_difference(name: str, a: torch.Tensor, b: torch.Tensor) -> Differenc
     if not changed:
         return None
     relative = math.sqrt(squared_error / squared_norm) if squared_norm else math.inf
-    return Difference(
+    return StateDifference(
         name,
         _describe(a),
         _describe(b),

@@ -209,8 +209,8 @@ def _write_hf_directory(
         )
     if unexpected := config.keys() - {"config.json", "generation_config.json"}:
         raise UsageError(
-            f"the checkpoint contains the unexpected configuration file {unexpected.pop()!r} and may "
-            "have been tampered with",
+            f"the checkpoint contains the unexpected configuration file {unexpected.pop()!r} and "
+            "may have been tampered with",
             hint=(
                 "check who has write access to the checkpoint; exporting to model.safetensors "
                 "writes only the weights"

@@ -74,8 +74,8 @@ def match(file_names: Collection[str], model_names: Mapping[str, int]) -> Match:
 
     Args:
         file_names: The names in the file.
-        model_names: Maps the model's names to tensor IDs. Tied tensors share an ID, and the file needs
-            only one of their names.
+        model_names: Maps the model's names to tensor IDs. Tied tensors share an ID, and the file
+            needs only one of their names.
     """
     literal = _match(_unchanged(file_names), _unchanged(model_names), model_names)
     stripped = _match(
@@ -112,8 +112,8 @@ def choose(matches: Mapping[str, Match], name: str, *, alone: bool) -> str | Non
     """Return the path of the state dict in a file that belongs to the model `name`, if any.
 
     Args:
-        matches: Maps the path of each state dict in the file (such as `model` or `ema`) to its match
-            result.
+        matches: Maps the path of each state dict in the file (such as `model` or `ema`) to its
+            match result.
         name: The name under which the script tracks the model.
         alone: Whether this is the only model, in which case the state dict may have any name.
 

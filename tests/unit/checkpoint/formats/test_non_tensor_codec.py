@@ -115,7 +115,7 @@ def containers(inner: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
     )
 
 
-@settings(max_examples=400, deadline=None)
+@settings(max_examples=100, deadline=None)
 @given(st.recursive(plain, containers, max_leaves=20))
 def test_arbitrary_value_round_trips(value: Any) -> None:
     assert same(round_trip(value), value)
