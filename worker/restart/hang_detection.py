@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable
 from typing import Any, NoReturn, TypeVar
 
-from reknit._compat import torch_internals
+from reknit._compat import flight_recorder, torch_internals
 from reknit._compat.torch_features import HANG_DETECTION
 from reknit._utils.errors import UsageError
 from reknit.events import RankError
@@ -47,15 +47,15 @@ class FlightRecorder:
         """Return the number of started collectives, or None if the recorder has not seen any."""
         if not counters:
             return None
-        return self._read(lambda: torch_internals.count_collectives(counters))
+        return self._read(lambda: flight_recorder.count_collectives(counters))
 
     def progress(self, counters: list[dict[str, Any]]) -> object:
         """Return a value that remains the same while the rank is stalled."""
-        return self._read(lambda: torch_internals.collective_progress(counters))
+        return self._read(lambda: flight_recorder.collective_progress(counters))
 
-    def pending(self) -> list[torch_internals.PendingCollective]:
+    def pending(self) -> list[flight_recorder.PendingCollective]:
         """Return the incomplete operations, starting with the oldest collective."""
-        return self._read(torch_internals.pending_collectives) or []
+        return self._read(flight_recorder.pending_collectives) or []
 
     def update_groups(self, now: float) -> None:
         """Read the settings of the script's process groups if they may have changed."""
@@ -82,11 +82,11 @@ class FlightRecorder:
 
     def may_be_pending(self, counters: list[dict[str, Any]]) -> bool:
         """Return whether :meth:`pending`, which is much slower, may find a collective."""
-        return bool(self._read(lambda: torch_internals.may_have_pending_collective(counters)))
+        return bool(self._read(lambda: flight_recorder.may_have_pending_collective(counters)))
 
     def running(self, counters: list[dict[str, Any]]) -> list[tuple[int, int, int]]:
         """Return a value that identifies the incomplete collectives of each process group."""
-        return self._read(lambda: torch_internals.running_collectives(counters)) or []
+        return self._read(lambda: flight_recorder.running_collectives(counters)) or []
 
     def _update_groups(self, now: float) -> None:
         ids = torch_internals.process_group_ids()
@@ -109,14 +109,14 @@ class FlightRecorder:
                 agent_channel.send(self._agent, agent_channel.FeatureDisabled(warning))
 
     def _checked_counters(self) -> list[dict[str, Any]]:
-        counters = torch_internals.collective_counters()
+        counters = flight_recorder.collective_counters()
         if not self._checked:
             try:
                 backends = sys.modules["torch.distributed"].get_backend_config()
             except (TypeError, ValueError):  # The script has just destroyed its process group.
                 return counters
-            torch_internals.check_flight_recorder(backends)
-            torch_internals.pending_collectives()
+            flight_recorder.check_flight_recorder(backends)
+            flight_recorder.pending_collectives()
             self._checked = bool(counters)
         return counters
 

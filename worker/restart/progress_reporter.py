@@ -17,7 +17,7 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any
 
-from reknit._compat import stdlib_internals, torch_internals
+from reknit._compat import flight_recorder, stdlib_internals, torch_internals
 from reknit._utils.periodic import until_next_period
 from reknit.events import Stall
 from reknit.worker.process import agent_channel, metrics
@@ -78,7 +78,7 @@ class ProgressReporter:
         self._is_connecting = False
         self._activity: object = None
         self._active_at = time.monotonic()
-        self._pending: list[torch_internals.PendingCollective] | None = None
+        self._pending: list[flight_recorder.PendingCollective] | None = None
         self._call: torch_internals.DistributedCall | None = None
         self._called_at = self._active_at
         self._wall_time = time.time  # The script may patch the module.
@@ -240,7 +240,7 @@ class ProgressReporter:
         return Stall(seconds=seconds)
 
     def _recorded_wait(
-        self, seconds: float, pending: list[torch_internals.PendingCollective]
+        self, seconds: float, pending: list[flight_recorder.PendingCollective]
     ) -> Stall:
         oldest = pending[0]
         # The entry of a point-to-point operation can be much older than the wait.
@@ -270,7 +270,7 @@ class ProgressReporter:
             return False
         return any(not operation.is_p2p for operation in self._pending_collectives())
 
-    def _pending_collectives(self) -> list[torch_internals.PendingCollective]:
+    def _pending_collectives(self) -> list[flight_recorder.PendingCollective]:
         if self._pending is None:  # The lookup is slow, so it is done once per stall.
             self._pending = self._recorder.pending()
         return self._pending

@@ -21,7 +21,7 @@ from typing import NoReturn
 
 import msgspec
 
-from reknit._compat import torch_internals
+from reknit._compat import flight_recorder
 from reknit._utils import process_title
 from reknit._utils.errors import StateError, UsageError
 from reknit._utils.non_utf8_text import for_os
@@ -79,7 +79,7 @@ def main(
     os.dup2(stdout.fileno(), 1)
     os.dup2(stderr.fileno(), 2)
     _open_output_streams()
-    torch_internals.enable_flight_recorder()
+    flight_recorder.enable_flight_recorder()
 
     fresh = _Interpreter(dict(os.environ), list(sys.path))
     expected: dict[str, str] = {}
@@ -222,7 +222,7 @@ def continue_afresh(arguments: int, agent: int, imports: int) -> NoReturn:
         os.set_inheritable(descriptor, False)
     _set_title(spec, from_env(WORKER, WorkerContext), "worker")
     _open_output_streams()
-    torch_internals.enable_flight_recorder()
+    flight_recorder.enable_flight_recorder()
     recording = _Recording(socket.socket(fileno=imports))
     _start(spec, start, socket.socket(fileno=agent), recording, no_python=False)
 

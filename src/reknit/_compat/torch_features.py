@@ -23,7 +23,7 @@ from typing import Any
 
 from reknit._utils.errors import UsageError
 
-from . import torch_internals
+from . import flight_recorder, torch_internals
 
 HINT = (
     "correct the setting if one is named; otherwise upgrade reknit, or install an earlier "
@@ -200,32 +200,32 @@ def _probe_hang_detection() -> None:
     import torch
     import torch.distributed as dist
 
-    torch_internals.enable_flight_recorder()
+    flight_recorder.enable_flight_recorder()
     store = _hash_store()
     with ThreadPoolExecutor(2) as threads:
         groups: list[Any] = list(
             threads.map(lambda rank: dist.ProcessGroupGloo(store, rank, 2, _TIMEOUT), range(2))
         )
     early, late = groups
-    torch_internals.check_flight_recorder("gloo")
+    flight_recorder.check_flight_recorder("gloo")
 
-    before = torch_internals.collective_counters()
+    before = flight_recorder.collective_counters()
     work = early.allreduce([torch.ones(1)])
     try:
         _expect(
             "a change of the flight recorder's counters",
-            torch_internals.collective_counters() != before,
+            flight_recorder.collective_counters() != before,
             True,
         )
-        is_pending = torch_internals.may_have_pending_collective(
-            torch_internals.collective_counters()
+        is_pending = flight_recorder.may_have_pending_collective(
+            flight_recorder.collective_counters()
         )
         _expect("the flight recorder's counters during a collective", is_pending, True)
-        running = torch_internals.running_collectives(torch_internals.collective_counters())
+        running = flight_recorder.running_collectives(flight_recorder.collective_counters())
         _expect("the flight recorder's running collectives", bool(running), True)
         pending = [
             (collective.description.partition(" ")[0], collective.shapes)
-            for collective in torch_internals.pending_collectives()
+            for collective in flight_recorder.pending_collectives()
         ]
         _expect("the flight recorder", pending, [("all_reduce", "with shapes [[1]]")])
     finally:
@@ -233,9 +233,9 @@ def _probe_hang_detection() -> None:
         work.wait()
 
     deadline = time.monotonic() + _TIMEOUT.total_seconds()
-    while torch_internals.pending_collectives() and time.monotonic() < deadline:
+    while flight_recorder.pending_collectives() and time.monotonic() < deadline:
         time.sleep(0.01)  # gloo updates the entry after it has completed the work.
-    _expect("the flight recorder after a collective", torch_internals.pending_collectives(), [])
+    _expect("the flight recorder after a collective", flight_recorder.pending_collectives(), [])
     torch_internals.process_group_settings()
 
 

@@ -20,7 +20,7 @@ from torch.utils.data import DataLoader, get_worker_info
 
 import reknit
 from harness.sandbox import Sandbox
-from reknit._compat import torch_features, torch_internals
+from reknit._compat import flight_recorder, torch_features, torch_internals
 from reknit._utils.errors import UsageError
 from reknit.checkpoint.formats.read_weights import read_weights
 from reknit.checkpoint.formats.weight_files import weight_files
@@ -142,7 +142,7 @@ def test_process_group_functions() -> None:
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     try:
         assert torch_internals.default_group_timeout() is not None
-        assert torch_internals.pending_collectives() == []
+        assert flight_recorder.pending_collectives() == []
         (group,) = torch_internals.process_group_settings()
         assert (group.is_default, group.ranks, group.unobservable_backends) == (True, (0,), ())
         assert set(group.timeouts) == {dist.default_pg_timeout.total_seconds()}

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
-from reknit._compat.torch_internals import running_collectives
+from reknit._compat.flight_recorder import running_collectives
 from reknit.events import (
     Alert,
     JobSubmitted,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from reknit._compat.torch_internals import collective_progress
+from reknit._compat.flight_recorder import collective_progress
 from reknit.events import Stall
 from reknit.job.run.hangs import NO_NODE, find_hang
 from reknit.worker.agent.final_stall import FinalStall
