@@ -47,8 +47,8 @@ _FACTORIES: dict[str, Any] = {
 _MIN_INT = -(2**63)
 _MAX_INT = 2**64 - 1
 _NATIVE_TYPES = (type(None), bool, float, bytes)
-_SEQUENCE_TAGS = {list: "l", tuple: "t"}
-_SET_TAGS = {set: "s", frozenset: "f"}
+_SEQUENCE_TAGS: dict[type, str] = {list: "l", tuple: "t"}
+_SET_TAGS: dict[type, str] = {set: "s", frozenset: "f"}
 _PLAIN = (torch.Tensor, torch.nn.Parameter, torch.nn.Buffer)
 _HINT = (
     "state_dict() may contain only tensors, NumPy arrays, None, bool, int, float, str, bytes, "

@@ -46,7 +46,7 @@ from reknit.events import JobSubmitted
 from reknit.job.status import requests
 
 if TYPE_CHECKING:
-    from reknit.checkpoint.formats.compare import Difference
+    from reknit.checkpoint.formats.compare import StateDifference
 
 T = TypeVar("T")
 JobLocator = Callable[[], JobLocation]
@@ -454,7 +454,7 @@ def diff(
     return 1 if differences else 0
 
 
-def _difference_row(difference: Difference) -> tuple[str, ...]:
+def _difference_row(difference: StateDifference) -> tuple[str, ...]:
     if not difference.changed:
         # The entry is not a tensor, or the tensors cannot be compared elementwise.
         return difference.name, difference.a or "-", difference.b or "-", "", "", ""
