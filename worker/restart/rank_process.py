@@ -269,8 +269,8 @@ def _run_script(
 ) -> NoReturn:
     """Run the training script, report its progress and its exception to the agent, and exit."""
     pid = os.getpid()
-    flight_recorder = hang_detection.FlightRecorder(agent, required=start.require_hang_detection)
-    reporter = ProgressReporter(agent, flight_recorder, start.stall_after, recorder.finish)
+    collectives = hang_detection.FlightRecorder(agent, required=start.require_hang_detection)
+    reporter = ProgressReporter(agent, collectives, start.stall_after, recorder.finish)
     agent_channel.set_agent(agent)
     # A standby was seeded before its imports, which may draw random numbers.
     if spec.standby is None:
