@@ -18,12 +18,12 @@ from nats.aio.transport import TcpTransport
 
 
 def server_info(client: Client) -> dict[str, Any]:
-    """Return the server's INFO message. nats-py does not expose its `server_id`, `cluster` and `jetstream` fields."""
+    """Return the server's INFO message, most of whose fields nats-py does not expose."""
     return client._server_info or {}  # noqa: SLF001
 
 
 class TlsClient(Client):
-    """A client that creates a new TLS context for each connection attempt, and closes without a TLS shutdown.
+    """A client that creates a TLS context for each attempt, and closes without a TLS shutdown.
 
     Args:
         make_context: Returns the TLS context. Calling it on each attempt picks up rotated

@@ -32,7 +32,7 @@ RECENT = 256
 
 
 @dataclass(frozen=True, slots=True)
-class Position:
+class StreamPosition:
     """The sequence number up to which one incarnation of a stream has been read."""
 
     stream: str
@@ -55,8 +55,8 @@ class Backlog:
     def __init__(
         self, event_log: EventLog, ledger: EventLog, filters: Sequence[str], deadline: float
     ) -> None:
-        self.log_end = Position(event_log.name, 0)
-        self.ledger_end = Position(ledger.name, 0)
+        self.log_end = StreamPosition(event_log.name, 0)
+        self.ledger_end = StreamPosition(ledger.name, 0)
         self.is_abridged = False
         self._event_log = event_log
         self._ledger = ledger
@@ -73,9 +73,9 @@ class Backlog:
         if self._record_filters:
             self.ledger_end = await self._end_of(self._ledger)
 
-    async def _end_of(self, stream: EventLog) -> Position:
+    async def _end_of(self, stream: EventLog) -> StreamPosition:
         state = await stream.ensure(self._deadline)
-        return Position(stream.name, state.last)
+        return StreamPosition(stream.name, state.last)
 
     async def read(self, sink: Callable[[StoredMessage], None], *, abridged: bool) -> None:
         """Call `sink` with the messages in order.
@@ -86,112 +86,116 @@ class Backlog:
             LogReplaced: If the broker loses its event log meanwhile.
         """
         await self.find_end()
-        events = deque(await self._read_events(_first_recent(self.log_end) if abridged else 1))
+        first_event = _first_recent(self.log_end) if abridged else 1
+        events = deque(await self._read_events(first_event))
 
         def merge(record: StoredMessage) -> None:
-            is_current = (self._event_log.name, self._ledger.name) == (
-                self.log_end.stream,
-                self.ledger_end.stream,
-            )
-            if (
-                is_current
-                and record.seq <= self.ledger_end.seq
-                and belongs_to(record, self.log_end.stream)
-            ):
-                while events and precedes(events[0], record):
-                    sink(events.popleft())
-                sink(record)
+            if not self._includes(record):
+                return
+            while events and precedes(events[0], record):
+                sink(events.popleft())
+            sink(record)
 
         if self.ledger_end.seq:
             first = _first_recent(self.ledger_end) if abridged else 1
-            for record in await self._latest_omitted(
-                self._ledger, self._record_filters, events, first
-            ):
+            omitted = await self._latest_omitted(self._ledger, self._record_filters, events, first)
+            for record in omitted:
                 merge(record)
             with contextlib.suppress(LogReplaced):  # The events are valid without the ledger.
                 await self._ledger.read(self._record_filters, merge, self._deadline, from_seq=first)
+
         if self._event_log.name != self.log_end.stream:
             raise LogReplaced("the broker has lost its event log while it was being read")
         while events:
             sink(events.popleft())
 
+    def _includes(self, record: StoredMessage) -> bool:
+        """Return whether a record is within the incarnations and bounds of this read."""
+        if self._event_log.name != self.log_end.stream:
+            return False
+        if self._ledger.name != self.ledger_end.stream:
+            return False
+        return record.seq <= self.ledger_end.seq and belongs_to(record, self.log_end.stream)
+
     async def _read_events(self, first_recent: int) -> list[StoredMessage]:
-        found: list[StoredMessage] = []
+        events: list[StoredMessage] = []
         if first_recent == 1:
-            await self._event_log.read(self._filters, found.append, self._deadline)
+            await self._event_log.read(self._filters, events.append, self._deadline)
         else:
-            found = await self._read_lasting_events()
+            events = await self._read_lasting_events()
             if periodic := narrow(self._filters, PERIODIC_KINDS):
-                self.is_abridged |= any(event.seq < first_recent for event in found)
+                self.is_abridged |= any(event.seq < first_recent for event in events)
                 await self._event_log.read(
-                    periodic, found.append, self._deadline, from_seq=first_recent
+                    periodic, events.append, self._deadline, from_seq=first_recent
                 )
             standing = narrow(self._filters, STANDING_KINDS)
-            found += await self._latest_omitted(self._event_log, standing, found, first_recent)
-        return self._in_order(found)
+            events += await self._latest_omitted(self._event_log, standing, events, first_recent)
+        return self._in_order(events)
 
     async def _read_lasting_events(self) -> list[StoredMessage]:
-        """Return the events that are not periodic, except for those of settled attempts in restart mode."""
+        """Return the non-periodic events, except those of settled attempts in restart mode."""
         filters = without(self._filters, PERIODIC_KINDS)
         worlds = narrow(filters, ["world.changed"])
         submissions = narrow(filters, ["job.submitted"])
         if not (worlds and submissions):
             return await self._fetch(filters)
+
         runs = _decode(await self._fetch(submissions))
         ring_jobs = {
             run.job
             for run in runs
             if isinstance(run.event, JobSubmitted) and run.event.mode == "ring"
         }
-        cuts = {
-            job: await self._find_cut(_for_job(worlds, job))
-            for job in {run.job for run in runs} - ring_jobs
-        }
+        restart_jobs = {run.job for run in runs} - ring_jobs
+        cuts = {job: await self._find_cut(_for_job(worlds, job)) for job in restart_jobs}
         if not any(cuts.values()):
             return await self._fetch(filters)
+
         self.is_abridged = True
-        found = await self._fetch(without(filters, ATTEMPT_KINDS))
+        events = await self._fetch(without(filters, ATTEMPT_KINDS))
         for job in (*ring_jobs, *cuts):
-            cut = cuts.get(job) or Cut(last_settled=1, first_needed=1)
-            events = await self._fetch(
-                _for_job(narrow(filters, ATTEMPT_KINDS), job), cut.last_settled
-            )
-            for subject in _for_job(narrow(filters, ["node.ready"]), job):
-                events += await self._fetch_spare_announcements(subject, cut)
-            found += [
-                event for event in events if cut.keeps(event.subject.split(".", 2)[2], event.seq)
-            ]
-        return found
+            cut = cuts.get(job)
+            if cut is None:
+                cut = Cut(last_settled=1, first_needed=1)  # Omits nothing.
+            events += await self._fetch_attempts(filters, job, cut)
+        return events
+
+    async def _fetch_attempts(
+        self, filters: Sequence[str], job: str, cut: Cut
+    ) -> list[StoredMessage]:
+        """Return the events of a job's attempts that `cut` keeps."""
+        attempt_filters = _for_job(narrow(filters, ATTEMPT_KINDS), job)
+        events = await self._fetch(attempt_filters, cut.last_settled)
+        for subject in _for_job(narrow(filters, ["node.ready"]), job):
+            events += await self._fetch_spare_announcements(subject, cut)
+        return [event for event in events if cut.keeps(_kind(event), event.seq)]
 
     async def _fetch_spare_announcements(self, subject: str, cut: Cut) -> list[StoredMessage]:
-        found = [
+        events = [
             await self._event_log.next(subject, seq, self._deadline)
             for seq in cut.spare_announcements
         ]
-        return [event for event in found if event is not None and event.seq < cut.last_settled]
+        return [event for event in events if event is not None and event.seq < cut.last_settled]
 
     async def _find_cut(self, world_filters: Sequence[str]) -> Cut | None:
-        """Search a growing part at the end of the event log for the last settled attempt of a job."""
+        """Search backward from the end of the event log for a job's last settled attempt."""
         length = RECENT
         cut = None
         while cut is None and length < self.log_end.seq:
             length *= 8
-            cut = find_cut(
-                _decode(await self._fetch(world_filters, max(1, self.log_end.seq - length)))
-            )
+            worlds = await self._fetch(world_filters, max(1, self.log_end.seq - length))
+            cut = find_cut(_decode(worlds))
         return cut
 
     async def _fetch(self, filters: Sequence[str], from_seq: int = 1) -> list[StoredMessage]:
-        found: list[StoredMessage] = []
+        events: list[StoredMessage] = []
         for group in self._event_log.group_filters(filters):
-            await self._event_log.read(group, found.append, self._deadline, from_seq=from_seq)
-        return self._in_order(found)
+            await self._event_log.read(group, events.append, self._deadline, from_seq=from_seq)
+        return self._in_order(events)
 
     def _in_order(self, events: Iterable[StoredMessage]) -> list[StoredMessage]:
-        return sorted(
-            (event for event in events if event.seq <= self.log_end.seq),
-            key=lambda event: event.seq,
-        )
+        included = [event for event in events if event.seq <= self.log_end.seq]
+        return sorted(included, key=lambda event: event.seq)
 
     async def _latest_omitted(
         self,
@@ -200,23 +204,33 @@ class Backlog:
         events: Iterable[StoredMessage],
         first_recent: int,
     ) -> list[StoredMessage]:
-        """Return the latest message of each filter and of each job that occurs in `events`, unless it is recent."""
+        """Return the latest message per filter and per job in `events`, unless it is recent."""
         if first_recent == 1:
             return []
-        jobs = {job_and_area(subject)[0] for subject in {event.subject for event in events}}
-        found = []
-        for subject in {subject for job in jobs for subject in _for_job(filters, job)}:
+
+        job_filters: set[str] = set()
+        for subject in {event.subject for event in events}:
+            job, _area = job_and_area(subject)
+            job_filters.update(_for_job(filters, job))
+
+        omitted = []
+        for subject in job_filters:
             latest = await stream.last(subject, self._deadline)
             if latest is None:
                 continue
             self.is_abridged = True
             if latest.seq < first_recent:
-                found.append(latest)
-        return sorted(found, key=lambda message: message.seq)
+                omitted.append(latest)
+        return sorted(omitted, key=lambda message: message.seq)
 
 
-def _first_recent(end: Position) -> int:
+def _first_recent(end: StreamPosition) -> int:
     return max(1, end.seq - RECENT + 1)
+
+
+def _kind(event: StoredMessage) -> str:
+    _root, _job, kind = event.subject.split(".", 2)
+    return kind
 
 
 def _for_job(filters: Iterable[str], job: str) -> list[str]:

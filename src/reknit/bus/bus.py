@@ -75,7 +75,7 @@ _log = log.get("bus")
 
 
 class Bus:
-    """An asyncio NATS client that publishes and receives a job's events, heartbeats and service requests.
+    """An asyncio NATS client for a job's events, heartbeats and service requests.
 
     This class is not thread-safe. Use it only on the event loop that connected it, or use
     `BusThread`.
@@ -92,7 +92,7 @@ class Bus:
         # The election of either leader interrupts all reads.
         self._ledger.reads = self._event_log.reads
         self._outbox = Outbox(self._append)
-        self._follows: set[LogSubscription] = set()
+        self._subscriptions: set[LogSubscription] = set()
         self._advisories = ServerAdvisories(connection)
         self._request_server = RequestServer(connection)
         # Responds to NATS service discovery requests.
@@ -160,7 +160,7 @@ class Bus:
 
     @property
     def ahead(self) -> float:
-        """The offset in seconds to add to `time.monotonic()` to get the Unix time on the broker's clock."""
+        """The seconds to add to `time.monotonic()` to get the broker's Unix time."""
         return self._event_log.ahead
 
     @property
@@ -172,12 +172,12 @@ class Bus:
         return self._event_log.name
 
     async def measure(self, deadline: float = 5.0) -> None:
-        """Update the measured offset between the broker's clock and the local clock, which can drift apart."""
+        """Measure the offset between the broker's clock and the local clock, which can drift."""
         await self._event_log.ensure(time.monotonic() + deadline)
 
     @property
     def unsent(self) -> int:
-        """The number of events that are queued for publishing and that the broker has not stored yet."""
+        """The number of queued events that the broker has not stored yet."""
         return len(self._outbox)
 
     async def close(self) -> None:
@@ -185,9 +185,9 @@ class Bus:
 
         Call `flush` first, or events that are still queued are lost.
         """
-        for follow in list(self._follows):
-            await follow.stop()
-        self._follows.clear()
+        for subscription in list(self._subscriptions):
+            await subscription.stop()
+        self._subscriptions.clear()
         await self._outbox.stop()
         await self._request_server.tasks.stop()
         if self._checking is not None:
@@ -241,7 +241,7 @@ class Bus:
                 return await self._append(message, expect_last, until)
             except StaleWorld:
                 expect_last = await self._last_of_skipped(message.subject, expect_last or 0, until)
-                if not expect_last or self.event_log_id != event_log:
+                if expect_last is None or self.event_log_id != event_log:
                     raise
 
     async def _append(
@@ -263,20 +263,20 @@ class Bus:
     def _stream_of(self, subject: str) -> EventLog:
         return self._ledger if subject.endswith(LEDGER_KIND) else self._event_log
 
-    async def _last_of_skipped(self, subject: str, after: int, deadline: float) -> int:
-        """Return the expected sequence number for retrying a compare-and-set that only skipped messages have blocked.
+    async def _last_of_skipped(self, subject: str, after: int, deadline: float) -> int | None:
+        """Return the sequence number with which a failed compare-and-set can be retried.
 
         Subscribers skip undecodable messages, so one of them would block every later
         compare-and-set. If all messages on `subject` after sequence number `after` are undecodable,
-        the result is the latest one's number, or else 0.
+        the result is the latest one's number, or else None.
         """
-        latest = 0
-        while (
-            stored := await self._event_log.next(subject, max(after, latest) + 1, deadline)
-        ) is not None:
+        latest = None
+        stored = await self._event_log.next(subject, after + 1, deadline)
+        while stored is not None:
             if _is_decodable(stored):
-                return 0
+                return None
             latest = stored.seq
+            stored = await self._event_log.next(subject, latest + 1, deadline)
         return latest
 
     def post(
@@ -315,7 +315,7 @@ class Bus:
         """
         if not self.connected:
             return
-        member = _member(heartbeat)
+        member = _sender_of(heartbeat)
         try:
             await self._connection.publish(
                 heartbeat_subject(valid_name(job, "job"), valid_name(member, "member")),
@@ -391,26 +391,28 @@ class Bus:
             # The subscription then delivers the new log from its beginning.
             with contextlib.suppress(LogReplaced):
                 await backlog.read(sink, abridged=abridged)
-        follow: LogSubscription
+
+        subscription: LogSubscription
         if has_records:
-            follow = MergedSubscription(
+            subscription = MergedSubscription(
                 self._connection, self._event_log, self._ledger, filters, sink
             )
         else:
-            follow = LogSubscription(self._connection, self._event_log, filters, sink)
-        follow.is_abridged = backlog.is_abridged
-        self._follows.add(follow)
+            subscription = LogSubscription(self._connection, self._event_log, filters, sink)
+        subscription.is_abridged = backlog.is_abridged
+        self._subscriptions.add(subscription)
+
+        if from_seq <= 1:
+            from_seq = backlog.log_end.next_in(self._event_log)
         try:
-            await follow.start(
-                from_seq if from_seq > 1 else backlog.log_end.next_in(self._event_log)
-            )
-            if isinstance(follow, MergedSubscription):
-                await follow.records.start(backlog.ledger_end.next_in(self._ledger))
+            await subscription.start(from_seq)
+            if isinstance(subscription, MergedSubscription):
+                await subscription.records.start(backlog.ledger_end.next_in(self._ledger))
         except BaseException:
-            self._follows.discard(follow)
-            await follow.stop()
+            self._subscriptions.discard(subscription)
+            await subscription.stop()
             raise
-        return follow
+        return subscription
 
     async def backlog(
         self, *, job: str = "*", areas: Sequence[str] | None = None, deadline: float = 10.0
@@ -420,9 +422,9 @@ class Bus:
         Raises:
             ControlPlaneUnreachable: If the broker is unavailable for `deadline` seconds.
         """
-        found: list[Received] = []
-        await self.read(found.append, job=job, areas=areas, deadline=deadline)
-        return found
+        events: list[Received] = []
+        await self.read(events.append, job=job, areas=areas, deadline=deadline)
+        return events
 
     async def read(
         self,
@@ -433,13 +435,13 @@ class Bus:
         abridged: bool = False,
         deadline: float = 10.0,
     ) -> bool:
-        """Call `sink` with each stored event, in order, without loading the sample ledger into memory.
+        """Call `sink` with each stored event in order, without loading the whole sample ledger.
 
         Returns:
             Whether events may have been omitted. See `follow` for `abridged`.
         """
 
-        def take(stored: StoredMessage) -> None:
+        def deliver(stored: StoredMessage) -> None:
             received = self._received(stored)
             if received is not None:
                 sink(received)
@@ -447,20 +449,29 @@ class Bus:
         backlog = Backlog(
             self._event_log, self._ledger, self._filters(job, areas), time.monotonic() + deadline
         )
-        await backlog.read(take, abridged=abridged)
+        await backlog.read(deliver, abridged=abridged)
         return backlog.is_abridged
 
     async def last(self, job: str, kind: type[Event], deadline: float = 10.0) -> Received | None:
         """Return the job's latest event of the given type, or None if there is none."""
         subject = f"{ROOT}.{valid_name(job, 'job')}.{kind.__struct_config__.tag}"
-        stored = await self._stream_of(subject).last(subject, time.monotonic() + deadline)
-        found = [self._received(stored) if stored is not None else None]
-        # Look for a valid event before the undecodable one.
-        if stored is not None and found[0] is None:
-            await self._stream_of(subject).read(
-                [subject], lambda s: found.append(self._received(s)), time.monotonic() + deadline
-            )
-        return next(filter(None, reversed(found)), None)
+        stream = self._stream_of(subject)
+        latest: Received | None = None
+
+        def keep_if_valid(message: StoredMessage) -> None:
+            nonlocal latest
+            received = self._received(message)
+            if received is not None:
+                latest = received
+
+        stored = await stream.last(subject, time.monotonic() + deadline)
+        if stored is None:
+            return None
+        keep_if_valid(stored)
+        if latest is None:
+            # Look for a valid event before the undecodable one.
+            await stream.read([subject], keep_if_valid, time.monotonic() + deadline)
+        return latest
 
     async def subscribe_heartbeats(
         self, callback: Callable[[str, AnyHeartbeat], None], *, job: str = "*", member: str = "*"
@@ -477,19 +488,20 @@ class Bus:
             try:
                 job_name, _area = job_and_area(message.subject)
                 heartbeat: AnyHeartbeat = msgpack_codec.decode(message.data, AREAS["heartbeat"])
-                if message.subject != heartbeat_subject(
-                    job_name, _member(heartbeat)
-                ):  # Permissions only cover the subject.
+                # Permissions only cover the subject.
+                if message.subject != heartbeat_subject(job_name, _sender_of(heartbeat)):
                     raise WireError("the heartbeat's sender does not match its subject")
             except ReknitError as error:
                 self._count_unreadable(message.subject, error)
                 return
             callback(job_name, heartbeat)
 
-        return await self._connection.subscribe(heartbeat_subject(_job(job), member), on_message)
+        return await self._connection.subscribe(
+            heartbeat_subject(_job_filter(job), member), on_message
+        )
 
     async def disconnects(self, callback: Callable[[int, str], None]) -> bool:
-        """Register a callback that receives the ID and name of each client that disconnects from the NATS broker.
+        """Call `callback` with the ID and name of each client that disconnects from the broker.
 
         Returns:
             False if disconnects cannot be reported, because the NATS system account is missing or
@@ -498,7 +510,7 @@ class Bus:
         return await self._advisories.disconnects(self.endpoint, self.source, callback)
 
     async def brokers(self, within: float) -> list[dict[str, Any]]:
-        """Return the NATS statistics (`name`, `mem`, `connections`, ...) of the brokers that reply in time.
+        """Return the NATS statistics, such as `mem`, of the brokers that reply in time.
 
         The list is empty if the endpoint has no system account.
 
@@ -508,15 +520,17 @@ class Bus:
         return await self._advisories.statistics(self.endpoint, self.source, within)
 
     def _filters(self, job: str, areas: Sequence[str] | None) -> list[str]:
-        if areas is not None and not areas:
+        if areas is None:
+            return subjects(_job_filter(job), None)
+        if not areas:
             raise UsageError(
                 "the list of event areas is empty", hint="pass None to select all areas"
             )
-        for area in areas or ():
+        for area in areas:
             if area not in _SELECTORS:
-                known = ", ".join(name for name in AREAS if name != "heartbeat")
-                raise UsageError(f"unknown event area {area!r}", hint=f"valid areas: {known}")
-        return subjects(_job(job), areas)
+                valid_areas = ", ".join(name for name in AREAS if name != "heartbeat")
+                raise UsageError(f"unknown event area {area!r}", hint=f"valid areas: {valid_areas}")
+        return subjects(_job_filter(job), areas)
 
     def _received(self, stored: StoredMessage) -> Received | None:
         try:
@@ -553,7 +567,7 @@ class Bus:
     async def request(
         self, service: str, operation: str, payload: bytes = b"", timeout: float = 2.0
     ) -> bytes:
-        """Send a request to a service and return the reply, retrying until `timeout` if the service is not running.
+        """Send a request and return the reply, waiting up to `timeout` for the service.
 
         Raises:
             ControlPlaneUnreachable: If no reply arrives in time, or if the service's handler fails.
@@ -563,7 +577,7 @@ class Bus:
     async def ask(
         self, service: str, operation: str, payload: bytes = b"", timeout: float = 2.0
     ) -> bytes | None:
-        """Send a request to a service without retrying, and return the reply, or None if the service is not running."""
+        """Send one request, and return the reply, or None if the service is not running."""
         return await request_once(self._connection, service, operation, payload, timeout)
 
     # Reconnecting
@@ -573,8 +587,8 @@ class Bus:
             self._checking = asyncio.create_task(self._check_event_log())
 
     def _read_again(self) -> None:
-        for follow in self._follows:
-            follow.read_again()
+        for subscription in self._subscriptions:
+            subscription.read_again()
 
     async def _check_event_log(self) -> None:
         while True:
@@ -589,8 +603,8 @@ class Bus:
                 return
 
     def _restart_subscriptions(self) -> None:
-        for follow in self._follows:
-            follow.restart()
+        for subscription in self._subscriptions:
+            subscription.restart()
 
 
 def _is_decodable(stored: StoredMessage) -> bool:
@@ -601,7 +615,7 @@ def _is_decodable(stored: StoredMessage) -> bool:
     return True
 
 
-def _member(heartbeat: Heartbeat) -> str:
+def _sender_of(heartbeat: Heartbeat) -> str:
     match heartbeat:
         case (
             WorkerHeartbeat(worker=member)
@@ -612,5 +626,5 @@ def _member(heartbeat: Heartbeat) -> str:
     return ""
 
 
-def _job(job: str) -> str:
+def _job_filter(job: str) -> str:
     return job if job == "*" else valid_name(job, "job")

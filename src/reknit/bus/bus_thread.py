@@ -40,7 +40,7 @@ T = TypeVar("T")
 
 
 class BusThread:
-    """A synchronous, thread-safe client for the event log, backed by a `Bus` on a background thread."""
+    """A synchronous, thread-safe client that runs a `Bus` on a background thread."""
 
     def __init__(self, endpoint: Endpoint, source: str) -> None:
         """Initialize the NATS client without connecting. Call `start` to connect to the broker."""
@@ -55,10 +55,12 @@ class BusThread:
         """Start the background thread and connect to the NATS broker within `timeout` seconds."""
         if self._thread is not None:
             raise ReknitError("the bus thread has already been started")
+
         ready = threading.Event()
         self._thread = threading.Thread(target=self._run, args=(ready,), name="bus", daemon=True)
         self._thread.start()
         ready.wait()
+
         try:
             self._bus = self._wait(
                 Bus.connect(self._endpoint, source=self.source, timeout=timeout), timeout
@@ -150,7 +152,7 @@ class BusThread:
         areas: Sequence[str] | None = None,
         from_seq: int = 1,
     ) -> LogSubscription:
-        """Subscribe to the event log, and return once all stored events have been passed to `callback`.
+        """Subscribe to events, and return once `callback` has received all stored events.
 
         The callback also receives new events. It runs on the background thread and must not block.
         """
@@ -159,7 +161,7 @@ class BusThread:
     def call(
         self, make: Callable[[Bus], Coroutine[Any, Any, T]], timeout: float | None = None
     ) -> T:
-        """Run the coroutine `make(bus)` on the NATS client's background thread, and return its result.
+        """Run the coroutine `make(bus)` on the background thread, and return its result.
 
         Exceptions are propagated to the caller. The call waits for `timeout` seconds plus a small
         margin, or indefinitely if `timeout` is None.
@@ -169,7 +171,7 @@ class BusThread:
         return self._wait(make(self._bus), timeout)
 
     def close(self, flush_seconds: float = 2.0) -> bool:
-        """Publish the queued events for up to `flush_seconds`, then disconnect and stop the background thread.
+        """Publish queued events for up to `flush_seconds`, then disconnect and stop the thread.
 
         Returns:
             True if the broker has stored all queued events.
@@ -179,6 +181,7 @@ class BusThread:
         if bus is None:
             self._stop_thread()
             return True
+
         stored = False
         try:
             stored = self._wait(bus.flush(flush_seconds), flush_seconds)
@@ -212,13 +215,16 @@ class BusThread:
                 "blocking BusThread methods cannot be called from the bus thread; use a "
                 "non-blocking method"
             )
+
         try:
             future = asyncio.run_coroutine_threadsafe(coroutine, loop)
         except RuntimeError:  # The event loop is closed.
             coroutine.close()
             raise ControlPlaneUnreachable("the bus thread has stopped") from None
+
+        limit = None if timeout is None else timeout + _MARGIN
         try:
-            return future.result(None if timeout is None else timeout + _MARGIN)
+            return future.result(limit)
         except concurrent.futures.CancelledError:
             raise ControlPlaneUnreachable("the bus thread has stopped") from None
         except concurrent.futures.TimeoutError:

@@ -45,10 +45,8 @@ PENDING_BYTES = 64 * 1024 * 1024  # A bounded subscription drops messages beyond
 CONNECT_TIMEOUT = 2
 PING_INTERVAL = 2
 PINGS_OUTSTANDING = 2
-_RECONNECT_STALL_TIMEOUT = (
-    # Seconds without a reconnect attempt after which nats-py's reconnect task is presumed dead.
-    15.0
-)
+# Seconds without a reconnect attempt after which nats-py's reconnect task is presumed dead.
+_RECONNECT_STALL_TIMEOUT = 15.0
 _DENIED = re.compile(r'permissions violation for (publish|subscription) to "([^"]+)"')
 
 _log = log.get("bus")
@@ -67,7 +65,7 @@ class RequestError(ControlPlaneUnreachable):
 
 
 class Forbidden(Unauthorized):
-    """Raised when the NATS broker accepts the credentials but denies access to a particular subject."""
+    """Raised when the broker accepts the credentials but denies access to a subject."""
 
 
 class Connection:
@@ -136,9 +134,9 @@ class Connection:
         deadline = time.monotonic() + timeout
         self._refused = asyncio.get_running_loop().create_future()
         connecting = asyncio.create_task(self._connect_client(client))
-        either: set[asyncio.Future[Any]] = {connecting, self._refused}
+        outcomes: set[asyncio.Future[Any]] = {connecting, self._refused}
         try:
-            await asyncio.wait(either, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(outcomes, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
             if self._refused.done():
                 reason, hint = self._refused.result()
                 raise Unauthorized(
@@ -152,6 +150,7 @@ class Connection:
         finally:
             connecting.cancel()
             await asyncio.wait({connecting}, timeout=1.0)
+
         try:
             for listener in list(self._listeners):
                 await listener.begin(client)
@@ -161,7 +160,7 @@ class Connection:
         self._up.set()  # Set last, because waiters rely on all subscriptions being active.
 
     async def _confirm_connected(self, deadline: float) -> None:
-        """Wait for one round trip, because nats-py reports an interrupted handshake as a successful connection."""
+        """Wait for a round trip, because nats-py reports an interrupted handshake as a success."""
         while True:
             try:
                 await self.round_trip(max(deadline - time.monotonic(), 0.1))
@@ -179,6 +178,7 @@ class Connection:
 
             return call
 
+        login_options = self.login.options() if self.login else {}
         await client.connect(
             self._urls,
             name=self.name,
@@ -196,7 +196,7 @@ class Connection:
             reconnect_to_server_handler=choose,
             # Effectively unlimited, because the publishers limit what they send while disconnected.
             pending_size=1 << 30,
-            **(self.login.options() if self.login else {}),
+            **login_options,
         )
 
     async def close(self) -> None:
@@ -230,9 +230,8 @@ class Connection:
     @property
     def version(self) -> tuple[int, ...]:
         """The connected broker's version as a tuple of up to three integers."""
-        return tuple(
-            int(part) for part in re.findall(r"\d+", str(self._server.get("version", "")))[:3]
-        )
+        parts = re.findall(r"\d+", str(self._server.get("version", "")))
+        return tuple(int(part) for part in parts[:3])
 
     @property
     def stores(self) -> bool:
@@ -257,11 +256,11 @@ class Connection:
             if self._refused.done():
                 reason = self._refused.result().reason
                 raise Unauthorized(f"the broker at {self.url} rejected the credentials: {reason}")
-            left = deadline - time.monotonic()
-            if left <= 0:
+            remaining = deadline - time.monotonic()
+            if remaining <= 0:
                 raise self._unreachable("the connection is down")
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._up.wait(), min(left, 0.25))
+                await asyncio.wait_for(self._up.wait(), min(remaining, 0.25))
             if self._up.is_set() and not self._client.is_connected:
                 # nats-py has seen the disconnect, and its callback is about to run.
                 await asyncio.sleep(0.005)
@@ -270,7 +269,8 @@ class Connection:
 
     def new_inbox(self) -> str:
         """Return a new, unique NATS subject on which to receive replies."""
-        return f"{self.login.inbox if self.login else '_INBOX'}.{secrets.token_hex(11)}"
+        prefix = self.login.inbox if self.login else "_INBOX"
+        return f"{prefix}.{secrets.token_hex(11)}"
 
     async def request(
         self,
@@ -308,11 +308,10 @@ class Connection:
         headers: dict[str, str] | None = None,
     ) -> None:
         """Publish a message without waiting for an acknowledgment."""
+        # Copy the headers, because nats-py may modify them.
+        headers = dict(headers) if headers else None
         try:
-            # Copy the headers, because nats-py may modify them.
-            await self._client.publish(
-                subject, payload, reply=reply, headers=dict(headers) if headers else None
-            )
+            await self._client.publish(subject, payload, reply=reply, headers=headers)
         except nats.errors.MaxPayloadError as error:
             limit = self._client.max_payload
             raise ReknitError(
@@ -363,8 +362,8 @@ class Connection:
         except TimeoutError:
             raise RequestError(f"no reply from {self.url} within {timeout:g} s", "late") from None
 
-    def _fail_requests(self, why: str) -> None:
-        self._inbox.fail(lambda: RequestError(f"{self.url}: {why}", "lost"))
+    def _fail_requests(self, reason: str) -> None:
+        self._inbox.fail(lambda: RequestError(f"{self.url}: {reason}", "lost"))
 
     # nats-py callbacks
 
@@ -376,15 +375,17 @@ class Connection:
             self._count_drop(error.sub)
         elif denied:
             self._deny(denied[1], denied[2], text)
-        elif why := refusal(error, with_key=self.login is not None):
+        elif rejection := refusal(error, with_key=self.login is not None):
             if not self._refused.done():
-                self._refused.set_result(why)
+                self._refused.set_result(rejection)
+        elif text:
+            self._last_error = f"{type(error).__name__}: {error}"
         else:
-            self._last_error = f"{type(error).__name__}: {error}" if text else type(error).__name__
+            self._last_error = type(error).__name__
 
-    def _deny(self, what: str, subject: str, text: str) -> None:
-        _log.error("the broker denied permission", what=what, subject=subject)
-        if what == "subscription":
+    def _deny(self, operation: str, subject: str, text: str) -> None:
+        _log.error("the broker denied permission", what=operation, subject=subject)
+        if operation == "subscription":
             self._denied[f"subscription {subject}"] = text
         else:
             error = f"the broker at {self.url} denied permission to publish to {subject}"
@@ -426,24 +427,25 @@ class Connection:
             self._tasks.start(self._recreate_client("the client library closed the connection"))
 
     async def _watch(self) -> None:
-        """Monitor a broken connection, and replace the nats-py client if it stops trying to reconnect."""
+        """Replace the nats-py client if it stops trying to restore a broken connection."""
         while not self._up.is_set() and not self._closing:
             await asyncio.sleep(1.0)
-            if (
-                not self._up.is_set()
-                and time.monotonic() - self._last_attempt > _RECONNECT_STALL_TIMEOUT
-            ):
+            if self._up.is_set():
+                return
+            if time.monotonic() - self._last_attempt > _RECONNECT_STALL_TIMEOUT:
                 await self._recreate_client("the client library stopped reconnecting")
                 return
 
-    async def _recreate_client(self, why: str) -> None:
+    async def _recreate_client(self, reason: str) -> None:
         _log.warning(
-            "reconnecting with a new NATS client", url=self.url, reason=why, error=self._last_error
+            "reconnecting with a new NATS client",
+            url=self.url,
+            reason=reason,
+            error=self._last_error,
         )
         self._last_attempt = time.monotonic()
-        old = self._client
-        self._client = self._new_client()
-        await _close_client(old)
+        await self._replace_client()
+
         pause = RECONNECT_WAIT
         while not self._closing:
             try:
@@ -451,8 +453,7 @@ class Connection:
             except ControlPlaneUnreachable as error:
                 self._up.clear()
                 self._last_error = str(error)
-                old, self._client = self._client, self._new_client()
-                await _close_client(old)
+                await self._replace_client()
                 await asyncio.sleep(pause * random.uniform(0.5, 1.5))
                 pause = min(2 * pause, 5.0)
                 continue
@@ -460,10 +461,16 @@ class Connection:
                 call()
             return
 
-    def _unreachable(self, what: str) -> ControlPlaneUnreachable:
-        last = f" ({self._last_error})" if self._last_error and self._last_error not in what else ""
+    async def _replace_client(self) -> None:
+        old_client = self._client
+        self._client = self._new_client()
+        await _close_client(old_client)
+
+    def _unreachable(self, reason: str) -> ControlPlaneUnreachable:
+        if self._last_error and self._last_error not in reason:
+            reason += f" ({self._last_error})"
         return ControlPlaneUnreachable(
-            f"the broker at {self.url} cannot be reached: {what}{last}",
+            f"the broker at {self.url} cannot be reached: {reason}",
             hint="check that the broker is running and that the address is correct",
         )
 
@@ -505,16 +512,19 @@ class Listener:
 
         This is repeated whenever the client is replaced.
         """
+        # nats-py treats 0 as no limit.
+        max_messages = PENDING_MESSAGES if self._bounded else 0
+        max_bytes = PENDING_BYTES if self._bounded else 0
         self._subscription = await client.subscribe(
             self.subject,
             queue=self._queue,
             cb=self._on_message,
-            pending_msgs_limit=PENDING_MESSAGES if self._bounded else 0,
-            pending_bytes_limit=PENDING_BYTES if self._bounded else 0,
+            pending_msgs_limit=max_messages,
+            pending_bytes_limit=max_bytes,
         )
 
     def is_served_by(self, subscription: Subscription) -> bool:
-        """Return whether this listener receives its messages through the given nats-py subscription."""
+        """Return whether the given nats-py subscription delivers this object's messages."""
         return self._subscription is subscription
 
     @property
@@ -570,44 +580,48 @@ class Inbox:
 
     def take(self, message: Msg) -> None:
         """Deliver a NATS reply to the request that is waiting for it. Late replies are ignored."""
-        pending = self._open.get(message.subject.rpartition(".")[2])
-        if pending is not None and not pending[1].done():
-            pending[1].set_result(message)
+        _, _, token = message.subject.rpartition(".")
+        if token not in self._open:
+            return
+        _subject, future = self._open[token]
+        if not future.done():
+            future.set_result(message)
 
-    def fail(self, make: Callable[[], Exception], about: str | None = None) -> None:
-        """Fail pending NATS requests with the exception that `make` returns.
+    def fail(self, make_error: Callable[[], Exception], about: str | None = None) -> None:
+        """Fail pending NATS requests with the exception that `make_error` returns.
 
         If `about` is given, only the requests to that subject (in lowercase) fail.
         """
         for subject, future in self._open.values():
             if not future.done() and about in (None, subject):
-                future.set_exception(make())
+                future.set_exception(make_error())
 
 
 def shown(url: str) -> str:
     """Return a URL, or a comma-separated list of URLs, with the user and password removed."""
-    parts = []
-    for part in url.split(","):
-        found = urlsplit(part.strip())
-        parts.append(
-            part.strip().replace(f"{found.netloc.rpartition('@')[0]}@", "")
-            if "@" in found.netloc
-            else part.strip()
-        )
-    return ",".join(parts)
+    return ",".join(_without_credentials(part.strip()) for part in url.split(","))
+
+
+def _without_credentials(url: str) -> str:
+    credentials, separator, _host = urlsplit(url).netloc.rpartition("@")
+    if not separator:
+        return url
+    return url.replace(f"{credentials}@", "")
 
 
 def connection_id(server: str, number: int) -> int:
-    """Combine a server ID and that server's connection number into an ID that is unique in the cluster."""
-    return zlib.crc32(server.encode()) << 31 | number & 0x7FFFFFFF if number else 0
+    """Combine a server ID and its connection number into an ID that is unique in the cluster."""
+    if number == 0:  # The client has not connected yet.
+        return 0
+    return (zlib.crc32(server.encode()) << 31) | (number & 0x7FFFFFFF)
 
 
 def choose(servers: list[Server], _info: dict[str, Any]) -> tuple[Server | None, float]:
     """Return the NATS server to reconnect to, and the delay in seconds before the attempt.
 
     The server with the fewest failed attempts is selected. The delay is randomized, so that clients
-    do not all reconnect at once.
+    do not all reconnect simultaneously.
     """
-    server = min(servers, key=lambda s: s.reconnects)
+    server = min(servers, key=lambda candidate: candidate.reconnects)
     wait = RECONNECT_WAIT * min(1.0 + server.reconnects / 20, 5.0)
     return server, random.uniform(0.2, 1.0) * wait

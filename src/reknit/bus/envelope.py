@@ -36,22 +36,28 @@ class Received:
 
 
 def encode_event(
-    job: str, event: Event, *, source: str, id: str | None, trace: str
-) -> OutboxMessage:  # noqa: A002
+    job: str,
+    event: Event,
+    *,
+    source: str,
+    id: str | None,  # noqa: A002 - the CloudEvents attribute name
+    trace: str,
+) -> OutboxMessage:
     """Encode an event as a NATS message."""
     subject = subject_of(valid_name(job, "job"), event)
-    name = id or uuid.uuid4().hex
+    event_id = id or uuid.uuid4().hex
     headers = {
         # The broker deduplicates across the whole stream. Including the subject keeps equal IDs in
         # different jobs or event types from colliding.
-        MSG_ID: f"{subject}/{name}",
-        "ce-id": name,
+        MSG_ID: f"{subject}/{event_id}",
+        "ce-id": event_id,
         "ce-source": source,
         "ce-type": kind_of(event),
         "ce-time": datetime.now(UTC).isoformat(),
         "ce-specversion": "1.0",
         "ce-datacontenttype": "application/msgpack",
     }
+
     plain = msgpack_codec.encode(event)
     body = msgpack_codec.deflate(plain)
     if body is not plain:
@@ -72,15 +78,16 @@ def decode_event(stored: StoredMessage, event_log: str = "") -> Received:
     event: Event = msgpack_codec.decode(msgpack_codec.inflate(stored.data), AREAS.get(area, Event))
     if stored.subject != subject_of(job, event):
         raise UsageError(f"a {kind_of(event)} event does not match the subject of its message")
-    head = stored.headers
+
+    headers = stored.headers
     return Received(
         event=event,
         job=job,
         seq=stored.seq,
-        id=head.get("ce-id") or f"seq-{stored.seq}",
-        source=head.get("ce-source", ""),
-        time=parse_timestamp(head.get("ce-time", "")),
-        trace=head.get("traceparent", ""),
+        id=headers.get("ce-id") or f"seq-{stored.seq}",
+        source=headers.get("ce-source", ""),
+        time=parse_timestamp(headers.get("ce-time", "")),
+        trace=headers.get("traceparent", ""),
         stored=stored.time,
         event_log=event_log,
     )

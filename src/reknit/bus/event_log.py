@@ -1,4 +1,4 @@
-"""Creates, appends to and reads the event log, which is the JetStream stream that stores all events.
+"""The client of the event log, which is the JetStream stream that stores all events.
 
 The sample ledger is a second stream, for which a second instance of the same client is used.
 
@@ -24,7 +24,7 @@ import secrets
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from reknit._utils import log
 from reknit._utils.errors import (
@@ -68,6 +68,8 @@ _REPLICAS = "reknit-replicas"
 _AUTO = "auto"
 """Stream metadata key for the requested replica count, and its value if no count was requested."""
 _REPLY_TIMEOUT = 5.0
+_UNLIMITED = -1  # JetStream's value for a stream without a size limit.
+# Seconds to wait for an acknowledgment. The wait doubles with each attempt.
 _FIRST_WAIT = 1.0
 _LONGEST_WAIT = 5.0
 # A newly elected leader may report an outdated last sequence number for some seconds.
@@ -78,11 +80,18 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
-class State:
+class StreamState:
     """A snapshot of the event log's metadata."""
 
     last: int  # The latest sequence number.
     ahead: float = 0.0  # The broker's Unix time minus the local monotonic clock, in seconds.
+
+
+class _Witness(NamedTuple):
+    """An event that this client has read. An outdated copy of the log does not contain it."""
+
+    seq: int
+    stored_at: float
 
 
 class EventLog:
@@ -101,33 +110,33 @@ class EventLog:
     ) -> None:
         self._connection = connection
         self._stream = stream
-        self._wanted = replicas
+        self._requested_replicas = replicas
         self._window = duplicate_window
         self.name = ""  # The name of the stream, once it is known.
         # Called before anything is read from a new incarnation.
         self.on_replaced: list[Callable[[], object]] = []
-        self.ahead = 0.0  # The latest value of `State.ahead`.
+        self.ahead = 0.0  # The latest value of `StreamState.ahead`.
         self.reads = PendingReads()
         # The highest sequence number that this client has seen in this incarnation.
         self._latest = 0
         # Set after a disconnect, because the broker may have lost its store.
         self._needs_check = True
-        # The number and the timestamp of the latest event read.
-        self._witness: tuple[int, float] | None = None
+        self._witness: _Witness | None = None
         # The name of an outdated copy that this client could not replace.
         self._rejected: str | None = None
-        self._served = False
+        self._has_opened = False
         # A delayed reply must not restore the name of an earlier incarnation.
         self._checking = asyncio.Lock()
         self._started = time.monotonic()
         connection.on_lost.append(self.mark_for_check)
 
     def note(self, seq: int, stored_at: float = 0.0) -> None:
-        """Record that the log has reached a sequence number, so that an outdated copy of it can be recognized."""
+        """Record that the log has reached `seq`, so that an outdated copy can be recognized."""
         # An event from an outdated copy must not replace the evidence against that copy.
         is_verified = not (self._needs_check or self._checking.locked())
-        if stored_at and is_verified and (self._witness is None or seq > self._witness[0]):
-            self._witness = seq, stored_at
+        is_newer = self._witness is None or seq > self._witness.seq
+        if stored_at and is_verified and is_newer:
+            self._witness = _Witness(seq, stored_at)
         self._latest = max(self._latest, seq)
 
     @property
@@ -137,12 +146,14 @@ class EventLog:
 
     @property
     def _replicas(self) -> int:
-        return self._wanted or (REPLICAS if self._connection.clustered else 1)
+        if self._requested_replicas:
+            return self._requested_replicas
+        return REPLICAS if self._connection.clustered else 1
 
     # Stream management
 
-    async def ensure(self, deadline: float) -> State:
-        """Create the event log's JetStream stream if it does not exist, and return the stream's metadata.
+    async def ensure(self, deadline: float) -> StreamState:
+        """Create the JetStream stream if it does not exist, and return its metadata.
 
         Several clients may call this method concurrently.
 
@@ -155,10 +166,10 @@ class EventLog:
         return await self._retry(deadline, self._ensure)
 
     async def confirm(self, deadline: float) -> None:
-        """Like `ensure`, but send a request only if the broker may have lost the stream since the last check."""
+        """Call `ensure` if the broker may have lost the stream since the last check."""
         await self._retry(deadline, self._ensure_if_needed)
 
-    async def _ensure(self) -> State:
+    async def _ensure(self) -> StreamState:
         async with self._checking:
             return await self._open()
 
@@ -167,59 +178,67 @@ class EventLog:
             if self._needs_check:
                 await self._open()
 
-    async def _open(self) -> State:
+    async def _open(self) -> StreamState:
         # Do this before the request, during which the connection may break again and more events
         # may arrive.
         self._needs_check = False
-        known = self._latest
+        known_seq = self._latest
         try:
-            found = await self._find_stream() or await self._create()
-            self._check_version(found)
-            if await self._has_lost_events(found, known):
-                found = await self._replace()
-            found = await self._upgrade(found)
-            self._served = True
-            return self._check(found)
+            info = await self._find_stream()
+            if info is None:
+                info = await self._create()
+            self._check_version(info)
+            if await self._has_lost_events(info, known_seq):
+                info = await self._replace()
+            info = await self._upgrade(info)
+            self._has_opened = True
+            return self._adopt(info)
         except BaseException as error:
             self._needs_check = True
-            if not self._served and isinstance(error, RequestError | Refused):
-                why = unsupported_broker_error(
-                    self._connection, error, time.monotonic() - self._started
-                )
-                if why is not None:
-                    raise why from error
+            if not self._has_opened and isinstance(error, RequestError | Refused):
+                elapsed = time.monotonic() - self._started
+                unsupported = unsupported_broker_error(self._connection, error, elapsed)
+                if unsupported is not None:
+                    raise unsupported from error
             raise
 
     async def _find_stream(self) -> dict[str, Any] | None:
-        if self.name and (found := await self._info(self.name)) is not None:
-            return found
-        names = (await self._call("STREAM.NAMES", {"subject": self._stream.lookup_subject}))[
-            "streams"
-        ]
-        return await self._info(min(names)) if names else None
+        if self.name:
+            info = await self._info(self.name)
+            if info is not None:
+                return info
 
-    async def _has_lost_events(self, found: dict[str, Any], known: int) -> bool:
-        """Return whether the broker has started from an outdated copy of the incarnation that this client knows."""
-        if found["config"]["name"] != self.name:
+        reply = await self._call("STREAM.NAMES", {"subject": self._stream.lookup_subject})
+        if not reply["streams"]:
+            return None
+        return await self._info(min(reply["streams"]))
+
+    async def _has_lost_events(self, info: dict[str, Any], known_seq: int) -> bool:
+        """Return whether the broker has started from an outdated copy of the known log."""
+        if info["config"]["name"] != self.name:
             return False
         # Only a cluster can regain events.
         if self._rejected == self.name and not self._connection.clustered:
             return True
-        if found["state"]["last_seq"] >= known:
+        if info["state"]["last_seq"] >= known_seq:
             return await self._has_reused_numbers()
-        for _ in range(_LEADER_SETTLE_CHECKS if self._connection.clustered else 0):
+        if not self._connection.clustered:
+            return True
+
+        for _ in range(_LEADER_SETTLE_CHECKS):
             await asyncio.sleep(1.0)
-            again = await self._info(self.name)
-            if again is None:
+            current_info = await self._info(self.name)
+            if current_info is None:
                 raise RequestError("the event log no longer exists", "nobody")
-            if again["state"]["last_seq"] >= known:
+            if current_info["state"]["last_seq"] >= known_seq:
                 return await self._has_reused_numbers()
         return True
 
     async def _has_reused_numbers(self) -> bool:
-        """Return whether other clients have appended to an outdated copy before this client has reconnected."""
+        """Return whether other clients appended to an outdated copy during a disconnect."""
         if self._witness is None or is_restricted(self._connection):
             return False
+
         seq, stored_at = self._witness
         try:
             message = (await self._call(f"STREAM.MSG.GET.{self.name}", {"seq": seq}))["message"]
@@ -230,7 +249,7 @@ class EventLog:
         return abs(parse_timestamp(message["time"]) - stored_at) > 0.001
 
     async def _replace(self) -> dict[str, Any]:
-        """Replace an outdated copy of the log, which would assign the numbers of acknowledged events again."""
+        """Replace an outdated copy, which would reuse the numbers of acknowledged events."""
         # In a cluster, the leader may only be slow, or another broker may still have the events.
         if is_restricted(self._connection) or self._connection.clustered:
             problem = f"the stream {self.name} lacks acknowledged events"
@@ -239,6 +258,7 @@ class EventLog:
                 _log.warning(f"{problem}; {advice}")
             self._rejected = self.name
             raise RequestError(f"{problem}; {advice}", "nobody")
+
         _log.warning(
             "the broker has lost acknowledged events; starting a new event log", stream=self.name
         )
@@ -251,7 +271,7 @@ class EventLog:
         return await self._create()
 
     def mark_for_check(self) -> None:
-        """Make the next operation check whether the broker still has the same incarnation of the log."""
+        """Make the next operation check that the broker still has the same incarnation."""
         self._needs_check = True
 
     async def _create(self) -> dict[str, Any]:
@@ -259,6 +279,8 @@ class EventLog:
             raise RequestError(
                 "the event log does not exist yet; it is created when a service starts", "nobody"
             )
+
+        replicas = str(self._requested_replicas) if self._requested_replicas else _AUTO
         config = {
             "name": await self._agree_on_name(),
             "description": self._stream.description,
@@ -269,24 +291,21 @@ class EventLog:
             "duplicate_window": int(self._window * 1e9),
             "republish": {"src": ">", "dest": f"{LIVE}.>"},
             "allow_direct": True,
-            "metadata": {_REPLICAS: str(self._wanted) if self._wanted else _AUTO},
+            "metadata": {_REPLICAS: replicas},
         }
         await self._create_stream(config, self._stream.byte_limits)
+
         # From now on, the broker rejects any other name, because the subjects are in use.
         with contextlib.suppress(Refused):
             await self._call(f"STREAM.DELETE.{self._stream.proposal}")
-        if (found := await self._find_stream()) is None:
+        if (info := await self._find_stream()) is None:
             raise RequestError("another stream stores some subjects of the event log", "nobody")
-        return found
+        return info
 
     async def _agree_on_name(self) -> str:
         """Return a new name, which is the same for all clients that are creating the log now."""
-        await self._create_stream(
-            {
-                "name": self._stream.proposal,
-                "description": f"{self._stream.prefix}-{secrets.token_hex(8)}",
-            }
-        )
+        name = f"{self._stream.prefix}-{secrets.token_hex(8)}"
+        await self._create_stream({"name": self._stream.proposal, "description": name})
         if (proposal := await self._info(self._stream.proposal)) is None:
             raise RequestError("another client has just created the event log", "nobody")
         # The creator of the lost log has left this behind.
@@ -302,25 +321,28 @@ class EventLog:
         """Create a stream, unless its name or its subjects are in use."""
         # `_upgrade` adds the missing replicas later. A cluster without enough storage also reports
         # missing peers.
-        replica_counts = (self._replicas,) if self._wanted else (self._replicas, 1)
+        replica_counts = [self._replicas]
+        if not self._requested_replicas:
+            replica_counts.append(1)
+
         choices = list(itertools.product(replica_counts, byte_limits))
         for replicas, limit in choices:
-            sizes = {"num_replicas": replicas, "max_bytes": -1 if limit is None else limit}
+            max_bytes = _UNLIMITED if limit is None else limit
+            sizes = {"num_replicas": replicas, "max_bytes": max_bytes}
             try:
                 await self._call(f"STREAM.CREATE.{config['name']}", config | sizes)
             except Refused as refused:
                 if refused.code in (NO_PEERS, NO_STORAGE) and (replicas, limit) != choices[-1]:
                     continue
-                if (
-                    refused.code not in (NAME_IN_USE, SUBJECTS_IN_USE)
-                    and await self._find_stream() is None
-                ):
+                if refused.code in (NAME_IN_USE, SUBJECTS_IN_USE):
+                    return
+                if await self._find_stream() is None:
                     raise
             return
 
-    def _check_version(self, found: dict[str, Any]) -> None:
-        config = found["config"]
-        # The sample ledger had no stream of its own.
+    def _check_version(self, info: dict[str, Any]) -> None:
+        config = info["config"]
+        # Older versions stored the sample ledger in the event log.
         if f"{ROOT}.*.shards.>" in config.get("subjects", ()):
             raise UsageError(
                 f"the broker at {self._connection.url} has the event log of an older version of "
@@ -332,29 +354,30 @@ class EventLog:
                 ),
             )
 
-    async def _upgrade(self, found: dict[str, Any]) -> dict[str, Any]:
+    async def _upgrade(self, info: dict[str, Any]) -> dict[str, Any]:
         """Add any missing NATS subjects and replicas to the configuration of an existing event log.
 
         The event log may have been created by an older version of reknit, or when the cluster had
         fewer brokers. Replicas are never removed; that is left to the cluster's operator.
         """
         if is_restricted(self._connection):
-            return found
-        config = found["config"]
+            return info
+        config = info["config"]
+        if config.get("description") != self._stream.description:
+            return info
+
         existing = set(config.get("subjects", ()))
         replicas = int(config.get("num_replicas", 1))
-        managed = self._wanted or (config.get("metadata") or {}).get(_REPLICAS) == _AUTO
-        few = bool(managed) and replicas < self._replicas
-        if config.get("description") != self._stream.description or (
-            existing >= set(self._stream.subjects) and not few
-        ):
-            return found
-        more = {
+        lacks_replicas = self._manages_replicas(config) and replicas < self._replicas
+        if existing >= set(self._stream.subjects) and not lacks_replicas:
+            return info
+
+        changes = {
             "subjects": sorted(existing | set(self._stream.subjects)),
             "num_replicas": max(replicas, self._replicas),
         }
         try:
-            return await self._call(f"STREAM.UPDATE.{config['name']}", {**config, **more})
+            return await self._call(f"STREAM.UPDATE.{config['name']}", config | changes)
         except Refused as refused:
             if existing < set(self._stream.subjects):
                 raise
@@ -364,32 +387,42 @@ class EventLog:
                 want=self._replicas,
                 reason=str(refused),
             )
-            return found
+            return info
 
-    def _check(self, found: dict[str, Any]) -> State:
-        config = found["config"]
+    def _manages_replicas(self, config: dict[str, Any]) -> bool:
+        if self._requested_replicas:
+            return True
+        metadata = config.get("metadata") or {}
+        return metadata.get(_REPLICAS) == _AUTO
+
+    def _adopt(self, info: dict[str, Any]) -> StreamState:
+        """Validate a stream's configuration, and make it the current incarnation."""
+        config = info["config"]
         missing = set(self._stream.subjects) - set(config.get("subjects", ()))
         republish = config.get("republish") or {}
-        if missing or republish.get("dest") != f"{LIVE}.>":
-            what = (
-                f"does not store {', '.join(sorted(missing))}"
-                if missing
-                else f"does not republish to {LIVE}.>"
-            )
+        problem = None
+        if missing:
+            problem = f"does not store {', '.join(sorted(missing))}"
+        elif republish.get("dest") != f"{LIVE}.>":
+            problem = f"does not republish to {LIVE}.>"
+        if problem is not None:
             raise ReknitError(
-                f"the stream {config['name']} at {self._connection.url} exists, but {what}",
+                f"the stream {config['name']} at {self._connection.url} exists, but {problem}",
                 hint="use a broker on which reknit can create this stream itself",
             )
-        self.ahead = parse_timestamp(str(found.get("ts", ""))) - time.monotonic()
-        state = State(last=int(found["state"]["last_seq"]), ahead=self.ahead)
+
+        self.ahead = parse_timestamp(str(info.get("ts", ""))) - time.monotonic()
+        state = StreamState(last=int(info["state"]["last_seq"]), ahead=self.ahead)
         is_replaced = self.name not in ("", config["name"])
         self.name = config["name"]
-        self._latest = state.last if is_replaced else max(self._latest, state.last)
-        if is_replaced:
+        if not is_replaced:
+            self._latest = max(self._latest, state.last)
+        else:
+            self._latest = state.last
             self._witness = None
             _log.debug("the broker has a new event log", stream=self.name)
-            for call_back in self.on_replaced:
-                call_back()
+            for callback in self.on_replaced:
+                callback()
         return state
 
     async def _expect(self, name: str) -> None:
@@ -418,35 +451,41 @@ class EventLog:
         """
         if not self.name:
             await self.ensure(deadline)
+
         name = self.name
         headers = {**headers, "Nats-Expected-Stream": name}
         if expect_last is not None:
             headers[EXPECT_LAST] = str(expect_last)
-        above = self._latest
+
+        latest_before = self._latest
         first_sent = time.monotonic()
-        unsure = False
+        may_be_stored = False
         wait = _FIRST_WAIT
 
-        async def once() -> int:
-            nonlocal unsure, wait
+        async def attempt() -> int:
+            nonlocal may_be_stored, wait
             await self._expect(name)
-            age = time.monotonic() - first_sent
-            if unsure and expect_last is None and age > 0.75 * self._window:
-                own = await self._find(subject, above + 1, headers[MSG_ID])
-                if own:
-                    return own
-                unsure = False
+            # Once the broker has forgotten the message ID, it would store a duplicate.
+            is_id_expiring = time.monotonic() - first_sent > 0.75 * self._window
+            if may_be_stored and expect_last is None and is_id_expiring:
+                stored_seq = await self._find(subject, latest_before + 1, headers[MSG_ID])
+                if stored_seq is not None:
+                    return stored_seq
+                may_be_stored = False
+
             try:
                 left = max(deadline - time.monotonic(), 0.01)
                 reply = await self._connection.request(
                     subject, data, headers=headers, timeout=min(wait, left)
                 )
             except RequestError as problem:
-                unsure = unsure or problem.why != "nobody"
                 wait = min(2 * wait, _LONGEST_WAIT)
                 if problem.why == "nobody":
                     await self._ensure_soon(deadline)
+                else:
+                    may_be_stored = True
                 raise
+
             try:
                 return int(parse_reply(reply)["seq"])
             except Refused as refused:
@@ -454,14 +493,14 @@ class EventLog:
                     raise
                 # An earlier attempt of this call may have succeeded. It would be the next message
                 # after `expect_last`.
-                own = await self._is_next(subject, (expect_last or 0) + 1, headers[MSG_ID])
-                if own:
-                    return own
+                successor = await self._get(subject, from_seq=(expect_last or 0) + 1)
+                if successor is not None and successor.headers.get(MSG_ID) == headers[MSG_ID]:
+                    return successor.seq
                 raise StaleWorld(
                     f"compare-and-set on {subject} failed: {refused}; expected {expect_last}"
                 ) from None
 
-        seq = await self._retry(deadline, once)
+        seq = await self._retry(deadline, attempt)
         if name == self.name:
             self.note(seq)
         return seq
@@ -478,23 +517,20 @@ class EventLog:
         except ControlPlaneUnreachable as error:
             _log.debug("the event log is temporarily unavailable", reason=str(error))
 
-    async def _is_next(self, subject: str, from_seq: int, msg_id: str) -> int:
-        found = await self._get({"seq": from_seq, "next_by_subj": subject})
-        return found.seq if found and found.headers.get(MSG_ID) == msg_id else 0
-
-    async def _find(self, subject: str, from_seq: int, msg_id: str) -> int:
-        found = 0
+    async def _find(self, subject: str, from_seq: int, msg_id: str) -> int | None:
+        """Return the sequence number of the message with the given ID, if it is stored."""
+        seq: int | None = None
 
         def check_id(stored: StoredMessage) -> None:
-            nonlocal found
+            nonlocal seq
             if stored.headers.get(MSG_ID) == msg_id:
-                found = stored.seq
+                seq = stored.seq
 
         await self.replay([subject], from_seq, check_id, headers_only=True)
-        return found
+        return seq
 
     async def purge(self, subject: str, through: int, name: str, deadline: float) -> None:
-        """Delete the messages of a subject filter, up to a sequence number of the incarnation `name`."""
+        """Delete the messages of `subject` in incarnation `name`, up to a sequence number."""
         if through > 0:  # The broker would treat the bound 1 as no bound.
             request = {"filter": subject, "seq": through + 1}
             await self._retry(deadline, lambda: self._call(f"STREAM.PURGE.{name}", request))
@@ -509,15 +545,13 @@ class EventLog:
 
     async def last(self, subject: str, deadline: float = float("inf")) -> StoredMessage | None:
         """Return the event log's latest message on a NATS subject, or None if there is none."""
-        return await self._retry(deadline, lambda: self._get({"last_by_subj": subject}))
+        return await self._retry(deadline, lambda: self._get(subject))
 
     async def next(
         self, subject: str, from_seq: int, deadline: float = float("inf")
     ) -> StoredMessage | None:
-        """Return the event log's first message on `subject` at or after sequence number `from_seq`, or None."""
-        return await self._retry(
-            deadline, lambda: self._get({"seq": from_seq, "next_by_subj": subject})
-        )
+        """Return the first message on `subject` at or after `from_seq`, or None."""
+        return await self._retry(deadline, lambda: self._get(subject, from_seq))
 
     async def read(
         self,
@@ -527,7 +561,7 @@ class EventLog:
         *,
         from_seq: int = 1,
     ) -> None:
-        """Call `sink` with each event log message that matches `filters`, in order, resuming after a disconnect."""
+        """Call `sink` with each matching message in order, and resume after a disconnect."""
         last = 0
         name = self.name
 
@@ -544,38 +578,39 @@ class EventLog:
 
         await self._retry(deadline, resume)
 
-    async def _get(self, query: dict[str, Any]) -> StoredMessage | None:
+    async def _get(self, subject: str, from_seq: int | None = None) -> StoredMessage | None:
+        """Return the first message at or after `from_seq`, or by default the latest message."""
         await self._ensure_if_needed()
         if is_restricted(self._connection):
-            got: list[StoredMessage] = []
-            only, subject = (
-                ("first", query["next_by_subj"])
-                if "seq" in query
-                else ("last", query["last_by_subj"])
-            )
-            async with self._reading():
-                await replay(
-                    self._connection,
-                    self.name,
-                    [subject],
-                    query.get("seq", 1),
-                    got.append,
-                    only=only,
-                )
-            return got[0] if got else None
+            return await self._get_with_consumer(subject, from_seq)
+        if from_seq is None:
+            return await self._get_directly({"last_by_subj": subject})
+        return await self._get_directly({"seq": from_seq, "next_by_subj": subject})
+
+    async def _get_with_consumer(self, subject: str, from_seq: int | None) -> StoredMessage | None:
+        messages: list[StoredMessage] = []
+        sink = messages.append
+        async with self._reading():
+            if from_seq is None:
+                await replay(self._connection, self.name, [subject], 1, sink, only="last")
+            else:
+                await replay(self._connection, self.name, [subject], from_seq, sink, only="first")
+        return messages[0] if messages else None
+
+    async def _get_directly(self, query: dict[str, Any]) -> StoredMessage | None:
         try:
             async with self._reading():
-                found = (await self._call(f"STREAM.MSG.GET.{self.name}", query))["message"]
+                message = (await self._call(f"STREAM.MSG.GET.{self.name}", query))["message"]
         except Refused as refused:
             if refused.code in NOT_FOUND:
                 return None
             raise
         return StoredMessage(
-            subject=found["subject"],
-            seq=int(found["seq"]),
-            headers=header_lines(base64.b64decode(found.get("hdrs", ""))),
-            data=base64.b64decode(found.get("data", "")),
-            time=parse_timestamp(found.get("time", "")),
+            subject=message["subject"],
+            seq=int(message["seq"]),
+            headers=header_lines(base64.b64decode(message.get("hdrs", ""))),
+            data=base64.b64decode(message.get("data", "")),
+            time=parse_timestamp(message.get("time", "")),
         )
 
     async def replay(
@@ -586,7 +621,7 @@ class EventLog:
         *,
         headers_only: bool = False,
     ) -> None:
-        """Call `sink` with each event log message that matches `filters`, starting at sequence number `from_seq`.
+        """Call `sink` with each matching message, starting at sequence number `from_seq`.
 
         To miss no messages, subscribe to the `live.*` subjects, which carry new messages, before
         calling this method.
@@ -627,13 +662,13 @@ class EventLog:
     async def _call(self, operation: str, body: dict[str, Any] | None = None) -> dict[str, Any]:
         return await call(self._connection, operation, body, timeout=_REPLY_TIMEOUT)
 
-    async def _retry(self, deadline: float, once: Callable[[], Awaitable[T]]) -> T:
-        """Retry an operation until it succeeds, the broker rejects it permanently, or the deadline passes."""
+    async def _retry(self, deadline: float, attempt: Callable[[], Awaitable[T]]) -> T:
+        """Retry an operation until it succeeds, is rejected permanently, or times out."""
         pause = 0.01
         while True:
             await self._connection.wait_connected(deadline)
             try:
-                return await once()
+                return await attempt()
             except RequestError as error:
                 problem = str(error)
             except Refused as refused:
@@ -644,9 +679,11 @@ class EventLog:
                         f"the broker at {self._connection.url} rejected the request: {refused}"
                     ) from refused
                 problem = f"temporarily rejected: {refused}"
+
             if time.monotonic() + pause > deadline:
                 raise ControlPlaneUnreachable(
                     f"a request to the broker at {self._connection.url} timed out: {problem}"
                 )
             await asyncio.sleep(pause)
-            pause = min(2 * pause, 0.2 if self._connection.clustered else 0.5)
+            longest_pause = 0.2 if self._connection.clustered else 0.5
+            pause = min(2 * pause, longest_pause)

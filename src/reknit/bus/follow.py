@@ -1,4 +1,4 @@
-"""Delivers stored and new events from the event log in order and exactly once, even across reconnects.
+"""Delivers stored and new events in order and exactly once, even across reconnects.
 
 While a subscriber replays (rereads) the event log, it buffers the new events that arrive on the
 `live.*` NATS subjects. It then discards the buffered events that the replay has already delivered.
@@ -54,11 +54,17 @@ _log = log.get("follow")
 
 
 def subjects(job: str, areas: Sequence[str] | None) -> list[str]:
-    """Return the subject filters for a job (`*` for all) and event categories (None for all except `results`)."""
+    """Return the subject filters for a job and event categories. See `Bus.follow`."""
     if areas is None:
         return [f"{ROOT}.{job}.>"]
-    selectors = (selector.partition(".") for selector in areas)
-    return [f"{root_of(area)}.{job}.{area}.{name or '>'}" for area, _, name in selectors]
+
+    filters = []
+    for selector in areas:
+        area, _, name = selector.partition(".")
+        if not name:
+            name = ">"
+        filters.append(f"{root_of(area)}.{job}.{area}.{name}")
+    return filters
 
 
 class LogSubscription:
@@ -92,27 +98,33 @@ class LogSubscription:
         self._restarts = 0
         self._drain_is_due = False
         self._read_again = asyncio.Event()
-        self._first: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._first_replay: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._task: asyncio.Task[None] | None = None
         self._stopped = False
         # Set once the stored events of the current incarnation have been delivered.
         self.caught_up = asyncio.Event()
-        self._foreign = 0
+        self._foreign_count = 0
         self._foreign_logged_at = 0.0
 
     async def start(self, from_seq: int) -> None:
-        """Subscribe to the event log, and return once the stored events from `from_seq` onward have been delivered."""
-        self.last = self._covered = self._complete = max(from_seq - 1, 0)
+        """Subscribe, and return once the stored events from `from_seq` have been delivered."""
+        self._seek(max(from_seq - 1, 0))
         self._read_again.set()
         self._connection.on_lost.append(self.read_again)
         self._connection.on_reconnect.append(self.read_again)
         try:
             await self._subscribe()
             self._task = asyncio.create_task(self._run(), name="follow")
-            await self._first
+            await self._first_replay
         except BaseException:
             await self.stop()
             raise
+
+    def _seek(self, seq: int) -> None:
+        """Treat all events up to `seq` as delivered."""
+        self.last = seq
+        self._covered = seq
+        self._complete = seq
 
     async def _subscribe(self) -> None:
         for subject in self._filters:
@@ -123,27 +135,27 @@ class LogSubscription:
     async def stop(self) -> None:
         """Cancel the subscription to the event log. Its callback receives no further events."""
         self._stopped = True
-        for calls in (self._connection.on_lost, self._connection.on_reconnect):
-            if self.read_again in calls:
-                calls.remove(self.read_again)
+        for callbacks in (self._connection.on_lost, self._connection.on_reconnect):
+            if self.read_again in callbacks:
+                callbacks.remove(self.read_again)
         if self._task is not None:
             self._task.cancel()
-        if not self._first.done():
-            self._first.cancel()
+        if not self._first_replay.done():
+            self._first_replay.cancel()
         for listener in self._listeners:
             await listener.stop()
         self._listeners.clear()
         self._waiting.clear()
 
     def read_again(self) -> None:
-        """Pause the delivery of new events, and reread the event log to deliver any events that were missed."""
+        """Pause the delivery of new events, and replay the event log to find missed events."""
         self._reading = True
         self._read_again.set()
 
     def restart(self) -> None:
         """Deliver a new incarnation of the event log from its beginning."""
         self._restarts += 1
-        self.last = self._covered = self._complete = 0
+        self._seek(0)
         self.caught_up.clear()
         self._delivered.clear()
         self._waiting.clear()
@@ -177,25 +189,23 @@ class LogSubscription:
             asyncio.get_running_loop().call_soon(self._drain)
 
     def _warn_foreign(self, subject: str) -> None:
-        self._foreign += 1
+        self._foreign_count += 1
         now = time.monotonic()
-        if self._foreign == 1 or now - self._foreign_logged_at >= _WARNING_INTERVAL:
+        if self._foreign_count == 1 or now - self._foreign_logged_at >= _WARNING_INTERVAL:
             self._foreign_logged_at = now
             _log.warning(
                 "ignored a live message that did not come from the event log",
                 subject=subject,
-                so_far=self._foreign,
+                so_far=self._foreign_count,
             )
 
     def _drain(self) -> None:
         self._drain_is_due = False
         while self._waiting and not self._reading and not self._stopped:
-            stored = self._waiting[0][2]
-            if stored.seq <= self._delivered.get(stored.subject, self._covered):
+            _, _, stored = self._waiting[0]
+            if self._is_delivered(stored):
                 heapq.heappop(self._waiting)
-            elif stored.previous > self._covered and stored.previous != self._delivered.get(
-                stored.subject, 0
-            ):
+            elif self._follows_gap(stored):
                 _log.info(
                     "missed an event; replaying the event log",
                     subject=stored.subject,
@@ -204,23 +214,31 @@ class LogSubscription:
                 )
                 self._complete = self._covered
                 self.read_again()
-            elif stored.seq < self.last:
-                _log.warning(
-                    "received an event out of order",
-                    subject=stored.subject,
-                    seq=stored.seq,
-                    after=self.last,
-                )
-                self._deliver(heapq.heappop(self._waiting)[2])
             else:
-                self._deliver(heapq.heappop(self._waiting)[2])
-        # No message from this connection is still queued, so no event before `last` is missing.
-        if not (
-            self._reading
-            or self._connection.clustered
-            or any(one.pending for one in self._listeners)
-        ):
+                if stored.seq < self.last:
+                    _log.warning(
+                        "received an event out of order",
+                        subject=stored.subject,
+                        seq=stored.seq,
+                        after=self.last,
+                    )
+                heapq.heappop(self._waiting)
+                self._deliver(stored)
+
+        if self._reading or self._connection.clustered:
+            return
+        # If no message from this connection is still queued, no event before `last` is missing.
+        if not any(listener.pending for listener in self._listeners):
             self._complete = self.last
+
+    def _is_delivered(self, stored: StoredMessage) -> bool:
+        return stored.seq <= self._delivered.get(stored.subject, self._covered)
+
+    def _follows_gap(self, stored: StoredMessage) -> bool:
+        """Return whether the previous event on a live message's subject was missed."""
+        if stored.previous <= self._covered:
+            return False
+        return stored.previous != self._delivered.get(stored.subject)
 
     def _deliver(self, stored: StoredMessage) -> None:
         self._delivered[stored.subject] = stored.seq
@@ -231,20 +249,21 @@ class LogSubscription:
 
     async def _run(self) -> None:
         pause = _PAUSE
-        last_error = ""
+        last_error: str | None = None
         while True:
             await self._wait_for_replay()
             try:
                 await self._connection.wait_connected(float("inf"))
                 await self._read()
                 if not self._read_again.is_set():
-                    pause, last_error = _PAUSE, ""
+                    pause = _PAUSE
+                    last_error = None
                     continue
                 # The replica is lagging.
                 _log.debug("the replay was incomplete; retrying", last=self.last)
             except Unauthorized as error:
-                if not self._first.done():
-                    self._first.set_exception(error)
+                if not self._first_replay.done():
+                    self._first_replay.set_exception(error)
                     return
                 if last_error != str(error):
                     last_error = str(error)
@@ -257,6 +276,7 @@ class LogSubscription:
                     _log.warning("failed to read the event log; retrying", reason=last_error)
             except Exception as error:  # noqa: BLE001 - the subscription must survive any error
                 _log.error("unexpected error while reading the event log; retrying", exc_info=error)
+
             self.read_again()
             await asyncio.sleep(random.uniform(0.5, 1.5) * pause)
             pause = min(2 * pause, _LONGEST_PAUSE)
@@ -275,33 +295,35 @@ class LogSubscription:
             self._reading = True
             self._read_again.clear()
             self.readings += 1
-            start_seq = self._reached = self._complete
+            self._reached = self._complete
             restarts = self._restarts
             await self._event_log.replay(
-                self._filters, start_seq + 1, partial(self._on_stored, restarts)
+                self._filters, self._complete + 1, partial(self._on_stored, restarts)
             )
             if restarts != self._restarts:
                 continue  # The log was replaced during the replay, so start over.
-            self._covered = self._complete = max(self._covered, self._reached)
+            self._covered = max(self._covered, self._reached)
+            self._complete = self._covered
             self._delivered = {
                 subject: seq for subject, seq in self._delivered.items() if seq > self._covered
             }
+
         self._reading = False
         self._drain()
         self.caught_up.set()
-        if not self._first.done():
-            self._first.set_result(None)
+        if not self._first_replay.done():
+            self._first_replay.set_result(None)
 
     def _on_stored(self, restarts: int, stored: StoredMessage) -> None:
         if restarts != self._restarts:
             return
         self._reached = stored.seq
-        if stored.seq > self._delivered.get(stored.subject, self._covered) and not self._stopped:
+        if not self._is_delivered(stored) and not self._stopped:
             self._deliver(stored)
 
 
 class RecordSubscription(LogSubscription):
-    """A subscription to the sample ledger, which gets its live messages from a `MergedSubscription`."""
+    """A subscription to the sample ledger, whose live messages a `MergedSubscription` relays."""
 
     async def _subscribe(self) -> None:
         self._event_log.on_replaced.append(self.restart)
@@ -324,7 +346,7 @@ class RecordSubscription(LogSubscription):
 
 
 class MergedSubscription(LogSubscription):
-    """A subscription to the event log that inserts the records of the sample ledger, once `records` is started.
+    """A subscription to the event log that inserts ledger records once `records` is started.
 
     Records wait while the event log is being replayed. Events are delivered even if the sample
     ledger is unavailable.
@@ -382,7 +404,7 @@ class MergedSubscription(LogSubscription):
 
     async def _read(self) -> None:
         # In a cluster, the election of the ledger's leader must not delay a membership change.
-        if self._first.done() and not self._connection.clustered:
+        if self._first_replay.done() and not self._connection.clustered:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_LEDGER_WAIT):
                     await self.records.caught_up.wait()

@@ -1,4 +1,4 @@
-"""Helpers for the NATS JetStream API: requests, error codes, stored messages and broker compatibility checks."""
+"""The NATS JetStream API: requests, error codes, stored messages and compatibility checks."""
 
 from __future__ import annotations
 
@@ -40,6 +40,7 @@ TRANSIENT = frozenset(  # Error codes of temporary failures whose status is not 
 )
 # Status of a temporary failure: no leader, no disk space, or the stream is not open yet.
 NOT_NOW = 503
+_SHORT_ACK_TOKENS = 9  # The length of a `$JS.ACK` subject without a domain and an account hash.
 
 
 class Refused(ReknitError):
@@ -93,18 +94,21 @@ def parse_reply(response: Msg) -> dict[str, Any]:
 def unsupported_broker_error(
     connection: Connection, error: RequestError | Refused, elapsed: float
 ) -> UsageError | None:
-    """Return an error if the broker is too old or lacks JetStream, or None if the failure may be temporary."""
+    """Return an error if the broker is too old or lacks JetStream, and None otherwise."""
     url = connection.url
     version = connection.version
     if version and version < OLDEST:
-        actual, wanted = (".".join(map(str, v)) for v in (version, OLDEST))
+        actual = ".".join(map(str, version))
+        wanted = ".".join(map(str, OLDEST))
         return UsageError(
             f"the broker at {url} runs nats-server {actual}, but {wanted} or newer is required"
         )
-    no_jetstream = (
-        not connection.stores if isinstance(error, RequestError) else error.code in NO_JETSTREAM
-    )
-    if not no_jetstream or elapsed < OPENS_WITHIN:
+
+    if isinstance(error, RequestError):
+        has_jetstream = connection.stores
+    else:
+        has_jetstream = error.code not in NO_JETSTREAM
+    if has_jetstream or elapsed < OPENS_WITHIN:
         return None
     return UsageError(
         f"the broker at {url} cannot store events: JetStream is disabled for the server or for "
@@ -149,17 +153,24 @@ def live(message: Msg) -> StoredMessage | None:
 
 def parse_ack_position(reply: str) -> tuple[int, float]:
     """Parse the stream sequence number and storage time from a `$JS.ACK` reply subject."""
-    tokens = reply.split(".")
-    first = 5 if len(tokens) == 9 else 7
+    stream_seq, _consumer_seq, nanoseconds = _ack_fields(reply)
     # Truncate to microseconds like `parse_timestamp`, so that live and replayed events have
     # identical timestamps.
-    return int(tokens[first]), int(tokens[first + 2]) // 1000 / 1e6
+    return int(stream_seq), int(nanoseconds) // 1000 / 1e6
 
 
 def parse_ack_number(reply: str) -> int:
     """Parse the consumer sequence number, which starts at 1, from a `$JS.ACK` reply subject."""
+    _stream_seq, consumer_seq, _nanoseconds = _ack_fields(reply)
+    return int(consumer_seq)
+
+
+def _ack_fields(reply: str) -> list[str]:
+    """Return the stream sequence, consumer sequence and timestamp of a `$JS.ACK` subject."""
     tokens = reply.split(".")
-    return int(tokens[6 if len(tokens) == 9 else 8])
+    if len(tokens) == _SHORT_ACK_TOKENS:
+        return tokens[5:8]
+    return tokens[7:10]
 
 
 def parse_timestamp(text: str) -> float:
@@ -172,9 +183,9 @@ def parse_timestamp(text: str) -> float:
 
 def header_lines(raw: bytes) -> dict[str, str]:
     """Parse the raw header block of a message that was fetched by sequence number."""
-    found = {}
+    headers = {}
     for line in raw.decode("utf-8", "replace").split("\r\n")[1:]:
         key, colon, value = line.partition(":")
         if colon:
-            found[key.strip()] = value.strip()
-    return found
+            headers[key.strip()] = value.strip()
+    return headers

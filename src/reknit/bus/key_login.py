@@ -42,13 +42,14 @@ class KeyLogin:
                 "is required",
                 hint=HINT,
             )
+
         self._endpoint = endpoint
         self._user = NKey(USER, secrets.token_bytes(32))
         # Only this user may subscribe to subjects under this prefix.
         self.inbox = f"_INBOX.{self._user.public}"
 
     def client(self) -> Client:
-        """Return a new, unconnected nats-py client that uses the TLS certificate in the credentials file."""
+        """Return an unconnected nats-py client that uses the credentials file's certificate."""
         return TlsClient(lambda: broker_context(self._endpoint.key))
 
     def options(self) -> dict[str, Any]:
@@ -81,20 +82,26 @@ def refusal(error: Exception, *, with_key: bool) -> Refusal | None:
 
     Otherwise return None.
     """
-    if "authorization violation" in str(error).lower() or isinstance(
-        error, nats.errors.AuthorizationError
-    ):
+    is_violation = "authorization violation" in str(error).lower()
+    if is_violation or isinstance(error, nats.errors.AuthorizationError):
         if with_key:
             return Refusal("the broker does not recognize this credentials file")
         return Refusal(
             str(error).removeprefix("nats: "),
             "check the user and password, or the job's endpoint file",
         )
+
     if isinstance(error, ssl.SSLCertVerificationError):
-        return Refusal(f"{OTHER_KEY} ({error.verify_message})" if with_key else NO_KEY)
-    reason = str(getattr(error, "reason", "")) if isinstance(error, ssl.SSLError) else ""
+        if with_key:
+            return Refusal(f"{OTHER_KEY} ({error.verify_message})")
+        return Refusal(NO_KEY)
+    if not isinstance(error, ssl.SSLError):
+        return None
+
+    reason = str(getattr(error, "reason", ""))
     if "CERTIFICATE_EXPIRED" in reason:
         return Refusal("the credentials file has expired according to the broker's clock")
-    if "ALERT" in reason and ("CERTIFICATE" in reason or "UNKNOWN_CA" in reason):
+    concerns_certificate = "CERTIFICATE" in reason or "UNKNOWN_CA" in reason
+    if "ALERT" in reason and concerns_certificate:
         return Refusal(OTHER_KEY)
     return None

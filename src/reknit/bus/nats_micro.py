@@ -1,4 +1,4 @@
-"""Implements NATS service discovery (`$SRV.PING`, `$SRV.INFO`, `$SRV.STATS`), so that `nats micro ls` lists reknit.
+"""Implements NATS service discovery (`$SRV.*`), so that `nats micro ls` lists reknit.
 
 `nats.micro` binds to one nats-py client and stops responding when that client is replaced. This
 module therefore uses only its response types, and subscribes through `Connection`.
@@ -67,25 +67,25 @@ class ServiceDiscovery:
 
         process = psutil.Process()
         version = importlib.metadata.version("reknit")
+        semantic_version = version if _SEMVER.fullmatch(version) else "0.0.0"
         started = datetime.now(UTC)
         identity = {
             "name": f"reknit-{name}",
             "id": secrets.token_hex(5),
-            "version": version if _SEMVER.fullmatch(version) else "0.0.0",
+            "version": semantic_version,
         }
 
         def common_fields() -> dict[str, Any]:
-            status, why = health()
-            shown = {
+            status, reason = health()
+            metadata = {
                 "version": version,
                 "node": socket.gethostname(),
                 "pid": str(os.getpid()),
                 "health": status,
+                "reason": reason,
+                "address": str(about.get("http", "")),
             }
-            return {
-                **identity,
-                "metadata": {**shown, "reason": why, "address": str(about.get("http", ""))},
-            }
+            return {**identity, "metadata": metadata}
 
         def endpoint(served: RequestStats) -> dict[str, Any]:
             return {
@@ -96,32 +96,30 @@ class ServiceDiscovery:
 
         def info() -> Any:
             endpoints = [
-                EndpointInfo(**endpoint(s), metadata={}) for s in self._request_server.served
+                EndpointInfo(**endpoint(served), metadata={})
+                for served in self._request_server.served
             ]
             return ServiceInfo(**common_fields(), description=description, endpoints=endpoints)
 
         def stats() -> Any:
+            usage = {"rss": process.memory_info().rss, "cpu_seconds": time.process_time()}
             endpoints = [
                 EndpointStats(
-                    **endpoint(s),
-                    num_requests=s.requests,
-                    num_errors=s.failures,
-                    last_error=s.last_failure,
-                    processing_time=int(s.seconds * 1e9),
-                    average_processing_time=int(s.seconds * 1e9 / s.requests) if s.requests else 0,
-                    data={
-                        **about,
-                        "rss": process.memory_info().rss,
-                        "cpu_seconds": time.process_time(),
-                    },
+                    **endpoint(served),
+                    num_requests=served.requests,
+                    num_errors=served.failures,
+                    last_error=served.last_failure,
+                    processing_time=int(served.seconds * 1e9),
+                    average_processing_time=int(served.average_seconds * 1e9),
+                    data={**about, **usage},
                 )
-                for s in self._request_server.served
+                for served in self._request_server.served
             ]
             return ServiceStats(**common_fields(), started=started, endpoints=endpoints)
 
         handlers = {"PING": lambda: ServicePing(**common_fields()), "INFO": info, "STATS": stats}
         self._request_server.tasks.start(
-            self._subscribe(f".{identity['name']}", f".{identity['id']}", handlers)
+            self._subscribe(identity["name"], identity["id"], handlers)
         )
 
     async def _subscribe(
@@ -129,7 +127,7 @@ class ServiceDiscovery:
     ) -> None:
         try:
             for operation, handler in handlers.items():
-                for suffix in ("", name, name + id_):
+                for suffix in ("", f".{name}", f".{name}.{id_}"):
                     await self._connection.subscribe(
                         f"$SRV.{operation}{suffix}", self._responder(handler)
                     )
@@ -150,13 +148,13 @@ class ServiceDiscovery:
             _log.debug("failed to send a service discovery reply", reason=str(error))
 
     async def ask(self, seconds: float, operation: str = "PING") -> dict[str, dict[str, Any]]:
-        """Send a discovery request to all services, and return the replies received within `seconds`, by service ID."""
-        found: dict[str, dict[str, Any]] = {}
+        """Query all services, and return the replies within `seconds`, by service ID."""
+        responses: dict[str, dict[str, Any]] = {}
 
         def on_message(message: Msg) -> None:
             try:
                 response = json.loads(message.data)
-                found[str(response["id"])] = response
+                responses[str(response["id"])] = response
             except (ValueError, KeyError, TypeError):
                 return  # A "no responders" status, or a reply in a different protocol.
 
@@ -167,4 +165,4 @@ class ServiceDiscovery:
             await asyncio.sleep(seconds)
         finally:
             await listener.stop()
-        return found
+        return responses

@@ -12,8 +12,8 @@ from reknit._utils.errors import ControlPlaneUnreachable, LogReplaced, ReknitErr
 
 from .connection import Forbidden
 
-CAPACITY = 100_000
-_PAUSE = 1.0
+CAPACITY = 100_000  # The maximum number of queued events.
+_PAUSE = 1.0  # Seconds between attempts while the broker is unreachable.
 
 _log = log.get("outbox")
 
@@ -85,6 +85,7 @@ class Outbox:
                 self._empty.set()
                 self._not_empty.clear()
                 await self._not_empty.wait()
+
             message = self._messages[0]
             try:
                 await self._append(message)
@@ -103,6 +104,8 @@ class Outbox:
             except Exception as error:  # noqa: BLE001 - one message must not block the queue
                 _log.error("failed to publish an event", subject=message.subject, exc_info=error)
                 self._drop(message, "refused", str(error))
+
+            # `clear` may have been called while the message was being sent.
             if self._messages and self._messages[0] is message:
                 self._messages.popleft()
 

@@ -1,4 +1,4 @@
-"""Reads a JetStream stream in order, from a given sequence number to its end, through a temporary consumer."""
+"""Reads a JetStream stream in order to its end, through a temporary consumer."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import json
 import re
 import secrets
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
-from typing import Any
+from typing import Any, Literal
 
 from nats.aio.msg import Msg
 
@@ -36,53 +36,63 @@ async def replay(
     sink: Callable[[StoredMessage], None],
     *,
     headers_only: bool = False,
-    only: str = "",  # "first" or "last" reads only that message.
+    only: Literal["first", "last"] | None = None,  # Limits the read to that message.
 ) -> None:
-    """Call `sink` with each message of a JetStream stream that matches `filters`, in order from `from_seq`.
+    """Call `sink` with each matching message of a JetStream stream, in order from `from_seq`.
 
     Raises:
         RequestError: If the connection breaks or the broker stalls. The messages delivered until
             then have no gaps.
         Refused: If the broker rejects the read, either temporarily or permanently.
     """
-    start = {"deliver_policy": "by_start_sequence", "opt_start_seq": max(from_seq, 1)}
     config: dict[str, Any] = {
-        **({"deliver_policy": "last"} if only == "last" else start),
         "ack_policy": "none",
         "mem_storage": True,
         "num_replicas": 1,
         "headers_only": headers_only,
         "inactive_threshold": int(30e9),
     }
+    if only == "last":
+        config["deliver_policy"] = "last"
+    else:
+        config["deliver_policy"] = "by_start_sequence"
+        config["opt_start_seq"] = max(from_seq, 1)
     if is_restricted(connection):
         config["filter_subject"], sink = _merge_filters(filters, sink)
     else:
         config["filter_subjects"] = list(filters)
+
     # In a cluster, a pull request could be sent before the new consumer's subscription has reached
     # our broker.
     push = is_restricted(connection) or connection.clustered
 
     async def create(name: str) -> dict[str, Any]:
-        own = {**config, "name": name}
+        consumer_config = {**config, "name": name}
         if push:
-            own |= {"deliver_subject": connection.new_inbox(), "flow_control": True}
-            own |= {"idle_heartbeat": int(_STALL_TIMEOUT * 1e9)}
-        suffix = f".{own['filter_subject']}" if "filter_subject" in own else ""
-        body = {"stream_name": stream, "action": "create", "config": own}
-        return await call(
-            connection, f"CONSUMER.CREATE.{stream}.{name}{suffix}", body, timeout=_REPLY_TIMEOUT
-        )
+            consumer_config["deliver_subject"] = connection.new_inbox()
+            consumer_config["flow_control"] = True
+            consumer_config["idle_heartbeat"] = int(_STALL_TIMEOUT * 1e9)
 
-    consumer = await (
-        _create_on_leader(connection, stream, create)
-        if connection.clustered
-        else create(_new_name())
-    )
+        operation = f"CONSUMER.CREATE.{stream}.{name}"
+        if "filter_subject" in config:
+            operation += f".{config['filter_subject']}"
+        body = {"stream_name": stream, "action": "create", "config": consumer_config}
+        return await call(connection, operation, body, timeout=_REPLY_TIMEOUT)
+
+    if connection.clustered:
+        consumer = await _create_on_leader(connection, stream, create)
+    else:
+        consumer = await create(_new_name())
+
     try:
-        count = min(int(consumer["num_pending"]), 1) if only else int(consumer["num_pending"])
-        if count and push:
+        count = int(consumer["num_pending"])
+        if count == 0:
+            return
+        if only is not None:
+            count = 1
+        if push:
             await _receive_pushed(connection, consumer["config"]["deliver_subject"], count, sink)
-        elif count:
+        else:
             await _pull(connection, f"{stream}.{consumer['name']}", count, sink)
     finally:
         await _delete(connection, stream, consumer["name"])
@@ -93,7 +103,7 @@ async def _create_on_leader(
     stream: str,
     create: Callable[[str], Coroutine[Any, Any, dict[str, Any]]],
 ) -> dict[str, Any]:
-    """Create a JetStream consumer on the broker that leads the stream, and return the consumer's info.
+    """Create a consumer on the broker that leads the stream, and return the consumer's info.
 
     A follower may lack events that were already acknowledged. The cluster places each consumer on a
     random replica, so consumers are created and discarded until one is on the leader. Attempts
@@ -136,13 +146,13 @@ async def _create_on_leader(
 
 
 async def _leadership(connection: Connection, stream: str) -> tuple[str, str | None]:
-    """Return the name of the broker that leads a stream, and the time of its election if the broker reports it."""
+    """Return the broker that leads a stream, and the time of its election if that is known."""
     cluster = (await stream_info(connection, stream, timeout=_REPLY_TIMEOUT))["cluster"]
     return cluster["leader"], cluster.get("leader_since")
 
 
 def _new_name() -> str:
-    """Return a random JetStream consumer name, because any client that guesses the name can delete the consumer."""
+    """Return a random consumer name, because a client that guesses it can delete the consumer."""
     return secrets.token_hex(11)
 
 
@@ -159,14 +169,14 @@ async def _delete(connection: Connection, stream: str, consumer: str) -> None:
 
 
 class PendingReads:
-    """Tracks pending reads of the event log, so that they can be aborted when the broker that serves them fails."""
+    """Tracks reads of the event log, so that they can be aborted when their broker fails."""
 
     def __init__(self) -> None:
         self._open: set[asyncio.Timeout] = set()
 
     @contextlib.asynccontextmanager
     async def one(self) -> AsyncIterator[None]:
-        """A context manager for one read of the event log, which raises `RequestError` if `interrupt` is called."""
+        """Track a read, and raise `RequestError` in it if `interrupt` is called."""
         limit = asyncio.timeout(None)
         try:
             async with limit:
@@ -184,27 +194,47 @@ class PendingReads:
 
 
 def is_restricted(connection: Connection) -> bool:
-    """Return whether the connection's credentials limit it to the events of one job, unlike those of a service."""
+    """Return whether the connection's credentials limit it to the events of one job."""
     return connection.login is not None and connection.login.role != "service"
 
 
 def _merge_filters(
     filters: Sequence[str], sink: Callable[[StoredMessage], None]
 ) -> tuple[str, Callable[[StoredMessage], None]]:
-    """Combine several NATS subject filters of a job into one broader filter, and return it with a wrapped `sink`.
+    """Combine a job's subject filters into a broader one, and return it with a wrapped `sink`.
 
     The wrapped `sink` drops messages that match none of the original filters. This is needed
     because the broker can check permissions only for consumers with a single filter.
     """
     if len(filters) == 1:
         return filters[0], sink
+
     root, job, _ = filters[0].split(".", 2)
-    same = all(one.startswith(f"{root}.") for one in filters)
-    wanted = re.compile("|".join(fnmatch.translate(one.replace(">", "*")) for one in filters))
-    return (
-        f"{root if same else '*'}.{job}.>",
-        lambda stored: sink(stored) if wanted.match(stored.subject) else None,
+    if not all(subject.startswith(f"{root}.") for subject in filters):
+        root = "*"
+    patterns = [fnmatch.translate(subject.replace(">", "*")) for subject in filters]
+    any_filter = re.compile("|".join(patterns))
+
+    def filtered_sink(stored: StoredMessage) -> None:
+        if any_filter.match(stored.subject):
+            sink(stored)
+
+    return f"{root}.{job}.>", filtered_sink
+
+
+def _to_stored(message: Msg) -> StoredMessage:
+    seq, stored_at = parse_ack_position(message.reply)
+    return StoredMessage(message.subject, seq, message.headers or {}, message.data, time=stored_at)
+
+
+def _stall_error() -> RequestError:
+    return RequestError(
+        f"the broker stalled for {_STALL_TIMEOUT:g} s while reading the event log", "late"
     )
+
+
+def _interruption_error() -> RequestError:
+    return RequestError("reading the event log was interrupted", "lost")
 
 
 async def _receive_pushed(
@@ -221,32 +251,27 @@ async def _receive_pushed(
     listener = await connection.subscribe(inbox, queue.put_nowait, bounded=False)
     connection.on_lost.append(lost)
     try:
-        got = 0
-        while got < count:
-            async with (
-                asyncio.timeout(_STALL_TIMEOUT) if queue.empty() else contextlib.nullcontext()
-            ):
-                message = await queue.get()
-            if message is not None and message.reply.startswith("$JS.FC."):
-                await connection.publish(message.reply)
-            elif (
-                message is None
-                or message.subject == inbox
-                or parse_ack_number(message.reply) != got + 1
-            ):
-                raise RequestError("reading the event log was interrupted", "lost")
+        received = 0
+        while received < count:
+            if queue.empty():
+                async with asyncio.timeout(_STALL_TIMEOUT):
+                    message = await queue.get()
             else:
-                got += 1
-                seq, at = parse_ack_position(message.reply)
-                sink(
-                    StoredMessage(
-                        message.subject, seq, message.headers or {}, message.data, time=at
-                    )
-                )
+                message = queue.get_nowait()
+
+            if message is None:
+                raise _interruption_error()
+            if message.reply.startswith("$JS.FC."):  # A flow control request.
+                await connection.publish(message.reply)
+                continue
+            is_status = message.subject == inbox
+            if is_status or parse_ack_number(message.reply) != received + 1:
+                raise _interruption_error()
+
+            received += 1
+            sink(_to_stored(message))
     except TimeoutError:
-        raise RequestError(
-            f"the broker stalled for {_STALL_TIMEOUT:g} s while reading the event log", "late"
-        ) from None
+        raise _stall_error() from None
     finally:
         connection.on_lost.remove(lost)
         await listener.stop()
@@ -255,27 +280,27 @@ async def _receive_pushed(
 async def _pull(
     connection: Connection, consumer: str, count: int, sink: Callable[[StoredMessage], None]
 ) -> None:
+    """Fetch `count` messages from a JetStream pull consumer, and pass each of them to `sink`."""
     inbox = connection.new_inbox()
     woken = asyncio.Event()
-    got = 0
+    received = 0
     status = ""
     lost = False
-    number = 0
+    pull_number = 0
 
     def on_message(message: Msg) -> None:
-        nonlocal got, status
+        nonlocal received, status
         woken.set()
         headers = message.headers or {}
         if "Status" in headers:
             # 404 means no more messages, and 409 that the next one exceeds this pull's byte limit.
             # The status of an earlier pull ("409 Batch Completed") can arrive late and must be
             # ignored.
-            if message.subject == f"{inbox}.{number}":
+            if message.subject == f"{inbox}.{pull_number}":
                 status = f"{headers['Status']} {headers.get('Description', '')}"
             return
-        got += 1
-        seq, at = parse_ack_position(message.reply)
-        sink(StoredMessage(message.subject, seq, headers, message.data, time=at))
+        received += 1
+        sink(_to_stored(message))
 
     def on_lost() -> None:
         nonlocal lost
@@ -286,13 +311,16 @@ async def _pull(
     listener = await connection.subscribe(f"{inbox}.*", on_message, bounded=False)
     try:
         while count > 0:
-            got, status, number = 0, "", number + 1
+            received = 0
+            status = ""
+            pull_number += 1
             batch = min(_BATCH, count)
             pull = json.dumps({"batch": batch, "max_bytes": _BATCH_BYTES, "no_wait": True}).encode()
             await connection.publish(
-                f"{API}.CONSUMER.MSG.NEXT.{consumer}", pull, reply=f"{inbox}.{number}"
+                f"{API}.CONSUMER.MSG.NEXT.{consumer}", pull, reply=f"{inbox}.{pull_number}"
             )
-            while got < batch and not status:
+
+            while received < batch and not status:
                 woken.clear()
                 if lost:
                     raise RequestError(
@@ -302,15 +330,13 @@ async def _pull(
                     async with asyncio.timeout(_STALL_TIMEOUT):
                         await woken.wait()
                 except TimeoutError:
-                    raise RequestError(
-                        f"the broker stalled for {_STALL_TIMEOUT:g} s while reading the event log",
-                        "late",
-                    ) from None
-            if got == 0:
+                    raise _stall_error() from None
+
+            if received == 0:
                 if status.startswith("404"):
                     return  # Fewer messages than expected, because some were deleted manually.
                 raise RequestError(f"reading the event log failed with status {status}", "lost")
-            count -= got
+            count -= received
     finally:
         connection.on_lost.remove(on_lost)
         await listener.stop()

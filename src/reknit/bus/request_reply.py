@@ -20,6 +20,7 @@ from reknit.events.subjects import service_subject
 from .connection import Connection, RequestError
 
 _ERROR_HEADER = "reknit-error"  # Reply header that carries the handler's error message.
+_MAX_ERROR_LENGTH = 500
 _RETRY_INTERVAL = 0.05  # Seconds between retries while the service has no responders.
 
 _log = log.get("bus")
@@ -37,6 +38,13 @@ class RequestStats:
     last_failure: str = ""  # Error message of the latest failure.
     seconds: float = 0.0  # Total time spent in the handler.
 
+    @property
+    def average_seconds(self) -> float:
+        """The mean time that the handler has spent on a request."""
+        if self.requests == 0:
+            return 0.0
+        return self.seconds / self.requests
+
 
 class RequestServer:
     """Handles requests to services, each in its own asyncio task."""
@@ -50,23 +58,25 @@ class RequestServer:
         self, service: str, operation: str, handler: Callable[[bytes], Awaitable[bytes]]
     ) -> None:
         """Register a handler for an endpoint of a service. See `Bus.serve` for details."""
-        served = RequestStats(service, operation, service_subject(service, operation))
-        self.served.append(served)
+        stats = RequestStats(service, operation, service_subject(service, operation))
+        self.served.append(stats)
 
         async def reply_to(message: Msg) -> None:
             headers = None
             started = time.monotonic()
-            served.requests += 1
+            stats.requests += 1
             try:
                 data = await handler(message.data)
             except Exception as error:  # noqa: BLE001 - returned to the requester
                 _log.error(
                     "request handler failed", service=service, operation=operation, exc_info=error
                 )
-                served.failures += 1
-                served.last_failure = f"{type(error).__name__}: {error}"[:500]
-                data, headers = b"", {_ERROR_HEADER: served.last_failure}
-            served.seconds += time.monotonic() - started
+                stats.failures += 1
+                stats.last_failure = f"{type(error).__name__}: {error}"[:_MAX_ERROR_LENGTH]
+                data = b""
+                headers = {_ERROR_HEADER: stats.last_failure}
+            stats.seconds += time.monotonic() - started
+
             try:
                 await self._connection.publish(message.reply, data, headers=headers)
             except ReknitError as error:
@@ -81,15 +91,13 @@ class RequestServer:
             if expects_reply(message):
                 self.tasks.start(reply_to(message))
 
-        await self._connection.subscribe(
-            service_subject(service, operation), on_message, queue=service
-        )
+        await self._connection.subscribe(stats.subject, on_message, queue=service)
 
 
 async def request_once(
     connection: Connection, service: str, operation: str, payload: bytes, timeout: float
 ) -> bytes | None:
-    """Send a request without retrying, and return the reply, or None if the service is not running."""
+    """Send one request, and return the reply, or None if the service is not running."""
     try:
         reply = await connection.request(
             service_subject(service, operation), payload, timeout=timeout
@@ -104,14 +112,14 @@ async def request_once(
 async def request(
     connection: Connection, service: str, operation: str, payload: bytes, timeout: float
 ) -> bytes:
-    """Send a request to a service and return the reply, retrying until `timeout` if the service is not running."""
+    """Send a request and return the reply, waiting up to `timeout` for the service to start."""
     deadline = time.monotonic() + timeout
     subject = service_subject(service, operation)
     while True:
         await connection.wait_connected(deadline)
         try:
-            left = max(deadline - time.monotonic(), 0.01)
-            reply = await connection.request(subject, payload, timeout=left)
+            remaining = max(deadline - time.monotonic(), 0.01)
+            reply = await connection.request(subject, payload, timeout=remaining)
         except RequestError as problem:
             if problem.why == "late" or time.monotonic() + _RETRY_INTERVAL > deadline:
                 raise ControlPlaneUnreachable(
@@ -120,10 +128,11 @@ async def request(
                 ) from problem
             await asyncio.sleep(_RETRY_INTERVAL)
             continue
-        failed = (reply.headers or {}).get(_ERROR_HEADER)
-        if failed:
+
+        failure = (reply.headers or {}).get(_ERROR_HEADER)
+        if failure:
             raise ControlPlaneUnreachable(
-                f"the service {service!r} failed to handle the request {operation!r}: {failed}"
+                f"the service {service!r} failed to handle the request {operation!r}: {failure}"
             )
         return bytes(reply.data)
 

@@ -1,4 +1,4 @@
-"""Receives the NATS server's advisories about disconnects and leader elections, and queries its statistics."""
+"""Receives the NATS server's advisories, and queries its statistics."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from .key_login import KeyLogin
 # Seconds over which clients spread their replays of the event log after a leader election.
 SPREAD = 0.3
 _ACCOUNT = "REKNIT"
-_SYSTEM = "$SYS.ACCOUNT.{}.DISCONNECT"
+_DISCONNECTED = "$SYS.ACCOUNT.{}.DISCONNECT"
 _ELECTED = "$JS.EVENT.ADVISORY.STREAM.LEADER_ELECTED.*"
 
 _log = log.get("bus")
@@ -42,12 +42,13 @@ class ServerAdvisories:
     async def disconnects(
         self, endpoint: Endpoint, source: str, callback: Callable[[int, str], None]
     ) -> bool:
-        """Register a callback that receives the ID and name of each client that disconnects from the NATS broker."""
+        """Call `callback` with the ID and name of each client that disconnects from the broker."""
 
         def on_message(message: Msg) -> None:
             try:
                 advisory = json.loads(message.data)
-                client, server = advisory["client"], str(advisory["server"]["id"])
+                client = advisory["client"]
+                server = str(advisory["server"]["id"])
                 callback(connection_id(server, int(client["id"])), str(client.get("name", "")))
             except (ValueError, KeyError, TypeError) as error:
                 _log.warning(
@@ -59,22 +60,23 @@ class ServerAdvisories:
         try:
             if (system := await self._system_connection(endpoint, source)) is None:
                 return False
-            await system.subscribe(_SYSTEM.format("*" if endpoint.key else _ACCOUNT), on_message)
+            account = "*" if endpoint.key else _ACCOUNT
+            await system.subscribe(_DISCONNECTED.format(account), on_message)
         except ControlPlaneUnreachable as error:
             _log.warning("NATS disconnect advisories are unavailable", reason=str(error))
             return False
         return True
 
     async def statistics(
-        self, endpoint: Endpoint, source: str, within: float
+        self, endpoint: Endpoint, source: str, seconds: float
     ) -> list[dict[str, Any]]:
         """Return the NATS server statistics of every broker that replies in time."""
-        found: list[dict[str, Any]] = []
+        statistics: list[dict[str, Any]] = []
 
         def on_message(message: Msg) -> None:
             with contextlib.suppress(ValueError, KeyError, TypeError):
                 reply = json.loads(message.data)
-                found.append({"name": str(reply["server"]["name"]), **reply["statsz"]})
+                statistics.append({"name": str(reply["server"]["name"]), **reply["statsz"]})
 
         if (system := await self._system_connection(endpoint, source)) is None:
             return []
@@ -82,14 +84,17 @@ class ServerAdvisories:
         listener = await system.subscribe(inbox, on_message)
         try:
             await system.publish("$SYS.REQ.SERVER.PING", reply=inbox)
-            await asyncio.sleep(within)
+            await asyncio.sleep(seconds)
         finally:
             await listener.stop()
-        return found
+        return statistics
 
     async def _system_connection(self, endpoint: Endpoint, source: str) -> Connection | None:
-        """Return the connection to the NATS system account, or None if the endpoint has no credentials for it."""
-        if self._system is None and (endpoint.system_user or endpoint.key):
+        """Return the connection to the system account, or None without credentials for it."""
+        if self._system is not None:
+            return self._system
+
+        if endpoint.system_user or endpoint.key:
             login = KeyLogin(endpoint.acting_as("system", "*")) if endpoint.key else None
             self._system = await Connection.open(
                 endpoint.url,
@@ -101,10 +106,12 @@ class ServerAdvisories:
             )
         return self._system
 
-    async def elections(self, at_once: Callable[[], None], soon: Callable[[], None]) -> None:
+    async def elections(
+        self, immediately: Callable[[], None], after_delay: Callable[[], None]
+    ) -> None:
         """Register callbacks for when the NATS cluster elects a new leader for the event log.
 
-        `at_once` is called immediately after an election, and `soon` after a random delay.
+        Each election calls `immediately`, and then `after_delay` after a random delay.
 
         A leader that fails between storing and forwarding an event leaves that event undelivered.
         Clients of other brokers see no disconnect, so they must reread the event log after each
@@ -114,9 +121,9 @@ class ServerAdvisories:
             return
 
         def on_message(_message: Msg) -> None:
-            at_once()
-            # The jitter keeps the clients of a large job from all replaying at once.
-            asyncio.get_running_loop().call_later(random.uniform(0.0, SPREAD), soon)
+            immediately()
+            # The jitter keeps the clients of a large job from replaying simultaneously.
+            asyncio.get_running_loop().call_later(random.uniform(0.0, SPREAD), after_delay)
 
         try:
             await self._connection.subscribe(_ELECTED, on_message)

@@ -28,7 +28,7 @@ class Stream:
 
     @property
     def proposal(self) -> str:
-        """The name of an empty stream that exists while an incarnation is being created, and holds its name."""
+        """The name of a temporary stream through which clients agree on a new incarnation."""
         return f"{self.prefix}-NEXT"
 
 
@@ -55,11 +55,11 @@ def precedes(event: StoredMessage, record: StoredMessage) -> bool:
 
     In a cluster, their timestamps come from different clocks.
     """
-    known = record.headers.get(LOG_SEQUENCE, "")
-    was_known_to_publisher = known.isdecimal() and event.seq <= float(known)
+    known_seq = record.headers.get(LOG_SEQUENCE, "")
+    was_known_to_publisher = known_seq.isdecimal() and event.seq <= float(known_seq)
     return was_known_to_publisher or event.time <= record.time
 
 
 def belongs_to(record: StoredMessage, event_log: str) -> bool:
-    """Return False if a ledger record has outlived its event log, without which it cannot be interpreted."""
+    """Return whether a ledger record refers to this incarnation of the event log."""
     return record.headers.get(LOG_NAME, event_log) == event_log

@@ -47,13 +47,16 @@ from .key_file import (
 from .nats_jwt import ACCOUNT, OPERATOR, NKey
 from .permissions import JOB_OF_USER, permissions
 
-_SIGNS = {
+_SIGNABLE_ROLES = {
     "service": ("service", "system", "agent", "worker"),
     "agent": ("agent", "worker"),
     "reader": ("reader",),
 }
+# In a NATS JWT, -1 means no limit.
 _UNLIMITED = dict.fromkeys(("subs", "data", "payload"), -1)
-_STATE = "authority.json"
+_ACCOUNT_LIMITS = {**_UNLIMITED, "conn": -1, "imports": -1, "exports": -1, "wildcards": True}
+_STORAGE_LIMITS = dict.fromkeys(("mem_storage", "disk_storage", "streams", "consumer"), -1)
+_STATE_FILE = "authority.json"
 
 
 class Holder(msgspec.Struct, kw_only=True):
@@ -106,12 +109,15 @@ class Authority(msgspec.Struct, kw_only=True):
 
         If `name` is already registered, update its URL and expiry.
         """
-        if job != ALL_JOBS and valid_name(job, "job") and role == "service":
-            raise UsageError(
-                "service credentials cannot be restricted to one job", hint="omit --job"
-            )
-        known = self.holders.get(valid_name(name, "key"))
-        if known is not None and (known.role, known.job) != (role, job):
+        if job != ALL_JOBS:
+            valid_name(job, "job")
+            if role == "service":
+                raise UsageError(
+                    "service credentials cannot be restricted to one job", hint="omit --job"
+                )
+
+        existing = self.holders.get(valid_name(name, "key"))
+        if existing is not None and (existing.role, existing.job) != (role, job):
             raise UsageError(
                 f"credentials named {name!r} already exist with different permissions, and the "
                 "existing files would keep those permissions",
@@ -120,6 +126,7 @@ class Authority(msgspec.Struct, kw_only=True):
                     f"{name}"
                 ),
             )
+
         self.holders[name] = Holder(
             role=role, job=job, url=url, days=days, expires=int(time.time()) + days * DAY
         )
@@ -136,14 +143,16 @@ class Authority(msgspec.Struct, kw_only=True):
                     "distribute the new credentials files, then run: reknit secure rotate --finish"
                 ),
             )
-        others = sorted(self.holders.keys() - {CONTROL})
+
+        revocable = sorted(self.holders.keys() - {CONTROL})
         for name in set(revoke):
-            if name not in others:
+            if name not in revocable:
                 raise UsageError(
                     f"cannot revoke {name!r}: no credentials have that name",
-                    hint=did_you_mean(name, others, "keys"),
+                    hint=did_you_mean(name, revocable, "keys"),
                 )
             del self.holders[name]
+
         self.issuers.append(Issuer.new())
         for holder in self.holders.values():
             holder.expires = int(time.time()) + holder.days * DAY
@@ -162,14 +171,12 @@ class Authority(msgspec.Struct, kw_only=True):
         trains = holder.role != "reader"
 
         def secret(seed: str) -> str:
+            if not trains:
+                return ""
             root_secret = derive(seed, "jobs").hex()
-            return (
-                ""
-                if not trains
-                else root_secret
-                if holder.job == ALL_JOBS
-                else derive(root_secret, holder.job).hex()
-            )
+            if holder.job == ALL_JOBS:
+                return root_secret
+            return derive(root_secret, holder.job).hex()
 
         host = NODE_NAME if trains else "reader.reknit.invalid"
         credentials = tuple(
@@ -183,7 +190,9 @@ class Authority(msgspec.Struct, kw_only=True):
                     host=host,
                     expires=holder.expires,
                 ),
-                signing={role: issuer.signing(role, holder.job) for role in _SIGNS[holder.role]},
+                signing={
+                    role: issuer.signing(role, holder.job) for role in _SIGNABLE_ROLES[holder.role]
+                },
                 gossip=secret(issuer.seed),
             )
             for issuer in self.issuers
@@ -201,39 +210,13 @@ class Authority(msgspec.Struct, kw_only=True):
         )
 
     def broker_files(self) -> dict[str, str]:
-        """Return the names and contents of the files that nats-server needs in its working directory."""
+        """Return the names and contents of the files that nats-server needs."""
         operator = NKey(OPERATOR, derive(self.seed, "operator"))
-        scopes = {
-            (role, holder.job) for holder in self.holders.values() for role in _SIGNS[holder.role]
-        }
-        system = {("system", ALL_JOBS)}
-        storage = dict.fromkeys(("mem_storage", "disk_storage", "streams", "consumer"), -1)
-        accounts = {
-            self._account(name): operator.issue(
-                self._account(name),
-                name,
-                type="account",
-                limits={
-                    **_UNLIMITED,
-                    "conn": -1,
-                    "imports": -1,
-                    "exports": -1,
-                    "wildcards": True,
-                    **limits,
-                },
-                signing_keys=[
-                    _scope(issuer, role, job)
-                    for issuer in self.issuers
-                    for role, job in sorted(roles)
-                ],
-            )
-            for name, roles, limits in (("REKNIT", scopes - system, storage), ("SYS", system, {}))
-        }
         config = {
             "operator": operator.issue(operator.public, "reknit", type="operator"),
             "system_account": self._account("SYS"),
             "resolver": "MEMORY",
-            "resolver_preload": accounts,
+            "resolver_preload": self._account_jwts(operator),
             "tls": {
                 "cert_file": "broker.pem",
                 "key_file": "broker.pem",
@@ -246,11 +229,12 @@ class Authority(msgspec.Struct, kw_only=True):
                 "handshake_first": "500ms",
             },
         }
+
         # The old issuer is also trusted by holders whose new file has not arrived yet.
         issuer = self.issuers[0]
         expires = int(time.time()) + certificates.MAX_DAYS * DAY
         return {
-            "authorities.pem": "".join(one.certificate for one in self.issuers),
+            "authorities.pem": "".join(trusted.certificate for trusted in self.issuers),
             "broker.pem": certificates.issue(
                 issuer.certificate,
                 issuer.key,
@@ -264,13 +248,36 @@ class Authority(msgspec.Struct, kw_only=True):
             ),
         }
 
+    def _account_jwts(self, operator: NKey) -> dict[str, str]:
+        """Return the JWTs of reknit's account and of the system account, by public key."""
+        scopes: set[tuple[str, str]] = set()
+        for holder in self.holders.values():
+            scopes.update((role, holder.job) for role in _SIGNABLE_ROLES[holder.role])
+        system_scopes = {("system", ALL_JOBS)}
+
+        accounts = (
+            ("REKNIT", scopes - system_scopes, _ACCOUNT_LIMITS | _STORAGE_LIMITS),
+            ("SYS", system_scopes, _ACCOUNT_LIMITS),
+        )
+        jwts = {}
+        for name, account_scopes, limits in accounts:
+            signing_keys = []
+            for issuer in self.issuers:
+                signing_keys += [_scope(issuer, role, job) for role, job in sorted(account_scopes)]
+            public_key = self._account(name)
+            jwts[public_key] = operator.issue(
+                public_key, name, type="account", limits=limits, signing_keys=signing_keys
+            )
+        return jwts
+
     def _account(self, name: str) -> str:
         return NKey(ACCOUNT, derive(self.seed, f"account/{name}")).public
 
 
 def _scope(issuer: Issuer, role: str, job: str) -> dict[str, Any]:
-    """Return a NATS scoped signing key, which imposes the role's permissions on every user that it signs."""
-    publish, subscribe = permissions(role, JOB_OF_USER if job == ALL_JOBS else job)
+    """Return a NATS signing key that imposes the role's permissions on the users that it signs."""
+    job_token = JOB_OF_USER if job == ALL_JOBS else job
+    publish, subscribe = permissions(role, job_token)
     return {
         "kind": "user_scope",
         "key": NKey(ACCOUNT, issuer.signing(role, job)).public,
@@ -285,7 +292,7 @@ def read_authority(directory: Path) -> Authority:
     Raise `UsageError` if it is missing or unreadable.
     """
     try:
-        return msgspec.json.decode((directory / _STATE).read_bytes(), type=Authority)
+        return msgspec.json.decode((directory / _STATE_FILE).read_bytes(), type=Authority)
     except FileNotFoundError:
         hint = (
             "create one with `reknit secure init`, or run this command on the machine where that "
@@ -294,7 +301,8 @@ def read_authority(directory: Path) -> Authority:
         raise UsageError(f"no certificate authority found in {directory}", hint=hint) from None
     except (OSError, ValueError) as error:
         raise UsageError(
-            f"failed to read {directory / _STATE}: {error}", hint="restore the file from a backup"
+            f"failed to read {directory / _STATE_FILE}: {error}",
+            hint="restore the file from a backup",
         ) from None
 
 
@@ -306,12 +314,12 @@ def create(directory: Path) -> None:
     for path in (directory / "keys", directory / "broker"):
         make_directory(path, 0o700)
     with _locked(directory):
-        if not (directory / _STATE).exists():
+        if not (directory / _STATE_FILE).exists():
             created = Authority(seed=secrets.token_hex(32), issuers=[Issuer.new()])
             created.add(CONTROL, role="service", days=certificates.MAX_DAYS)
-            write_private(directory / _STATE, msgspec.json.encode(created))
+            write_private(directory / _STATE_FILE, msgspec.json.encode(created))
     with editing(directory):
-        pass
+        pass  # Leaving the block generates the files.
 
 
 @contextlib.contextmanager
@@ -320,19 +328,18 @@ def editing(directory: Path) -> Iterator[Authority]:
 
     On exit, save it and regenerate all credentials files.
     """
-    read_authority(directory)
+    read_authority(directory)  # Report a missing authority before creating the lock file.
     with _locked(directory):
         authority = read_authority(directory)
         before = set(authority.holders)
         yield authority
-        write_private(directory / _STATE, msgspec.json.encode(authority))
+
+        write_private(directory / _STATE_FILE, msgspec.json.encode(authority))
         for name, text in authority.broker_files().items():
             write_private(directory / "broker" / name, text.encode())
         for name in authority.holders:
-            write_private(
-                key_path(directory, name),
-                msgspec.json.format(msgspec.json.encode(authority.key(name))),
-            )
+            contents = msgspec.json.format(msgspec.json.encode(authority.key(name)))
+            write_private(key_path(directory, name), contents)
         for name in before - authority.holders.keys():
             key_path(directory, name).unlink(missing_ok=True)
 

@@ -1,4 +1,4 @@
-"""Creates the X.509 certificates of the cluster's certificate authority and of its members, in PEM format."""
+"""Creates the X.509 certificates of a cluster's authority and members, in PEM format."""
 
 from __future__ import annotations
 
@@ -23,18 +23,18 @@ def new_authority() -> tuple[str, str]:
         [x509.NameAttribute(NameOID.COMMON_NAME, f"reknit authority {secrets.token_hex(4)}")]
     )
     draft = _draft(name, name, key, int(time.time()) + 2 * MAX_DAYS * DAY)
-    return _pem(
-        draft.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True), key, key
-    )
+    draft = draft.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
+    return _pem(draft, key, signer=key)
 
 
 def issue(
     authority: str, authority_key: str, *, name: str, job: str, host: str, expires: int
 ) -> str:
-    """Issue a certificate for the TLS host name `host`, and return it followed by its new private key."""
+    """Issue a certificate for `host`, and return it followed by its new private key."""
     signer = serialization.load_pem_private_key(authority_key.encode(), None)
     assert isinstance(signer, ec.EllipticCurvePrivateKey)
     key = ec.generate_private_key(ec.SECP256R1())
+
     subject = x509.Name(
         [
             x509.NameAttribute(NameOID.COMMON_NAME, name),

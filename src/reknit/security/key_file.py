@@ -1,4 +1,4 @@
-"""The credentials file, which contains everything that a machine needs to connect to a secured cluster.
+"""The credentials file, which has everything that a machine needs to join a secured cluster.
 
 Processes receive the file's path, never its contents, and call `read_key` for each new connection.
 The file can therefore be replaced while a job is running.
@@ -52,7 +52,7 @@ _reader = BackgroundWriter("credentials")
 
 
 class Credentials(msgspec.Struct, frozen=True, kw_only=True):
-    """The TLS certificates and signing keys that a certificate authority has issued to one machine or user."""
+    """The TLS certificates and signing keys that were issued to one machine or user."""
 
     authority: str  # The CA certificate, in PEM format.
     identity: str  # The holder's certificate and private key, in PEM format.
@@ -97,7 +97,7 @@ class Key(msgspec.Struct, frozen=True, kw_only=True):
         return derive(secret, job).hex() if self.job == ALL_JOBS else secret
 
     def check(self, job: str = ALL_JOBS) -> str:
-        """Validate the credentials for a job, and return a warning if they expire soon, or "" otherwise.
+        """Validate the credentials for a job. Return a warning if they expire soon, or else "".
 
         Raises:
             Unauthorized: If the credentials have expired or belong to a different job.
@@ -116,13 +116,11 @@ class Key(msgspec.Struct, frozen=True, kw_only=True):
                     f"node NAME --job {job}"
                 ),
             )
-        soon = self.expires < time.time() + _WARN_DAYS * DAY
-        return (
-            f"the credentials file for {self.name!r} expires on {format_date(self.expires)}: "
-            f"{RENEW}"
-            if soon
-            else ""
-        )
+
+        if self.expires >= time.time() + _WARN_DAYS * DAY:
+            return ""
+        date = format_date(self.expires)
+        return f"the credentials file for {self.name!r} expires on {date}: {RENEW}"
 
 
 def key_path(directory: Path, name: str = CONTROL) -> Path:
@@ -166,8 +164,8 @@ def _load(path: str) -> None:
     try:
         with Path(path).open("rb") as file:
             key = msgspec.json.decode(file.read(_MAX_FILE_BYTES), type=Key)
-        for one in key.credentials:
-            tls_context(one.identity, one.authority)
+        for credentials in key.credentials:
+            tls_context(credentials.identity, credentials.authority)
         _last_read[path] = key
     except (OSError, *MALFORMED) as error:
         if path not in _last_read:
@@ -182,8 +180,9 @@ def _load(path: str) -> None:
 
 def broker_context(path: str) -> ssl.SSLContext:
     """Return the TLS context for connecting to the broker with the given credentials file."""
-    known = read_key(path).credentials
-    return tls_context(known[-1].identity, "".join(one.authority for one in known))
+    key = read_key(path)
+    authorities = "".join(credentials.authority for credentials in key.credentials)
+    return tls_context(key.credentials[-1].identity, authorities)
 
 
 @functools.lru_cache(maxsize=16)
@@ -192,12 +191,14 @@ def tls_context(identity: str, authorities: str, *, server: bool = False) -> ssl
 
     Both arguments are PEM text.
     """
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT)
+    protocol = ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT
+    context = ssl.SSLContext(protocol)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.verify_mode = ssl.CERT_REQUIRED
     context.load_verify_locations(cadata=authorities)
     if server:
         context.num_tickets = 0  # A resumed session would skip certificate verification.
+
     # `ssl` loads keys only from files.
     with os.fdopen(memfd.create("reknit-key"), "wb", buffering=0) as file:
         file.write(identity.encode())

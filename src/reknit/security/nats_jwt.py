@@ -7,7 +7,10 @@ import binascii
 import json
 from typing import Any
 
-OPERATOR, ACCOUNT, USER = 14 << 3, 0, 20 << 3  # Prefix bytes that encode to the letters O, A and U.
+# The prefix bytes of public keys, which encode to the letters O, A and U.
+OPERATOR = 14 << 3
+ACCOUNT = 0
+USER = 20 << 3
 
 
 class NKey:
@@ -19,9 +22,8 @@ class NKey:
 
         self._key = Ed25519PrivateKey.from_private_bytes(seed)
         raw = bytes([kind]) + self._key.public_key().public_bytes_raw()
-        self.public = base64.b32encode(
-            raw + binascii.crc_hqx(raw, 0).to_bytes(2, "little")
-        ).decode()
+        checksum = binascii.crc_hqx(raw, 0).to_bytes(2, "little")
+        self.public = base64.b32encode(raw + checksum).decode()
 
     def sign(self, text: str) -> str:
         """Return the base64url-encoded signature of `text`."""

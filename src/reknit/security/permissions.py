@@ -13,6 +13,7 @@ _INBOX = "_INBOX.{{subject()}}.>"
 _API = "$JS.API"
 _SERVICES = ("membership", "shards", "checkpoint", "monitor")
 
+# The event types that each role may publish, by category and separated by spaces.
 _EVENTS = {
     "worker": {
         "checkpoint": "committed failed restored",
@@ -50,10 +51,15 @@ def permissions(role: str, job: str) -> tuple[list[str], list[str]]:
     """
     if role == "system":
         return [_INBOX, "$SYS.REQ.SERVER.PING"], [_INBOX, "$SYS.ACCOUNT.*.DISCONNECT"]
+
     subscribe = [_INBOX, "$JS.EVENT.ADVISORY.STREAM.LEADER_ELECTED.*"]
-    publish = [_INBOX, f"{_API}.STREAM.INFO.*", f"{_API}.CONSUMER.DELETE.*.*"]  # Names are random.
-    publish += [f"{_API}.STREAM.NAMES"]
-    publish += ["$JS.FC.>"]  # Flow control for push consumers.
+    publish = [
+        _INBOX,
+        f"{_API}.STREAM.INFO.*",
+        f"{_API}.CONSUMER.DELETE.*.*",  # The names of other clients' consumers cannot be guessed.
+        f"{_API}.STREAM.NAMES",
+        "$JS.FC.>",  # Flow control for push consumers.
+    ]
     if role == "service":
         both = [f"{ROOT}.>", service_subject("*", "*"), "$SRV.>"]
         publish += [
@@ -62,21 +68,21 @@ def permissions(role: str, job: str) -> tuple[list[str], list[str]]:
         ]
         publish += [f"{_API}.CONSUMER.{operation}.*.>" for operation in ("CREATE", "MSG.NEXT")]
         return [*publish, *both, f"{DATA}.>", "_INBOX.>"], [*subscribe, *both, f"{LIVE}.>"]
+
     subscribe += [f"{LIVE}.*.{job}.>"]
     # The broker enforces this as the consumer's filter.
     publish += [f"{_API}.CONSUMER.CREATE.*.*.*.{job}.>"]
-    publish += [
-        f"{root_of(area)}.{job}.{area}.{what}"
-        for area, kinds in _EVENTS[role].items()
-        for what in kinds.split()
-    ]
+    for area, names in _EVENTS[role].items():
+        publish += [f"{root_of(area)}.{job}.{area}.{name}" for name in names.split()]
     heartbeats = f"{ROOT}.{job}.heartbeat."
     if role == "worker":
         return [*publish, heartbeats + "{{name()}}"], subscribe
+
     subscribe += [heartbeats + "*"]
     publish += ["$SRV.PING", *(service_subject(name, "ping") for name in _SERVICES)]
     if role == "reader":
         return [*publish, service_subject(f"run-{job}", "*")], subscribe
+
     # Allow inboxes instead of NATS `allow_responses`, which lets a client publish anywhere by
     # sending itself a request.
     served = [service_subject(f"{name}-{job}", "*") for name in ("run", "agent", "output")]

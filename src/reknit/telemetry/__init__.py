@@ -38,10 +38,12 @@ if TYPE_CHECKING:
 TRACE_DIR = "REKNIT_TRACE_DIR"
 Value = str | int | float | bool
 _W3C = TraceContextTextMapPropagator()
+_TRACE_ID = slice(3, 35)  # The position of the trace ID in a `traceparent`.
 _provider: TracerProvider | None = None
 _tracer: otel.Tracer = otel.NoOpTracer()
 _ids: TraceIds | None = None
-_owner = 0  # PID that created the provider. A forked child must not write to its parent's file.
+# The PID that created the provider. A forked child must not write to its parent's file.
+_owner: int | None = None
 
 
 def setup(service: str, *, instance: str = "", **reknit_attributes: str) -> None:
@@ -56,19 +58,17 @@ def setup(service: str, *, instance: str = "", **reknit_attributes: str) -> None
     global _provider, _tracer, _owner, _ids  # noqa: PLW0603 - one provider per process
     if _provider is not None and _owner == os.getpid():
         return
-    directory = os.environ.get(TRACE_DIR, "")
-    if environment.disabled(os.environ) or not (directory or environment.exporters(os.environ)):
+    if environment.disabled(os.environ):
         return
+    directory = Path(os.environ[TRACE_DIR]) if os.environ.get(TRACE_DIR) else None
+    if directory is None and not environment.exporters(os.environ):
+        return
+
     from . import span_exporters  # noqa: PLC0415 - is slow to import and is needed only for tracing
 
-    _provider = span_exporters.provider(
-        service, instance, reknit_attributes, directory=Path(directory) if directory else None
-    )
-    _ids = (
-        _provider.id_generator
-        if isinstance(_provider.id_generator, span_exporters.TraceIds)
-        else None
-    )
+    _provider = span_exporters.provider(service, instance, reknit_attributes, directory=directory)
+    assert isinstance(_provider.id_generator, span_exporters.TraceIds)
+    _ids = _provider.id_generator
     _tracer = _provider.get_tracer("reknit")
     _owner = os.getpid()
 
@@ -95,16 +95,18 @@ class Root:
         named: str = "",
     ) -> None:
         self._at = at or time.time_ns()
-        # Use an empty context, so that a span opened by the user's script does not become the
-        # parent.
-        with _ids.named(named) if named and _ids is not None else contextlib.nullcontext():
+        with contextlib.ExitStack() as stack:
+            if named and _ids is not None:
+                stack.enter_context(_ids.named(named))
+            # With an empty context, a span of the user's script does not become the parent.
             self._span = _start(name, Context(), self._at, error, attributes or {})
+
         carrier: dict[str, str] = {}
         _W3C.inject(carrier, otel.set_span_in_context(self._span, Context()))
         self.trace = carrier.get("traceparent", "")  # Empty if tracing is disabled.
 
     def send(self) -> None:
-        """Record the root span and export it immediately, so that it arrives before its children."""
+        """Record the root span and export it now, so that it arrives before its children."""
         if self.trace:
             self.end()
             threading.Thread(target=flush, name="trace", daemon=True).start()
@@ -126,7 +128,7 @@ def add(
     error: str = "",
     attributes: Mapping[str, Value] | None = None,
 ) -> None:
-    """Record a completed span as a child of the root span that the W3C `traceparent` value `trace` identifies.
+    """Record a completed span as a child of the root span with the `traceparent` `trace`.
 
     `start` and `end` are Unix times in nanoseconds. If `trace` is invalid, nothing is recorded.
     """
@@ -136,15 +138,17 @@ def add(
         _start(name, context, start, error, attributes or {}).end(max(end, start + 1000))
 
 
-def same(one: str, other: str) -> bool:
+def same(first: str, second: str) -> bool:
     """Return whether two `traceparent` values belong to the same trace."""
-    return one[3:35] == other[3:35]
+    return first[_TRACE_ID] == second[_TRACE_ID]
 
 
 def context_from(trace: str) -> Context:
-    """Return a context for the remote span in a `traceparent`, or an empty context if it is invalid."""
+    """Return a context for the span in a `traceparent`, which is empty if that is invalid."""
     # The propagator's regular expression would accept a trailing newline.
-    return _W3C.extract({"traceparent": trace} if trace.isprintable() else {}, Context())
+    if not trace.isprintable():
+        return Context()
+    return _W3C.extract({"traceparent": trace}, Context())
 
 
 def flush(timeout: float = 2.0) -> None:

@@ -11,7 +11,7 @@ import sys
 
 
 def isolate_exporter_randomness() -> None:
-    """Prevent the imported OpenTelemetry exporters from using Python's global random number generator.
+    """Prevent the imported exporters from using Python's global random number generator.
 
     The OTLP exporters call `random.uniform` for the jitter between retries, and have no option to
     change that. They run in a background thread, so an unavailable collector would change the

@@ -1,4 +1,4 @@
-"""Reads the `OTEL_*` environment variables that are needed before the OpenTelemetry SDK is imported."""
+"""Reads the `OTEL_*` variables that are needed before the OpenTelemetry SDK is imported."""
 
 from __future__ import annotations
 
@@ -21,32 +21,26 @@ def exporters(env: Mapping[str, str]) -> list[str]:
     The default is `otlp` if an OTLP endpoint is set, and no exporter otherwise. This differs from
     the specification, which exports to localhost, where most users run no collector.
     """
-    configured = [
-        name.strip() for name in env.get("OTEL_TRACES_EXPORTER", "").split(",") if name.strip()
-    ]
-    return (
-        [name for name in configured if name != "none"]
-        if configured
-        else ["otlp"]
-        if _address(env)
-        else []
-    )
+    names = [name.strip() for name in env.get("OTEL_TRACES_EXPORTER", "").split(",")]
+    if any(names):
+        return [name for name in names if name not in ("", "none")]
+    if _otlp_setting(env, "ENDPOINT"):
+        return ["otlp"]
+    return []
 
 
 def protocol(env: Mapping[str, str]) -> str:
     """Return the OTLP protocol for traces, which defaults to `http/protobuf`."""
-    configured = env.get("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL") or env.get(
-        "OTEL_EXPORTER_OTLP_PROTOCOL"
-    )
-    return (configured or "http/protobuf").strip()
+    return _otlp_setting(env, "PROTOCOL", default="http/protobuf").strip()
 
 
 def configuration_warning(env: Mapping[str, str]) -> str:
     """Return a one-line warning if the OTLP configuration looks wrong, and "" otherwise."""
     if disabled(env) or "otlp" not in exporters(env):
         return ""
+
     chosen = protocol(env)
-    address = _address(env)
+    address = _otlp_setting(env, "ENDPOINT")
     port = _port(address)
     if chosen not in {"grpc", "http/protobuf"}:
         return (
@@ -71,16 +65,18 @@ def configuration_warning(env: Mapping[str, str]) -> str:
     return ""
 
 
-def _address(env: Mapping[str, str]) -> str:
-    return (
-        env.get("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT")
-        or env.get("OTEL_EXPORTER_OTLP_ENDPOINT")
-        or ""
-    )
+def _otlp_setting(env: Mapping[str, str], name: str, default: str = "") -> str:
+    """Return an OTLP setting. The variable for traces takes precedence over the general one."""
+    for variable in (f"OTEL_EXPORTER_OTLP_TRACES_{name}", f"OTEL_EXPORTER_OTLP_{name}"):
+        if env.get(variable):
+            return env[variable]
+    return default
 
 
 def _port(address: str) -> int | None:
+    if "//" not in address:
+        address = f"//{address}"
     try:
-        return urlsplit(address if "//" in address else f"//{address}").port
+        return urlsplit(address).port
     except ValueError:
         return None

@@ -1,4 +1,4 @@
-"""Builds the OpenTelemetry resource that describes this process, with standard and `reknit.*` attributes."""
+"""Builds the OpenTelemetry resource that describes this process."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ import psutil
 from opentelemetry.sdk.resources import OTELResourceDetector, Resource
 from opentelemetry.util.types import AnyValue
 
-_MACHINE = (Path("/etc/machine-id"), Path("/var/lib/dbus/machine-id"))
+_MACHINE_ID_FILES = (Path("/etc/machine-id"), Path("/var/lib/dbus/machine-id"))
+_LOCAL_PREFIXES = ("127.", "::1", "fe80:")  # Loopback and link-local addresses.
 
 
 def build_resource(service: str, instance: str, reknit_attributes: Mapping[str, str]) -> Resource:
@@ -27,7 +28,7 @@ def build_resource(service: str, instance: str, reknit_attributes: Mapping[str, 
         "service.namespace": "reknit",
         "service.version": importlib.metadata.version("reknit"),
         "host.name": socket.gethostname(),
-        "host.id": _machine(),
+        "host.id": _machine_id(),
         "host.ip": addresses,
         # Jaeger before 2.0 identifies hosts only by this attribute when it adjusts for clock skew.
         "ip": addresses[0],
@@ -37,14 +38,14 @@ def build_resource(service: str, instance: str, reknit_attributes: Mapping[str, 
         "process.pid": os.getpid(),
     }
     identity |= {f"reknit.{key}": value for key, value in reknit_attributes.items() if value}
-    return (
-        Resource.create(defaults).merge(OTELResourceDetector().detect()).merge(Resource(identity))
-    )
+
+    from_environment = OTELResourceDetector().detect()
+    return Resource.create(defaults).merge(from_environment).merge(Resource(identity))
 
 
-def _machine() -> str:
+def _machine_id() -> str:
     """Return the machine ID, or the host name if there is none, as in most containers."""
-    for file in _MACHINE:
+    for file in _MACHINE_ID_FILES:
         try:
             if machine_id := file.read_text().strip():
                 return machine_id
@@ -56,10 +57,9 @@ def _machine() -> str:
 def _addresses() -> list[str]:
     """Return this host's external IP addresses, or the loopback address if it has none."""
     families = {socket.AF_INET, socket.AF_INET6}
-    found = [
-        a.address
-        for addresses_of_interface in psutil.net_if_addrs().values()
-        for a in addresses_of_interface
-        if a.family in families
-    ]
-    return [a for a in found if not a.startswith(("127.", "::1", "fe80:"))] or ["127.0.0.1"]
+    addresses = []
+    for interface in psutil.net_if_addrs().values():
+        addresses += [entry.address for entry in interface if entry.family in families]
+
+    external = [address for address in addresses if not address.startswith(_LOCAL_PREFIXES)]
+    return external or ["127.0.0.1"]

@@ -1,4 +1,4 @@
-"""Exports spans to reknit's JSON Lines trace file and to the exporters configured by `OTEL_*` variables.
+"""Exports spans to a JSON Lines file and to the exporters configured by `OTEL_*` variables.
 
 A thread appends each span to the file as soon as it ends, in case the process is killed. The file
 contains every span regardless of sampling. Collectors receive spans according to
@@ -32,6 +32,8 @@ from . import environment
 from ._compat import isolate_exporter_randomness
 from .resource import build_resource
 
+_OTLP_EXPORTERS = {"grpc": "otlp_proto_grpc", "http/protobuf": "otlp_proto_http"}
+
 _log = log.get("telemetry")
 
 
@@ -48,7 +50,10 @@ def provider(
     if directory is not None:
         # Set this before creating a tracer, because tracers keep their initial sampler.
         tracer_provider.sampler = _RecordAll(tracer_provider.sampler)
-        tracer_provider.add_span_processor(_File(directory / f"{service}-{os.getpid()}.jsonl"))
+        tracer_provider.add_span_processor(
+            _FileProcessor(directory / f"{service}-{os.getpid()}.jsonl")
+        )
+
     for exporter in _exporters(os.environ):
         # Use short default timeouts, so that an unavailable collector does not delay process exit.
         delay = None if "OTEL_BSP_SCHEDULE_DELAY" in os.environ else 500
@@ -63,33 +68,40 @@ def provider(
 
 
 def _exporters(env: Mapping[str, str]) -> list[SpanExporter]:
-    found = []
+    exporters = []
     for name in environment.exporters(env):
         try:
-            found.append(_exporter(name, env))
+            exporters.append(_exporter(name, env))
         except Exception as error:  # noqa: BLE001 - third-party code must not stop training
             _log.warning(
                 "failed to create a trace exporter; its traces will not be sent",
                 exporter=name,
                 reason=str(error),
             )
-    return found
+    return exporters
 
 
 def _exporter(name: str, env: Mapping[str, str]) -> SpanExporter:
     if name == "otlp":
-        name = {"grpc": "otlp_proto_grpc", "http/protobuf": "otlp_proto_http"}.get(
-            environment.protocol(env), name
-        )
+        name = _OTLP_EXPORTERS.get(environment.protocol(env), name)
+
     # Entry points cover both the SDK's exporters and third-party ones.
-    (entry, *_) = importlib.metadata.entry_points(
-        group="opentelemetry_traces_exporter", name=name
-    ) or (None,)
-    if entry is None:
+    entries = importlib.metadata.entry_points(group="opentelemetry_traces_exporter")
+    if name not in entries.names:
         raise LookupError(f"no exporter {name!r} is installed")
-    keep_timeout = not name.startswith("otlp") or "OTEL_EXPORTER_OTLP_TIMEOUT" in env
-    exporter: SpanExporter = entry.load()(**({} if keep_timeout else {"timeout": 2}))
+
+    options = {}
+    if name.startswith("otlp") and "OTEL_EXPORTER_OTLP_TIMEOUT" not in env:
+        options["timeout"] = 2
+    exporter: SpanExporter = entries[name].load()(**options)
     return exporter
+
+
+class _NextIds(threading.local):
+    """The IDs that the current thread's next span gets instead of random ones."""
+
+    trace: int | None = None
+    span: int | None = None
 
 
 class TraceIds(RandomIdGenerator):
@@ -100,36 +112,41 @@ class TraceIds(RandomIdGenerator):
     """
 
     def __init__(self) -> None:
-        self._wanted = threading.local()
+        self._next = _NextIds()
 
     @contextlib.contextmanager
     def named(self, name: str) -> Iterator[None]:
         """Derive this thread's next trace ID and span ID from `name`."""
-        self._wanted.trace = xxhash.xxh3_128_intdigest(name.encode())
-        self._wanted.span = xxhash.xxh3_64_intdigest(name.encode(), seed=1)
+        self._next.trace = xxhash.xxh3_128_intdigest(name.encode())
+        self._next.span = xxhash.xxh3_64_intdigest(name.encode(), seed=1)
         try:
             yield
         finally:
-            self._wanted.trace = self._wanted.span = 0
+            self._next.trace = None
+            self._next.span = None
 
     def generate_trace_id(self) -> int:
         """Return a random trace ID, or a deterministic one inside the `named` context manager."""
-        wanted = getattr(self._wanted, "trace", 0)
-        self._wanted.trace = 0
-        return wanted or 1 + secrets.randbelow(2**128 - 1)
+        trace_id = self._next.trace
+        self._next.trace = None
+        return _random_id(bits=128) if trace_id is None else trace_id
 
     def generate_span_id(self) -> int:
         """Return a random span ID, or a deterministic one inside the `named` context manager."""
-        wanted = getattr(self._wanted, "span", 0)
-        self._wanted.span = 0
-        return wanted or 1 + secrets.randbelow(2**64 - 1)
+        span_id = self._next.span
+        self._next.span = None
+        return _random_id(bits=64) if span_id is None else span_id
+
+
+def _random_id(bits: int) -> int:
+    return secrets.randbelow((1 << bits) - 1) + 1  # 0 is not a valid ID.
 
 
 class _RecordAll(Sampler):
-    """An OpenTelemetry sampler that records every span for the local trace file, but exports only the sampled ones."""
+    """A sampler that records every span for the trace file, but exports only the sampled ones."""
 
-    def __init__(self, chosen: Sampler) -> None:
-        self._chosen = chosen
+    def __init__(self, sampler: Sampler) -> None:
+        self._sampler = sampler
 
     def should_sample(  # noqa: PLR0917 - the SDK's signature
         self,
@@ -142,7 +159,7 @@ class _RecordAll(Sampler):
         trace_state: TraceState | None = None,
     ) -> SamplingResult:
         """Return the wrapped sampler's decision, with `DROP` replaced by `RECORD_ONLY`."""
-        result = self._chosen.should_sample(
+        result = self._sampler.should_sample(
             parent_context, trace_id, name, kind, attributes, links, trace_state
         )
         if result.decision is Decision.DROP:
@@ -151,11 +168,11 @@ class _RecordAll(Sampler):
 
     def get_description(self) -> str:
         """Return the description of the wrapped OpenTelemetry sampler."""
-        return self._chosen.get_description()
+        return self._sampler.get_description()
 
 
-class _File(SpanProcessor):
-    """A span processor that appends each span to a file as one line of JSON, with a single write."""
+class _FileProcessor(SpanProcessor):
+    """A span processor that appends each span to a file as one line of JSON."""
 
     def __init__(self, path: Path) -> None:
         self._file = LogFile(path, on_error=self._warn_once)
@@ -170,21 +187,23 @@ class _File(SpanProcessor):
 
     def on_end(self, span: ReadableSpan) -> None:
         """Append a finished span to the trace file as one line of JSON."""
-        self._file.write((json.dumps(_plain(span)) + "\n").encode())
+        self._file.write((json.dumps(_to_dict(span)) + "\n").encode())
 
 
-def _plain(span: ReadableSpan) -> dict[str, object]:
+def _to_dict(span: ReadableSpan) -> dict[str, object]:
     """Convert a span to a JSON-serializable dict, with times as Unix nanoseconds."""
     context = span.get_span_context()
+    assert context is not None
+    parent_id = f"{span.parent.span_id:016x}" if span.parent else ""
     resource_attributes = span.resource.attributes
     return {
         "name": span.name,
         "service": resource_attributes.get("service.name"),
         "instance": resource_attributes.get("service.instance.id"),
         "pid": os.getpid(),
-        "trace": f"{context.trace_id:032x}" if context else "",
-        "span": f"{context.span_id:016x}" if context else "",
-        "parent": f"{span.parent.span_id:016x}" if span.parent else "",
+        "trace": f"{context.trace_id:032x}",
+        "span": f"{context.span_id:016x}",
+        "parent": parent_id,
         "start": span.start_time,
         "end": span.end_time,
         "attributes": dict(span.attributes or {}),

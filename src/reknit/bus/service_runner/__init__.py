@@ -1,1 +1,1 @@
-"""The event loop that runs a control plane service, and the interface of the service's decision function."""
+"""The event loop of a control plane service, and the interface of its decision function."""

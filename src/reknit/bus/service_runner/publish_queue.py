@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import time
+from typing import NamedTuple
 
 from reknit import telemetry
 from reknit._utils import log
@@ -13,7 +15,15 @@ from reknit.events import kind_of
 
 from .reducer_types import Publication, TraceStart
 
-_DEADLINE = 5.0
+_PUBLISH_TIMEOUT = 5.0
+
+
+class _Entry(NamedTuple):
+    job: str
+    publication: Publication
+    trace: str
+    reason: str
+    expires_at: float  # On the monotonic clock.
 
 
 class PublishQueue:
@@ -26,16 +36,16 @@ class PublishQueue:
         self._bus = bus
         self._span = span
         self._log = log.get("service")
-        self._queue: asyncio.Queue[tuple[str, Publication, str, str, float]] = asyncio.Queue()
+        self._queue: asyncio.Queue[_Entry] = asyncio.Queue()
         # Job, event type and ID of each queued or in-flight event.
         self.pending: set[tuple[str, str, str]] = set()
 
     @property
     def waiting(self) -> int:
-        """The number of events that are waiting to be published, excluding the one that is being sent."""
+        """The number of queued events, excluding the one that is being sent."""
         return self._queue.qsize()
 
-    def enqueue(self, job: str, out: Publication, trace: str, reason: str) -> bool:
+    def enqueue(self, job: str, publication: Publication, trace: str, reason: str) -> bool:
         """Queue an event to be published to the event log.
 
         Return False if the same event is already pending.
@@ -43,16 +53,19 @@ class PublishQueue:
         `trace` is the traceparent of the cause; it is empty if there is none or the event starts a
         new trace. `reason` is recorded in the span.
         """
-        key = (job, kind_of(out.event), out.id)
+        key = (job, kind_of(publication.event), publication.id)
         if key in self.pending:
             return False
+
         self.pending.add(key)
-        until = float("inf") if out.within is None else time.monotonic() + out.within
-        self._queue.put_nowait((job, out, trace, reason, until))
+        expires_at = math.inf
+        if publication.within is not None:
+            expires_at = time.monotonic() + publication.within
+        self._queue.put_nowait(_Entry(job, publication, trace, reason, expires_at))
         return True
 
     def clear(self) -> None:
-        """Discard the events that are waiting, because they were derived from an event log that is lost."""
+        """Discard the queued events, because they were derived from a lost event log."""
         self.pending.clear()
         while not self._queue.empty():
             self._queue.get_nowait()
@@ -61,15 +74,15 @@ class PublishQueue:
     async def run(self) -> None:
         """Publish queued events until the task is canceled."""
         while True:
-            job, out, trace, reason, until = await self._queue.get()
-            kind = kind_of(out.event)
-            deadline = min(_DEADLINE, until - time.monotonic())
+            job, publication, trace, reason, expires_at = await self._queue.get()
+            kind = kind_of(publication.event)
+            timeout = min(_PUBLISH_TIMEOUT, expires_at - time.monotonic())
             try:
-                if deadline <= 0.0:
+                if timeout <= 0.0:
                     raise ControlPlaneUnreachable(
                         "the event could not be published before its deadline"
                     )
-                await self._publish(job, out, trace, reason, deadline)
+                await self._publish(job, publication, trace, reason, timeout)
             except LogReplaced:
                 self._log.debug(
                     "dropped a decision about an event log that is lost", job=job, kind=kind
@@ -95,7 +108,7 @@ class PublishQueue:
             except Exception as error:  # noqa: BLE001 - one failed publication must not stop the queue
                 self._log.error("failed to publish an event", job=job, kind=kind, exc_info=error)
             finally:
-                self.pending.discard((job, kind, out.id))
+                self.pending.discard((job, kind, publication.id))
                 self._queue.task_done()
 
     async def all_done(self) -> None:
@@ -103,34 +116,51 @@ class PublishQueue:
         await self._queue.join()
 
     async def _publish(
-        self, job: str, out: Publication, trace: str, reason: str, deadline: float
+        self, job: str, publication: Publication, trace: str, reason: str, timeout: float
     ) -> None:
         started_ns = time.time_ns()
-        root = None if trace or out.opens is None else _root(job, out.opens, started_ns)
-        parent = root.trace if root else trace
+        root = None
+        parent = trace
+        if not trace and publication.opens is not None:
+            root = _root(job, publication.opens, started_ns)
+            parent = root.trace
+
         try:
             await self._bus.publish(
                 job,
-                out.event,
-                id=out.id,
-                expect_last=out.expect_last,
+                publication.event,
+                id=publication.id,
+                expect_last=publication.expect_last,
                 trace=parent,
-                deadline=deadline,
+                deadline=timeout,
             )
         except ControlPlaneUnreachable:
             if root:
                 # The event may have been stored anyway, in which case others continue the trace.
                 root.send()
             raise
+
         if root:
             root.send()
-        about = {"job": job, "kind": kind_of(out.event), "id": out.id, "reason": reason}
+        attributes = {
+            "job": job,
+            "kind": kind_of(publication.event),
+            "id": publication.id,
+            "reason": reason,
+        }
         telemetry.add(
-            parent, self._span, started_ns, time.time_ns(), error=out.error, attributes=about
+            parent,
+            self._span,
+            started_ns,
+            time.time_ns(),
+            error=publication.error,
+            attributes=attributes,
         )
 
 
 def _root(job: str, start: TraceStart, now: int) -> telemetry.Root:
-    # Clamp the start time, because the publisher's clock may be ahead of the local clock.
-    at = min(int(start.since * 1e9) or now, now)
+    at = now
+    if start.since:
+        # Clamp the start time, because the publisher's clock may be ahead of the local clock.
+        at = min(int(start.since * 1e9), now)
     return telemetry.Root(start.name, at=at, error=start.error, attributes={"job": job})

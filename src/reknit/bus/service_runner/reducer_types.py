@@ -1,4 +1,4 @@
-"""The input and output types of a reducer, the pure function with which a control plane service makes decisions.
+"""The inputs and outputs of a reducer, which is a service's pure decision function.
 
 Like reducers, this module uses no clocks, randomness or I/O.
 """
@@ -16,7 +16,7 @@ S = TypeVar("S")
 
 @dataclass(frozen=True, slots=True)
 class Tick:
-    """A timer signal, which lets a control plane service make time-based decisions when no events arrive."""
+    """A timer signal, which lets a service make time-based decisions when no events arrive."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,7 +29,7 @@ class Disconnected:
 
 @dataclass(frozen=True, slots=True)
 class ReducerInput:
-    """An event, heartbeat, timer tick or disconnect notification that is passed to a service's decision function."""
+    """An event, heartbeat, tick or disconnect that is passed to a service's decision function."""
 
     job: str  # Name of the job that the input belongs to.
     # Ticks and disconnect notifications are delivered to every job.
@@ -85,19 +85,19 @@ RETRY_AFTER = 2.0
 def not_yet_requested(
     publications: Iterable[Publication], requested: Mapping[str, float], now: float
 ) -> tuple[tuple[Publication, ...], dict[str, float]]:
-    """Filter out the events that were already queued for publishing in the last `RETRY_AFTER` seconds.
+    """Filter out the events that were already queued in the last `RETRY_AFTER` seconds.
 
     Returns the remaining events, and the updated mapping from message IDs to the times at which
     they were queued.
     """
     recent = {id_: at for id_, at in requested.items() if now - at < RETRY_AFTER}
-    new = tuple(out for out in publications if out.id not in recent)
-    return new, recent | {out.id: now for out in new}
+    new = tuple(publication for publication in publications if publication.id not in recent)
+    return new, recent | {publication.id: now for publication in new}
 
 
 @dataclass(frozen=True, slots=True)
 class Decision(Generic[S]):
-    """The result of a service's decision function: the new state, the events to publish and the actions to perform."""
+    """The result of a reducer: the new state, the events to publish and the actions to perform."""
 
     state: S  # The new state.
     out: tuple[Publication, ...] = ()  # The events to publish.

@@ -75,8 +75,10 @@ _HISTORY_RETRY = 30.0  # Seconds between two attempts to replay the whole log.
 _TICKS_AFTER_END = 30.0  # Seconds for which a finished job still receives ticks.
 # The part of `quiet_tick` after which any input triggers the tick, which saves a wakeup.
 _EARLY_TICK = 0.75
-_FAILING = 60.0  # Seconds for which a reducer error appears in the service's health status.
-_REASON = 200  # Maximum length of the health status message.
+_UNHEALTHY_SECONDS = (
+    60.0  # Seconds for which a reducer error appears in the service's health status.
+)
+_MAX_REASON_LENGTH = 200  # Maximum length of the health status message.
 
 S = TypeVar("S")
 
@@ -85,17 +87,36 @@ S = TypeVar("S")
 class _Job(Generic[S]):
     state: S
     run: str = ""
-    ended: float = 0.0  # Time of the latest event since `job.finished`; 0 while the job is running.
+    ended_at: float | None = None  # Time of the latest event since `job.finished`.
     last_reason: str = ""
     actions: asyncio.Queue[Any] = field(default_factory=asyncio.Queue)
     pending: set[Any] = field(default_factory=set)
     worker: asyncio.Task[None] | None = None
     alarm: asyncio.TimerHandle | None = None
 
+    @property
+    def has_ended(self) -> bool:
+        return self.ended_at is not None
+
+    def needs_ticks(self, now: float) -> bool:
+        return self.ended_at is None or now - self.ended_at < _TICKS_AFTER_END
+
+    def track_lifecycle(self, input_: ReducerInput) -> None:
+        """Record whether an event starts or ends a run."""
+        event = input_.event
+        match event:
+            case JobSubmitted() if lifecycle.is_run_start(event, self.run, over=self.has_ended):
+                self.run = event.run
+                self.ended_at = None
+            case _ if self.has_ended:
+                self.ended_at = input_.now
+            case JobFinished() if lifecycle.is_run_end(event, self.run, over=False):
+                self.ended_at = input_.now
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Service(Generic[S]):
-    """The definition of a control plane service: its decision function, the inputs it receives, and its actions."""
+    """A control plane service: its decision function, its inputs and its actions."""
 
     name: str  # The service's name, which is also the source of its events.
     about: str  # A one-line description for service discovery.
@@ -136,20 +157,22 @@ async def run_service(service: Service[S]) -> None:
     log.setup(name)
     telemetry.setup(f"reknit-{name}", instance=name, job=os.environ.get(JOB, ""))
     gc.set_threshold(*_GC_THRESHOLDS)
+
     ended = asyncio.Event()
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         # Signal handlers need the main thread.
         with contextlib.suppress(NotImplementedError, RuntimeError, ValueError):
             loop.add_signal_handler(number, ended.set)
+
     endpoint = from_env(ENDPOINT, Endpoint)
     bus = await Bus.connect(endpoint, source=name, timeout=_CONNECT_TIMEOUT)
     runner = Runner(service, bus)
     bus.micro.announce(name, service.about, lambda: runner.health, runner.about)
     try:
-        async with (
-            service.beside(bus, runner) if service.beside is not None else contextlib.nullcontext()
-        ):
+        async with contextlib.AsyncExitStack() as stack:
+            if service.beside is not None:
+                await stack.enter_async_context(service.beside(bus, runner))
             await runner.run(ended)
     finally:
         await bus.close()
@@ -165,12 +188,15 @@ def run_process(name: str, service: Coroutine[Any, Any, None]) -> None:
         with log.non_blocking():
             asyncio.run(service)
     except ReknitError as error:
-        sys.stderr.write(f"{name}: {error}" + (f" ({error.hint})" if error.hint else "") + "\n")
+        message = f"{name}: {error}"
+        if error.hint:
+            message += f" ({error.hint})"
+        sys.stderr.write(f"{message}\n")
         sys.exit(error.exit_code)
 
 
 def to_reducer_input(received: Received, now: float, *, live: bool) -> ReducerInput:
-    """Convert an event received from the event log to the input of a service's decision function."""
+    """Convert an event from the event log to the input of a service's decision function."""
     return ReducerInput(
         job=received.job,
         event=received.event,
@@ -215,7 +241,7 @@ class Runner(Generic[S]):
 
     @property
     def ready(self) -> bool:
-        """Whether the service has finished replaying the event log at startup and is processing live events."""
+        """Whether the service has replayed the event log and is processing live events."""
         return self._live
 
     @property
@@ -228,13 +254,13 @@ class Runner(Generic[S]):
         """The service's health status (`passing` or `warning`) and an explanation."""
         if not self._live:
             return "warning", "replaying the event log"
-        if time.monotonic() - self._failed_at < _FAILING:
-            return "warning", f"failed to process an input: {self._failure}"[:_REASON]
-        jobs = sum(not job.ended for job in self._jobs.values())
-        return "passing", f"{format_count(jobs, 'job')} active"
+        if time.monotonic() - self._failed_at < _UNHEALTHY_SECONDS:
+            return "warning", f"failed to process an input: {self._failure}"[:_MAX_REASON_LENGTH]
+        active = [job for job in self._jobs.values() if not job.has_ended]
+        return "passing", f"{format_count(len(active), 'job')} active"
 
     async def run(self, ended: asyncio.Event) -> None:
-        """Run the service until `ended` is set, then wait briefly for queued events and actions to complete."""
+        """Run the service until `ended` is set, then wait briefly for its queued outputs."""
         await self._bus.serve(self._service.name, PING, self._reply_to_ping)
         async with self._tasks:
             self._tasks.start(self._publications.run())
@@ -263,6 +289,7 @@ class Runner(Generic[S]):
             lambda: self._tasks.start(self._resume_after_replay(subscription))
         )
         self._live = True
+
         if self._service.heartbeats and self._service.quiet_tick < math.inf:
             await self._subscribe_heartbeats()
         elif self._service.heartbeats:
@@ -289,16 +316,15 @@ class Runner(Generic[S]):
         self._log.info("loaded the history of the jobs")
 
     async def _replay_all(self) -> dict[str, S]:
-        """Return the states that result from the unabridged log, up to the latest event that has been delivered."""
+        """Return the states that result from the unabridged log, up to the last delivery."""
         replica = Runner(self._service, self._bus)
         last_event = self._seq
         last_record = self._record_seq
         later: list[Received] = []
 
         def replay(received: Received) -> None:
-            if received.seq <= (
-                last_record if isinstance(received.event, StepsCommitted) else last_event
-            ):
+            last = last_record if isinstance(received.event, StepsCommitted) else last_event
+            if received.seq <= last:
                 replica._on_event(received)
 
         self._during_history = later
@@ -312,7 +338,7 @@ class Runner(Generic[S]):
 
     def _expire(self, name: str) -> None:
         job = self._jobs.get(name)
-        if job is not None and not lifecycle.is_open(job.run, over=bool(job.ended)):
+        if job is not None and not lifecycle.is_open(job.run, over=job.has_ended):
             self._forget(name)
 
     def _forget(self, name: str) -> None:
@@ -346,7 +372,7 @@ class Runner(Generic[S]):
         await self._has_been_busy.wait()
         await self._subscribe_heartbeats()
 
-    # ------------------------------------------------------------------------------------------------------ inputs
+    # Inputs
 
     def _on_event(self, received: Received) -> None:
         if self._during_history is not None:
@@ -358,41 +384,29 @@ class Runner(Generic[S]):
         if isinstance(received.event, JobExpired):
             self._expire(received.job)
             return
+
         input_ = to_reducer_input(received, time.monotonic(), live=self._live)
         self._dispatch(input_)
         job = self._jobs.get(received.job)
         if job is not None:
-            event = received.event
-            over = bool(job.ended)
-            if isinstance(event, JobSubmitted) and lifecycle.is_run_start(
-                event, job.run, over=over
-            ):
-                job.run = event.run
-                job.ended = 0.0
-            elif over or (
-                isinstance(event, JobFinished) and lifecycle.is_run_end(event, job.run, over=over)
-            ):
-                job.ended = input_.now
+            job.track_lifecycle(input_)
 
     def _on_disconnect(self, client_id: int, name: str) -> None:
         for job in list(self._jobs):
             self._dispatch(self._local_input(job, Disconnected(client_id, name)))
 
-    def _local_input(self, job: str, what: AnyHeartbeat | Tick | Disconnected) -> ReducerInput:
-        """Wrap a heartbeat, timer tick or disconnect notification as an input for the service's decision function."""
+    def _local_input(self, job: str, event: AnyHeartbeat | Tick | Disconnected) -> ReducerInput:
+        """Wrap a heartbeat, tick or disconnect as an input of the decision function."""
         now = time.monotonic()
-        return ReducerInput(job, what, now, at=now + self._bus.ahead)
+        return ReducerInput(job, event, now, at=now + self._bus.ahead)
 
     def _tick(self) -> None:
         now = time.monotonic()
         self._quiet_since = None
-        active = {
-            name: job
-            for name, job in self._jobs.items()
-            if not job.ended or now - job.ended < _TICKS_AFTER_END
-        }
+        active = {name: job for name, job in self._jobs.items() if job.needs_ticks(now)}
         for name in active:
             self._dispatch(self._local_input(name, Tick()))
+
         if all(self._service.is_quiet(job.state) for job in active.values()):
             self._quiet_since = now
             self._schedule_tick(self._service.quiet_tick)
@@ -407,11 +421,9 @@ class Runner(Generic[S]):
     def _schedule_tick(self, seconds: float) -> None:
         if self._next_tick is not None:
             self._next_tick.cancel()
-        self._next_tick = (
-            asyncio.get_running_loop().call_later(seconds, self._tick)
-            if seconds < math.inf
-            else None
-        )
+            self._next_tick = None
+        if seconds < math.inf:
+            self._next_tick = asyncio.get_running_loop().call_later(seconds, self._tick)
 
     async def _clock_sync_loop(self) -> None:
         while True:
@@ -424,32 +436,41 @@ class Runner(Generic[S]):
         job = self._jobs.get(input_.job)
         try:
             if job is None:
-                job = self._jobs[input_.job] = _Job(self._service.initial(input_.job))
+                job = _Job(self._service.initial(input_.job))
+                self._jobs[input_.job] = job
             decision = self._service.decide(job.state, input_)
         except Exception as error:  # noqa: BLE001 - an error in one job must not affect the other jobs
             self._count_error(input_, error)
             return
+
         job.state = decision.state
-        if not input_.live or not self._live:
+        if input_.live and self._live:
+            self._advance_quiet_tick(job, input_.now)
+            self._queue_outputs(input_, job, decision)
+
+    def _advance_quiet_tick(self, job: _Job[S], now: float) -> None:
+        """Tick earlier if a job has become busy, or if the quiet tick is almost due."""
+        if self._quiet_since is None:
             return
-        if self._quiet_since is not None and not self._service.is_quiet(job.state):
+        if not self._service.is_quiet(job.state):
             self._tick_promptly()
-        elif (
-            self._quiet_since is not None
-            and input_.now - self._quiet_since > _EARLY_TICK * self._service.quiet_tick
-        ):
+        elif now - self._quiet_since > _EARLY_TICK * self._service.quiet_tick:
             self._quiet_since = None
             self._schedule_tick(0.0)
+
+    def _queue_outputs(self, input_: ReducerInput, job: _Job[S], decision: Decision[S]) -> None:
         if decision.wake is not None:
             self._wake(input_.job, job, decision.wake)
         queued = [self._queue_publication(input_, out, decision.reason) for out in decision.out]
         queued += [self._queue_action(input_.job, job, action) for action in decision.do]
-        if decision.reason and (any(queued) or decision.reason != job.last_reason):
+
+        is_new = any(queued) or decision.reason != job.last_reason
+        if decision.reason and is_new:
             job.last_reason = decision.reason
             self._log.info(decision.reason, job=input_.job)
 
     def _wake(self, name: str, job: _Job[S], seconds: float) -> None:
-        """Schedule an extra call of the service's decision function for a job, unless an earlier one is scheduled."""
+        """Schedule an extra tick for a job, unless an earlier one is scheduled."""
         loop = asyncio.get_running_loop()
         if job.alarm is not None:
             if job.alarm.when() <= loop.time() + seconds:
@@ -463,11 +484,11 @@ class Runner(Generic[S]):
             self._dispatch(self._local_input(name, Tick()))
 
     def _count_error(self, input_: ReducerInput, error: Exception) -> None:
-        what = f"{input_.job}: {type(error).__name__}: {error}"
+        failure = f"{input_.job}: {type(error).__name__}: {error}"
         self._failed_at = time.monotonic()
-        self._failure = what
-        self._errors[what] += 1
-        count = self._errors[what]
+        self._failure = failure
+        self._errors[failure] += 1
+        count = self._errors[failure]
         if count == 1 or count % 1000 == 0:
             self._log.error(
                 "failed to process an input; the state is unchanged",
@@ -478,12 +499,13 @@ class Runner(Generic[S]):
                 exc_info=error,
             )
 
-    # ----------------------------------------------------------------------------------------------------- outputs
+    # Outputs
 
     def _queue_publication(self, input_: ReducerInput, out: Publication, reason: str) -> bool:
-        return self._publications.enqueue(
-            input_.job, out, out.trace or ("" if out.opens else input_.trace), reason
-        )
+        trace = out.trace
+        if not trace and out.opens is None:
+            trace = input_.trace
+        return self._publications.enqueue(input_.job, out, trace, reason)
 
     def _queue_action(self, name: str, job: _Job[S], action: Any) -> bool:
         if self._service.act is None or action in job.pending:

@@ -1,4 +1,4 @@
-"""Anti-entropy for the gossip protocol: two nodes compare hashes of their member lists and exchange differences."""
+"""Anti-entropy: two nodes compare hashes of their member lists and exchange the differences."""
 
 from __future__ import annotations
 
@@ -18,30 +18,34 @@ from .outbox import Outbox
 MAX_BATCHES: Final = 64
 
 
-def differing_buckets(own: tuple[int, ...], theirs: tuple[int, ...]) -> frozenset[int]:
-    """Return the indices of the hash buckets in which two member lists differ; empty if the peer's are malformed."""
-    if len(theirs) != BUCKETS:
+def differing_buckets(local_sums: tuple[int, ...], peer_sums: tuple[int, ...]) -> frozenset[int]:
+    """Return the buckets in which two member lists differ, or none if the peer's is malformed."""
+    if len(peer_sums) != BUCKETS:
         return frozenset()
-    return frozenset(i for i in range(BUCKETS) if own[i] != theirs[i])
+    return frozenset(i for i in range(BUCKETS) if local_sums[i] != peer_sums[i])
 
 
 def split_into_batches(
-    known: Iterable[MemberUpdate], budget: int, rng: random.Random
+    updates: Iterable[MemberUpdate], budget: int, rng: random.Random
 ) -> Iterator[tuple[MemberUpdate, ...]]:
     """Split membership updates into batches of at most `budget` bytes, starting at a random update.
 
     At most `MAX_BATCHES` batches are yielded.
     """
-    everything = list(known)
-    start = rng.randrange(len(everything)) if everything else 0
+    pending = list(updates)
+    if not pending:
+        return
+
+    start = rng.randrange(len(pending))
     batch: list[MemberUpdate] = []
-    size = sent = 0
-    for update in (*everything[start:], *everything[:start]):
+    size = 0
+    sent = 0
+    for update in (*pending[start:], *pending[:start]):
         if size + update.size > budget:
             yield tuple(batch)
             batch = []
             size = 0
-            sent = sent + 1
+            sent += 1
             if sent == MAX_BATCHES:
                 return
         batch.append(update)
@@ -51,17 +55,17 @@ def split_into_batches(
 
 
 class AntiEntropy:
-    """Synchronizes the local list of cluster members with other nodes, and reconnects after network partitions."""
+    """Synchronizes the member list with other nodes, and reconnects after network partitions."""
 
     def __init__(self, outbox: Outbox, handler: UpdateHandler) -> None:
         self._outbox = outbox
         self._view = outbox.view
         self._handler = handler
         self._seeds: list[Address] = []
-        self._synced = -math.inf
+        self._synced_at = -math.inf
 
     def join(self, addresses: Iterable[Address]) -> None:
-        """Join the gossip cluster by contacting the nodes at these addresses, unless they are already known."""
+        """Join the cluster by contacting the nodes at these addresses, unless they are known."""
         for address in addresses:
             if address == self._outbox.me.address or address in self._seeds:
                 continue
@@ -70,7 +74,7 @@ class AntiEntropy:
                 self._contact(address)
 
     def compare(self, name: str, digest: int, now: float) -> None:
-        """Start synchronizing member lists with a peer if the hash of its list differs from the local one.
+        """Start synchronizing with a peer if the hash of its member list differs.
 
         Nothing is sent while recent updates, which may still be spreading, could explain the
         difference.
@@ -79,28 +83,32 @@ class AntiEntropy:
         min_interval = self._outbox.preset.sync
         if digest == self._view.digest:
             handler.settled = True
-        elif now - self._synced >= min_interval and (
-            not handler.settled or now - handler.last_update_at >= min_interval
-        ):
-            self._synced = now
-            self._outbox.send(name, (Sync(self._view.sums()),), handler.own_update)
+            return
+        if now - self._synced_at < min_interval:
+            return
+        if handler.settled and now - handler.last_update_at < min_interval:
+            return
+
+        self._synced_at = now
+        self._outbox.send(name, (Sync(self._view.sums()),), handler.own_update)
 
     def answer(self, name: str, source: Address, sync: Sync) -> None:
-        """Reply to a peer's sync request with the parts of the local member list that differ from the peer's."""
-        own = self._view.sums()
-        differ = differing_buckets(own, sync.sums)
+        """Reply to a sync request with the parts of the member list that differ."""
+        local_sums = self._view.sums()
+        buckets = differing_buckets(local_sums, sync.sums)
         if not sync.answer:
-            self._outbox.answer(name, source, Sync(own, answer=True))
-        known = self._view.parts(differ) if differ else ()
-        for batch in split_into_batches(known, self._outbox.budget(name), self._outbox.rng):
+            self._outbox.answer(name, source, Sync(local_sums, answer=True))
+        updates = self._view.parts(buckets) if buckets else ()
+        for batch in split_into_batches(updates, self._outbox.budget(name), self._outbox.rng):
             self._outbox.post_updates(source, name, batch)
 
     def reconnect(self) -> None:
-        """Contact a random dead node or unreached bootstrap address, so that a partitioned cluster can merge again."""
+        """Contact a random dead node or unreached seed, so that partitions can merge again."""
         targets: list[MemberUpdate | Address] = [*self._view.lost()]
-        targets += [s for s in self._seeds if self._view.named_at(s) is None]
+        targets += [seed for seed in self._seeds if self._view.named_at(seed) is None]
         if not targets:
             return
+
         target = self._outbox.rng.choice(targets)
         if isinstance(target, MemberUpdate):
             self._outbox.send(target.name, (Ping(0, self._view.digest),), target)

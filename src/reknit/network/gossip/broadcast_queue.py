@@ -3,8 +3,14 @@
 from __future__ import annotations
 
 import math
+from typing import NamedTuple
 
 from .members import MemberUpdate
+
+
+class _Entry(NamedTuple):
+    update: MemberUpdate
+    size: int  # Cached, because it is needed for every packet.
 
 
 class BroadcastQueue:
@@ -19,33 +25,33 @@ class BroadcastQueue:
         self._multiple = multiple
         # Indexed by transmit count. Each level maps a member's name to its update and size, with
         # the latest last.
-        self._levels: list[dict[str, tuple[MemberUpdate, int]]] = [{}]
-        self._level: dict[str, int] = {}
+        self._levels: list[dict[str, _Entry]] = [{}]
+        self._transmits_by_name: dict[str, int] = {}
 
     def __len__(self) -> int:
         """Return the number of membership updates that are waiting to be gossiped."""
-        return len(self._level)
+        return len(self._transmits_by_name)
 
     def __contains__(self, name: str) -> bool:
         """Return whether a membership update about the named node is waiting to be gossiped."""
-        return name in self._level
+        return name in self._transmits_by_name
 
     def enqueue(self, update: MemberUpdate) -> None:
-        """Queue a membership update for gossiping, replacing any earlier update about the same node."""
+        """Queue an update, replacing any earlier update about the same node."""
         self.drop(update.name)
-        self._levels[0][update.name] = update, update.size
-        self._level[update.name] = 0
+        self._levels[0][update.name] = _Entry(update, update.size)
+        self._transmits_by_name[update.name] = 0
 
     def drop(self, name: str) -> None:
         """Remove the queued membership update about the named node, if any."""
-        level = self._level.pop(name, None)
+        level = self._transmits_by_name.pop(name, None)
         if level is not None:
             del self._levels[level][name]
 
     def take(
         self, budget: int, size: int, first: MemberUpdate | None = None
     ) -> tuple[MemberUpdate, ...]:
-        """Return queued membership updates for one packet, up to `budget` bytes, and count them as sent once more.
+        """Return up to `budget` bytes of queued updates, and count them as transmitted.
 
         `first` takes priority and is not counted. The cluster size `size` determines the retransmit
         limit.
@@ -54,26 +60,28 @@ class BroadcastQueue:
         if first is not None and first.size <= budget:
             taken.append(first)
             budget -= first.size
-        if not self._level:
+        if not self._transmits_by_name:
             return tuple(taken)
-        limit = self._multiple * max(1, math.ceil(math.log10(size + 1)))
-        moved: list[tuple[int, tuple[MemberUpdate, int]]] = []
+
+        selected: list[tuple[int, _Entry]] = []
         for transmits, level in enumerate(self._levels):
             for entry in reversed(level.values()):
-                if entry[1] > budget:
+                if entry.size > budget:
                     break
-                budget -= entry[1]
-                moved.append((transmits, entry))
-        for transmits, entry in reversed(moved):
-            name = entry[0].name
+                budget -= entry.size
+                selected.append((transmits, entry))
+
+        limit = self._multiple * max(1, math.ceil(math.log10(size + 1)))
+        for transmits, entry in reversed(selected):
+            name = entry.update.name
             del self._levels[transmits][name]
             if transmits + 1 >= limit:
-                del self._level[name]
+                del self._transmits_by_name[name]
             else:
                 if transmits + 1 == len(self._levels):
                     self._levels.append({})
                 self._levels[transmits + 1][name] = entry
-                self._level[name] = transmits + 1
+                self._transmits_by_name[name] = transmits + 1
             if first is None or name != first.name:
-                taken.append(entry[0])
+                taken.append(entry.update)
         return tuple(taken)

@@ -14,6 +14,7 @@ the counters of each sender.
 from __future__ import annotations
 
 import hmac
+import itertools
 import os
 import struct
 from typing import Final
@@ -25,12 +26,13 @@ from .messages import Packet
 
 MAX_DATAGRAM: Final = 1400  # Maximum datagram size in bytes.
 _MAGIC: Final = b"RKG2"
-_TWO_TAGS: Final = b"RKGR"
-_HEAD: Final = struct.Struct(">4s16sQ")
-_TAG: Final = 16
-OVERHEAD: Final = _HEAD.size + _TAG  # Bytes added by the header and the authentication tag.
+_ROTATION_MAGIC: Final = b"RKGR"
+_HEADER: Final = struct.Struct(">4s16sQ")
+_TAG_SIZE: Final = 16
+OVERHEAD: Final = _HEADER.size + _TAG_SIZE  # Bytes added by the header and the authentication tag.
 # Size of the replay window, which limits how far datagrams can be reordered.
 REPLAY_WINDOW: Final = 1024
+_WINDOW_MASK: Final = (1 << REPLAY_WINDOW) - 1
 # Maximum number of replay windows. The least recently used window is dropped first.
 SENDERS: Final = 16384
 
@@ -43,23 +45,23 @@ class ReplayFilter:
         self._windows: dict[bytes, tuple[int, int]] = {}
 
     def accept(self, sender: bytes, counter: int) -> bool:
-        """Record a datagram's sequence number, and return False if the datagram is a replay or too old to check."""
-        highest, bits = self._windows.pop(sender, (-1, 0))
-        ahead = counter - highest
-        if ahead > 0:
-            bits = (
-                ((bits << ahead) | 1) & ((1 << REPLAY_WINDOW) - 1) if ahead < REPLAY_WINDOW else 1
-            )
-            self._windows[sender] = counter, bits
-        else:
-            # Limit the shift, or a very old counter would create a huge integer.
-            bit = 1 << min(-ahead, REPLAY_WINDOW)
-            self._windows[sender] = highest, bits | bit if -ahead < REPLAY_WINDOW else bits
-            if -ahead >= REPLAY_WINDOW or bits & bit:
-                return False
+        """Record a datagram's counter, and return False if it is a replay or too old to check."""
+        # Reinserting the window marks it as the most recently used.
+        highest, seen = self._windows.pop(sender, (counter, 0))
+        if counter > highest:
+            # Limit the shift, or a large jump would create a huge integer.
+            seen = (seen << min(counter - highest, REPLAY_WINDOW)) & _WINDOW_MASK
+            highest = counter
+
+        age = highest - counter
+        is_new = age < REPLAY_WINDOW and not seen & (1 << age)
+        if is_new:
+            seen |= 1 << age
+
+        self._windows[sender] = highest, seen
         if len(self._windows) > SENDERS:
             del self._windows[next(iter(self._windows))]
-        return True
+        return is_new
 
 
 class InvalidDatagramError(WireError):
@@ -86,12 +88,12 @@ class PacketCodec:
 
     def close(self, packet: Packet) -> bytes:
         """Encode a packet as an authenticated datagram."""
-        magic = _MAGIC if len(self._keys) == 1 else _TWO_TAGS
-        body = _HEAD.pack(magic, self._sender, self._counter) + msgpack_codec.encode(packet)
+        magic = _MAGIC if len(self._keys) == 1 else _ROTATION_MAGIC
+        body = _HEADER.pack(magic, self._sender, self._counter) + msgpack_codec.encode(packet)
         self._counter += 1
-        if len(body) + _TAG > MAX_DATAGRAM:
+        if len(body) + _TAG_SIZE > MAX_DATAGRAM:
             raise WireError(
-                f"gossip packet of {len(body) + _TAG} bytes exceeds the limit of {MAX_DATAGRAM} "
+                f"gossip packet of {len(body) + _TAG_SIZE} bytes exceeds the limit of {MAX_DATAGRAM} "
                 "bytes"
             )
         return body + b"".join(self._tags(body))
@@ -100,24 +102,27 @@ class PacketCodec:
         """Verify and decode a datagram.
 
         Raises:
-            Rejected: If the datagram has an unknown format, fails authentication or is a replay.
+            InvalidDatagramError: If the datagram is malformed, forged or replayed.
         """
-        more = _TAG if data[:4] == _TWO_TAGS else 0
-        if not OVERHEAD <= len(data) - more <= MAX_DATAGRAM or data[:4] not in (_MAGIC, _TWO_TAGS):
+        size = len(data)
+        if data.startswith(_ROTATION_MAGIC):
+            size -= _TAG_SIZE  # The second tag does not count toward the limit.
+        if not data.startswith((_MAGIC, _ROTATION_MAGIC)) or not OVERHEAD <= size <= MAX_DATAGRAM:
             raise InvalidDatagramError("not a gossip datagram of this protocol version")
-        body = data[: -_TAG - more]
-        given = (data[len(body) : len(body) + _TAG], data[-_TAG:])
-        if not any(
-            hmac.compare_digest(ours, theirs) for ours in self._tags(body) for theirs in given
-        ):
+
+        body = data[: size - _TAG_SIZE]
+        received_tags = (data[len(body) : size], data[-_TAG_SIZE:])
+        pairs = itertools.product(self._tags(body), received_tags)
+        if not any(hmac.compare_digest(expected, received) for expected, received in pairs):
             raise InvalidDatagramError(
                 "gossip authentication failed: wrong secret or modified datagram"
             )
-        _, sender, counter = _HEAD.unpack_from(body)
+
+        _, sender, counter = _HEADER.unpack_from(body)
         if not self._replay.accept(sender, counter):
             raise InvalidDatagramError("replayed gossip datagram")
-        packet: Packet = msgpack_codec.decode(body[_HEAD.size :], Packet)
+        packet: Packet = msgpack_codec.decode(body[_HEADER.size :], Packet)
         return packet
 
     def _tags(self, body: bytes) -> list[bytes]:
-        return [hmac.digest(key, body, "sha256")[:_TAG] for key in self._keys]
+        return [hmac.digest(key, body, "sha256")[:_TAG_SIZE] for key in self._keys]

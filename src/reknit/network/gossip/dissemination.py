@@ -1,4 +1,4 @@
-"""Applies the gossip updates that a node receives, and reports the resulting events to the node's agent.
+"""Applies the gossip updates that a node receives, and reports the events to its agent.
 
 An update that is newer than the stored entry is applied and forwarded. If an update marks the local
 node as suspected of failure, the node announces that it is alive. A suspected node that does not do
@@ -40,14 +40,17 @@ class GossipEvent:
 
     @property
     def words(self) -> str:
-        """The log message that describes this gossip event; empty for events that are not logged."""
-        text = _DESCRIPTIONS.get(self.what, "")
-        detail = f" ({self.detail})" if self.detail else ""
-        return text and f"{self.name} {text}{detail}"
+        """The log message for this event, which is empty if the event is not logged."""
+        if self.what not in _DESCRIPTIONS:
+            return ""
+        message = f"{self.name} {_DESCRIPTIONS[self.what]}"
+        if self.detail:
+            message += f" ({self.detail})"
+        return message
 
 
 class UpdateHandler:
-    """Applies and forwards the gossip protocol's membership updates, and times out nodes suspected of failure."""
+    """Applies and forwards membership updates, and times out suspected nodes."""
 
     def __init__(
         self,
@@ -60,9 +63,10 @@ class UpdateHandler:
         degrade: Callable[[], None],
     ) -> None:
         me = outbox.me
+        host, port = me.address
         self.own_update = MemberUpdate(
-            me.name, me.epoch, 0, State.ALIVE, *me.address, me.name
-        )  # The local node's own update.
+            me.name, me.epoch, incarnation=0, state=State.ALIVE, host=host, port=port, by=me.name
+        )
         self.settled = settled  # Other members' updates are forwarded only after the initial sync.
         self.last_update_at = now  # Time of the latest new update.
         self._me = me.name
@@ -83,6 +87,7 @@ class UpdateHandler:
         if update.name == self._me:
             self._handle_own_update(update, now)
             return
+
         before = self._view.get(update.name)
         if before is not None and update.state == State.SUSPECT and update.rank == before.rank:
             suspicion = self._suspicions.get(update.name)
@@ -90,14 +95,12 @@ class UpdateHandler:
                 self._broadcast(update, now)
                 self._schedule(suspicion.deadline)
             return
-        if update.present and (previous_owner := self._view.named_at(update.address)) not in (
-            None,
-            update.name,
-            self._me,
-        ):
-            self._retire(str(previous_owner), update, now)
+
+        if update.present:
+            self._retire_previous_owner(update, now)
         if not self._view.put(update, now):
             return
+
         self._suspicions.pop(update.name, None)
         if update.state == State.SUSPECT:
             suspicion = suspect(self._preset, self._view.size, update.by, now)
@@ -106,19 +109,18 @@ class UpdateHandler:
         self._emit_event(before, update)
         self._broadcast(update, now)
 
-    def suspect_member(self, of: MemberUpdate, now: float) -> None:
-        """Mark a node that did not answer a ping as suspected of failure, unless it has since restarted or died."""
-        known = self._view.get(of.name)
-        if known is not None and known.state <= State.SUSPECT and known.epoch == of.epoch:
-            self.apply(with_state(known, State.SUSPECT, self._me), now)
+    def suspect_member(self, target: MemberUpdate, now: float) -> None:
+        """Suspect a node that did not reply to a ping, unless it has since restarted or died."""
+        member = self._view.get(target.name)
+        if member is not None and member.state <= State.SUSPECT and member.epoch == target.epoch:
+            self.apply(with_state(member, State.SUSPECT, self._me), now)
 
     def time_out(self, now: float) -> None:
         """Mark suspected nodes as dead if they have not proved to be alive before their timeout."""
-        for name in [
-            name for name, suspicion in self._suspicions.items() if now >= suspicion.deadline
-        ]:
-            if (known := self._view.get(name)) is not None:
-                self.apply(with_state(known, State.DEAD, self._me), now)
+        expired = [name for name, timer in self._suspicions.items() if now >= timer.deadline]
+        for name in expired:
+            if (member := self._view.get(name)) is not None:
+                self.apply(with_state(member, State.DEAD, self._me), now)
 
     def leave(self, now: float) -> None:
         """Mark the local node as having left the gossip cluster."""
@@ -126,29 +128,32 @@ class UpdateHandler:
         self._view.put(self.own_update, now)
 
     def gossip_round(self, now: float) -> None:
-        """Send the queued membership updates to a few random nodes, if the gossip interval has elapsed."""
+        """Send the queued updates to a few random nodes, if the gossip interval has elapsed."""
         if len(self._broadcasts) and now >= self._next_gossip:
             self._next_gossip = now + self._preset.gossip_interval
             for name in self._outbox.random_members(self._preset.fanout):
                 self._outbox.send(name, ())
 
     def extend(self, seconds: float) -> None:
-        """Give suspected nodes more time to prove that they are alive, after the local process was suspended."""
+        """Give suspected nodes more time to respond, after the local process was suspended."""
         for suspicion in self._suspicions.values():
             suspicion.extend(seconds)
 
     def due(self) -> list[float]:
-        """Return the times at which suspected nodes time out and at which queued updates are next gossiped."""
+        """Return the times at which suspicions expire and queued updates are next sent."""
         times = [suspicion.deadline for suspicion in self._suspicions.values()]
         if len(self._broadcasts):
             times.append(self._next_gossip)
         return times
 
-    def _retire(self, previous_owner: str, by: MemberUpdate, now: float) -> None:
-        """Mark a node as dead if a newer process now listens at its address."""
-        known = self._view.get(previous_owner)
-        if known is not None and known.epoch < by.epoch:
-            self.apply(with_state(known, State.DEAD, self._me), now)
+    def _retire_previous_owner(self, update: MemberUpdate, now: float) -> None:
+        """Mark a node as dead if `update` shows that a newer process listens at its address."""
+        owner = self._view.named_at(update.address)
+        if owner is None or owner in (update.name, self._me):
+            return
+        member = self._view.get(owner)
+        if member is not None and member.epoch < update.epoch:
+            self.apply(with_state(member, State.DEAD, self._me), now)
 
     def _handle_own_update(self, update: MemberUpdate, now: float) -> None:
         own = self.own_update
@@ -172,12 +177,12 @@ class UpdateHandler:
             self._broadcast(self.own_update, now)
 
     def _emit_event(self, before: MemberUpdate | None, update: MemberUpdate) -> None:
-        was = before is not None and before.present
-        if update.present and not was:
+        was_present = before is not None and before.present
+        if update.present and not was_present:
             self._on_event(GossipEvent("joined", update.name))
-        elif was and not update.present:
-            why = "left" if update.state == State.LEFT else f"declared dead by {update.by}"
-            self._on_event(GossipEvent("gone", update.name, why))
+        elif was_present and not update.present:
+            reason = "left" if update.state == State.LEFT else f"declared dead by {update.by}"
+            self._on_event(GossipEvent("gone", update.name, reason))
         elif update.state == State.SUSPECT:
             self._on_event(GossipEvent("suspected", update.name, update.by))
         elif before is not None and before.state == State.SUSPECT:

@@ -1,4 +1,4 @@
-"""The Lifeguard extensions of SWIM (Dadgar, Phillips and Currey, 2018): local health and dynamic suspicion timeouts.
+"""Lifeguard (Dadgar, Phillips and Currey, 2018): local health and dynamic suspicion timeouts.
 
 If a node receives no replies to its direct or indirect pings, the node itself is probably slow. It
 then increases its ping interval, which gives the other nodes more time to reply.
@@ -18,27 +18,27 @@ from .config import Preset
 
 @dataclasses.dataclass(slots=True)
 class LocalHealth:
-    """Lifeguard's local health score, which is 0 for a healthy node and rises when the node may be slow itself."""
+    """A score that is 0 for a healthy node, and rises when the node may be slow itself."""
 
     maximum: int
     score: int = 0
 
     def degrade(self, by: int = 1) -> None:
-        """Raise the local health score, which lengthens probe timeouts, because this node may be slow itself."""
+        """Raise the score, which lengthens probe timeouts."""
         self.score = min(self.maximum - 1, self.score + by)
 
     def improve(self) -> None:
-        """Lower the local health score after a successful probe, which shortens probe timeouts again."""
+        """Lower the score after a successful probe, which shortens probe timeouts again."""
         self.score = max(0, self.score - 1)
 
     def scaled(self, seconds: float) -> float:
-        """Lengthen a timeout in proportion to the local health score, so that a slow node waits longer for replies."""
+        """Lengthen a timeout in proportion to the score, so that a slow node waits longer."""
         return seconds * (self.score + 1)
 
 
 @dataclasses.dataclass(slots=True)
 class Suspicion:
-    """The timer after which a node that is suspected of failure is declared dead, unless it proves to be alive."""
+    """The timer after which a suspected node is declared dead, unless it proves to be alive."""
 
     since: float  # Start time of the suspicion.
     minimum: float  # Minimum timeout in seconds.
@@ -53,7 +53,7 @@ class Suspicion:
         self.deadline = self._compute_deadline()
 
     def confirmed(self, name: str) -> bool:
-        """Record that another node also suspects the failure, and return whether this shortens the timeout."""
+        """Record that a node shares the suspicion, and return whether the timeout shrinks."""
         if name in self.by or len(self.by) > self.needed:
             return False
         self.by.add(name)
@@ -61,15 +61,18 @@ class Suspicion:
         return True
 
     def extend(self, seconds: float) -> None:
-        """Postpone declaring the suspected node dead by `seconds`, because the local process was suspended."""
+        """Postpone the deadline by `seconds`, because the local process was suspended."""
         self.since += seconds
         self.deadline = self._compute_deadline()
 
     def _compute_deadline(self) -> float:
-        extra = len(self.by) - 1
-        if self.needed < 1 or extra >= self.needed:
-            return self.since + (self.minimum if self.needed >= 1 else self.maximum)
-        share = math.log(extra + 1) / math.log(self.needed + 1)
+        if self.needed < 1:
+            return self.since + self.maximum
+        confirmations = len(self.by) - 1
+        if confirmations >= self.needed:
+            return self.since + self.minimum
+
+        share = math.log(confirmations + 1) / math.log(self.needed + 1)
         return self.since + max(self.minimum, self.maximum - (self.maximum - self.minimum) * share)
 
 

@@ -30,7 +30,7 @@ class Ack(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
 
 
 class PingReq(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
-    """SWIM's ping-req, which asks the receiver to ping a member and to reply with an `Ack` or a `Nack`."""
+    """SWIM's ping-req: the receiver pings a member, and replies with an `Ack` or a `Nack`."""
 
     seq: int
     name: str
@@ -74,23 +74,23 @@ class Packet(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def size(self) -> int:
-        """An upper bound on the encoded size of the gossip packet in bytes, excluding authentication."""
+        """An upper bound on the encoded size in bytes, excluding authentication."""
         return (
             header_size(self.of, self.to)
             + sum(map(size_of, self.parts))
-            + sum(r.size for r in self.updates)
+            + sum(update.size for update in self.updates)
         )
 
 
-def header_size(of: str, to: str) -> int:
+def header_size(sender: str, receiver: str) -> int:
     """Return an upper bound on the size of a gossip packet without any messages, in bytes."""
-    return len(of) + len(to) + 24
+    return len(sender) + len(receiver) + 24
 
 
-def size_of(part: Message) -> int:
+def size_of(message: Message) -> int:
     """Return an upper bound on the encoded size of a gossip message, in bytes."""
-    if isinstance(part, Sync):
-        return 8 + 9 * len(part.sums)
-    if isinstance(part, PingReq):
-        return 24 + len(part.name) + len(part.host)
+    if isinstance(message, Sync):
+        return 8 + 9 * len(message.sums)
+    if isinstance(message, PingReq):
+        return 24 + len(message.name) + len(message.host)
     return 24

@@ -1,4 +1,4 @@
-"""Failure detection by observers, as in Rapid (Suresh et al., Stable and Consistent Membership at Scale, 2018).
+"""Failure detection by observers, as in the Rapid protocol (Suresh et al., 2018).
 
 Nodes are arranged on K hash rings, and each node pings its successor on every ring. Each node
 therefore has K observers. An observer reports a node that has not replied for `Preset.silence`
@@ -18,10 +18,11 @@ import math
 from collections.abc import Collection, Iterable, Mapping
 
 from .config import Preset
-from .members import MemberList, MemberUpdate, Roster
+from .members import MemberList, MemberUpdate, Roster, State
 
 # With fewer subjects than this, a node considers itself isolated only if no member at all responds.
 FEW = 4
+_TOLERANCE = 1e-9  # Keeps rounding from postponing a timeout past the timer that is set for it.
 
 
 class Observer:
@@ -33,11 +34,8 @@ class Observer:
         self._last_any_ack = -math.inf
         # The unresponsive subjects, as of the latest check.
         self.silent: frozenset[str] = frozenset()
-        self.isolated = (
-            # Whether most subjects are unresponsive. The local node is then isolated and reports
-            # none.
-            False
-        )
+        # Whether most subjects are unresponsive. The local node then reports none of them.
+        self.isolated = False
 
     @property
     def subjects(self) -> tuple[str, ...]:
@@ -55,32 +53,30 @@ class Observer:
             self._last_ack[name] = now
 
     def extend(self, seconds: float) -> None:
-        """Extend the timeouts of all monitored nodes by `seconds`, because the local process was suspended."""
+        """Extend all timeouts by `seconds`, because the local process was suspended."""
         self._last_ack = {name: at + seconds for name, at in self._last_ack.items()}
 
     def check(self, now: float) -> bool:
-        """Determine which monitored nodes have stopped responding to pings, and return whether the result changed."""
+        """Determine which monitored nodes are unresponsive, and return whether that changed."""
         before = self.silent, self.isolated
-        silence = self._preset.silence
-        silent = frozenset(
-            name for name, at in self._last_ack.items() if now - at >= silence - 1e-9
-        )
-        majority = len(silent) > self._preset.isolated * len(self._last_ack)
-        self.isolated = majority and (
-            len(self._last_ack) >= FEW or now - self._last_any_ack >= silence - 1e-9
-        )
+        timeout = self._preset.silence - _TOLERANCE
+        silent = frozenset(name for name, at in self._last_ack.items() if now - at >= timeout)
+
+        most_are_silent = len(silent) > self._preset.isolated * len(self._last_ack)
+        is_conclusive = len(self._last_ack) >= FEW or now - self._last_any_ack >= timeout
+        self.isolated = most_are_silent and is_conclusive
         self.silent = frozenset() if self.isolated else silent
         return before != (self.silent, self.isolated)
 
     def next_timeout(self, now: float) -> float:
-        """Return the earliest time at which a monitored node will count as unresponsive unless it replies."""
-        times = (at + self._preset.silence for at in self._last_ack.values())
-        return min((t for t in times if t > now), default=math.inf)
+        """Return the earliest time at which a monitored node will count as unresponsive."""
+        deadlines = (at + self._preset.silence for at in self._last_ack.values())
+        return min((deadline for deadline in deadlines if deadline > now), default=math.inf)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Reachability:
-    """The nodes that are unreachable or possibly unreachable, according to the nodes that monitor them."""
+    """The unreachable and the unstable nodes, according to the nodes that monitor them."""
 
     # The unreachable nodes, each with the observers that reported it.
     out: Mapping[str, tuple[str, ...]]
@@ -92,7 +88,10 @@ def observers(names: Iterable[str], preset: Preset) -> dict[str, tuple[str, ...]
 
     The result depends only on the names.
     """
-    entries = {name: MemberUpdate(name, 0, 0, 0, "", 0) for name in names}
+    entries = {
+        name: MemberUpdate(name, epoch=0, incarnation=0, state=State.ALIVE, host="", port=0)
+        for name in names
+    }
     view = MemberList(Roster(entries))
     preset = preset.for_size(len(entries))
     return {name: view.predecessors(name, preset.rings) for name in entries}
@@ -104,7 +103,7 @@ def aggregate_reports(
     preset: Preset,
     isolated: Collection[str] = (),
 ) -> Reachability:
-    """Decide which nodes are unreachable, given the unresponsive peers that each node lists in `reports`.
+    """Decide which nodes are unreachable, given the unresponsive peers that each node reports.
 
     Nodes that are cut off themselves (`isolated`) do not vote, and the thresholds shrink
     accordingly. This matters when many nodes fail together, because some healthy nodes then lose
@@ -112,45 +111,46 @@ def aggregate_reports(
     """
     preset = preset.for_size(len(watched_by))
     if isolated:
-        watched_by = {
-            name: tuple(o for o in reporters if o not in isolated)
-            for name, reporters in watched_by.items()
-        }
-    against: dict[str, set[str]] = {}
+        watched_by = {name: _without(nodes, isolated) for name, nodes in watched_by.items()}
+
+    reported_by: dict[str, set[str]] = {}
     for observer, subjects in reports.items():
         for subject in subjects:
             if subject in watched_by and observer != subject:
-                against.setdefault(subject, set()).add(observer)
-    explicit = {subject: tuple(sorted(reporters)) for subject, reporters in against.items()}
-    suspected = set(against)
+                reported_by.setdefault(subject, set()).add(observer)
+    explicit = {subject: tuple(sorted(reporters)) for subject, reporters in reported_by.items()}
+
+    # An unhealthy observer counts as a report, which can make further observers unhealthy.
     while True:
-        high, low = _levels(against, watched_by, preset)
-        unhealthy = high | low
-        added = False
-        for subject in suspected:
-            for observer in watched_by[subject]:
-                if (
-                    observer in unhealthy
-                    and observer not in against[subject]
-                    and observer not in reports
-                ):
-                    against[subject].add(observer)
-                    added = True
-        if not added:
-            return Reachability({name: explicit[name] for name in sorted(high)}, frozenset(low))
+        unreachable, unstable = _classify(reported_by, watched_by, preset)
+        unable_to_report = (unreachable | unstable).difference(reports)
+        has_changed = False
+        for subject, reporters in reported_by.items():
+            implicit = unable_to_report.intersection(watched_by[subject]) - reporters
+            if implicit:
+                reporters.update(implicit)
+                has_changed = True
+        if not has_changed:
+            evidence = {name: explicit[name] for name in sorted(unreachable)}
+            return Reachability(evidence, frozenset(unstable))
 
 
-def _levels(
-    against: Mapping[str, set[str]], watched_by: Mapping[str, tuple[str, ...]], preset: Preset
+def _without(names: Iterable[str], excluded: Collection[str]) -> tuple[str, ...]:
+    return tuple(name for name in names if name not in excluded)
+
+
+def _classify(
+    reported_by: Mapping[str, set[str]], watched_by: Mapping[str, tuple[str, ...]], preset: Preset
 ) -> tuple[set[str], set[str]]:
-    high = set()
-    low = set()
-    for subject, reporters in against.items():
-        number = max(1, len(watched_by[subject]))
-        enough = max(1, math.ceil(preset.high * min(number, preset.rings) / preset.rings))
-        some = max(1, math.ceil(preset.low * min(number, preset.rings) / preset.rings))
-        if len(reporters) >= enough:
-            high.add(subject)
-        elif len(reporters) >= some:
-            low.add(subject)
-    return high, low
+    """Return the unreachable and the unstable nodes."""
+    unreachable = set()
+    unstable = set()
+    for subject, reporters in reported_by.items():
+        voters = min(max(1, len(watched_by[subject])), preset.rings)
+        high_threshold = max(1, math.ceil(preset.high * voters / preset.rings))
+        low_threshold = max(1, math.ceil(preset.low * voters / preset.rings))
+        if len(reporters) >= high_threshold:
+            unreachable.add(subject)
+        elif len(reporters) >= low_threshold:
+            unstable.add(subject)
+    return unreachable, unstable

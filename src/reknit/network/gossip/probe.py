@@ -22,7 +22,7 @@ from .outbox import Outbox
 class Probe:
     """A liveness check of another node that is waiting for a reply to its pings."""
 
-    of: MemberUpdate  # The target's state when the probe started.
+    target: MemberUpdate  # The target's state when the probe started.
     seq: int  # Sequence number of the probe's pings.
     indirect_at: float  # When the indirect probes are sent.
     ends_at: float  # When the probe fails.
@@ -38,39 +38,40 @@ class ProbeOrder:
         self._me = me
         self._rng = rng
         self._size = 0
-        self._left = 0
-        self._at = 0
+        self._remaining = 0
+        self._index = 0
         self._stride = 1
 
     def next(self, view: MemberList) -> str | None:
-        """Return the name of the next node to ping, or ``None`` if there are no other live nodes."""
-        for _ in range(view.count() + self._left + 1):
-            if self._left == 0 or self._size > view.count():
+        """Return the next node to ping, or ``None`` if there are no other live nodes."""
+        for _ in range(view.count() + self._remaining + 1):
+            if self._remaining == 0 or self._size > view.count():
                 self._start_round(view.count())
             if self._size == 0:
                 return None
-            self._left -= 1
-            self._at = (self._at + self._stride) % self._size
-            name = view.at(self._at)
+            self._remaining -= 1
+            self._index = (self._index + self._stride) % self._size
+            name = view.at(self._index)
             if name != self._me and view.present(name):
                 return name
         return None
 
     def _start_round(self, size: int) -> None:
-        self._size = self._left = size
+        self._size = size
+        self._remaining = size
         if size == 0:
             return
-        self._at = self._rng.randrange(size)
+        self._index = self._rng.randrange(size)
         self._stride = self._rng.randrange(1, size) if size > 1 else 1
         while math.gcd(self._stride, size) != 1:
             self._stride = self._stride % size + 1
 
 
 class Prober:
-    """Checks whether other nodes are alive by pinging them, first directly and then through other nodes."""
+    """Checks whether nodes are alive by pinging them, first directly and then through peers."""
 
     def __init__(
-        self, outbox: Outbox, health: LocalHealth, sequence: Iterator[int], first: float
+        self, outbox: Outbox, health: LocalHealth, sequence: Iterator[int], first_probe_at: float
     ) -> None:
         self._outbox = outbox
         self._view = outbox.view
@@ -81,31 +82,40 @@ class Prober:
         self._probe: Probe | None = None
         # Target and grace deadline of each failed probe.
         self._failed: dict[int, tuple[MemberUpdate, float]] = {}
-        self._next = first
+        self._next_probe_at = first_probe_at
 
     def step(self, now: float) -> None:
-        """Handle the timeouts of the current liveness check, and ping the next node if that is due."""
-        probe = self._probe
-        if probe is not None:
-            if probe.answered:
-                self._probe = None
-            elif now >= probe.ends_at:
-                self._probe = None
-                missing = probe.indirect_probes - probe.nacks
-                self._health.degrade(missing if probe.indirect_probes else 1)
-                self._failed[probe.seq] = (probe.of, now + self._preset.ack_grace)
-            elif now >= probe.indirect_at and not probe.indirect_probes:
-                self._probe_indirectly(probe)
-        if self._probe is None and now >= self._next:
-            self._next = max(self._next + self._preset.probe, now)
-            name = self._order.next(self._view)
-            known = self._view.get(name) if name is not None else None
-            if known is not None:
-                seq = next(self._sequence)
-                ends = now + self._health.scaled(self._preset.probe)
-                self._probe = Probe(known, seq, now + self._preset.timeout, ends)
-                self._outbox.send(known.name, (Ping(seq, self._view.digest),))
-                self._next = max(self._next, now + self._preset.probe)
+        """Handle the timeouts of the current probe, and start the next probe if it is due."""
+        if self._probe is not None:
+            self._advance(self._probe, now)
+        if self._probe is None and now >= self._next_probe_at:
+            self._start_probe(now)
+
+    def _advance(self, probe: Probe, now: float) -> None:
+        if probe.answered:
+            self._probe = None
+        elif now >= probe.ends_at:
+            self._probe = None
+            # Each relay that did not reply is evidence that the local node is at fault.
+            penalty = probe.indirect_probes - probe.nacks if probe.indirect_probes else 1
+            self._health.degrade(penalty)
+            self._failed[probe.seq] = (probe.target, now + self._preset.ack_grace)
+        elif now >= probe.indirect_at and not probe.indirect_probes:
+            self._probe_indirectly(probe)
+
+    def _start_probe(self, now: float) -> None:
+        self._next_probe_at = max(self._next_probe_at + self._preset.probe, now)
+        name = self._order.next(self._view)
+        if name is None:
+            return
+        target = self._view.get(name)
+        assert target is not None
+
+        seq = next(self._sequence)
+        ends_at = now + self._health.scaled(self._preset.probe)
+        self._probe = Probe(target, seq, indirect_at=now + self._preset.timeout, ends_at=ends_at)
+        self._outbox.send(name, (Ping(seq, self._view.digest),))
+        self._next_probe_at = max(self._next_probe_at, now + self._preset.probe)
 
     def acknowledged(self, ack: Ack) -> Probe | None:
         """Handle a reply to a ping.
@@ -130,13 +140,16 @@ class Prober:
 
         Each failure is yielded only once.
         """
-        for seq in [seq for seq, (_, until) in self._failed.items() if now >= until]:
-            of, _ = self._failed.pop(seq)
-            yield of
+        expired = [seq for seq, (_, until) in self._failed.items() if now >= until]
+        for seq in expired:
+            target, _ = self._failed.pop(seq)
+            yield target
 
     def extend(self, seconds: float) -> None:
-        """Extend all ping timeouts by `seconds`, because the local process was suspended and could not get replies."""
-        self._failed = {seq: (of, until + seconds) for seq, (of, until) in self._failed.items()}
+        """Extend all ping timeouts by `seconds`, because the local process was suspended."""
+        self._failed = {
+            seq: (target, until + seconds) for seq, (target, until) in self._failed.items()
+        }
         if self._probe is not None:
             self._probe.indirect_at += seconds
             self._probe.ends_at += seconds
@@ -144,15 +157,16 @@ class Prober:
     def due(self) -> list[float]:
         """Return the times at which the next ping is due and at which pending pings time out."""
         probe = self._probe
-        times = (
-            [self._next] if probe is None or probe.answered else [probe.ends_at, probe.indirect_at]
-        )
+        if probe is None or probe.answered:
+            times = [self._next_probe_at]
+        else:
+            times = [probe.ends_at, probe.indirect_at]
         times += [until for _, until in self._failed.values()]
         return times
 
     def _probe_indirectly(self, probe: Probe) -> None:
-        request = PingReq(probe.seq, probe.of.name, probe.of.host, probe.of.port)
-        helpers = self._outbox.random_members(self._preset.indirect_probes, probe.of.name)
+        request = PingReq(probe.seq, probe.target.name, probe.target.host, probe.target.port)
+        helpers = self._outbox.random_members(self._preset.indirect_probes, probe.target.name)
         probe.indirect_probes = len(helpers)
         probe.indirect_at = math.inf
         for name in helpers:

@@ -4,7 +4,7 @@
     gossip.join([("10.0.0.2", 7000)])
     gossip.on_packet(now, packet, source)  # For each received packet.
     gossip.on_timer(now)                   # At `gossip.due()` or later.
-    gossip.transmit()                      # After either call: the packets to send, with their addresses.
+    gossip.transmit()                      # After either call: the packets to send.
     gossip.take_events()                   # After either call: the events for the agent.
 
 All times are seconds on the caller's monotonic clock. A late timer call is detected and does not
@@ -33,14 +33,14 @@ from .observers import Observer
 from .outbox import Outbox
 from .probe import Prober
 
-_HOUSEKEEPING: Final = 1.0
-_QUIET: Final = 5.0
-_SMOOTH: Final = 0.2
+_HOUSEKEEPING_INTERVAL: Final = 1.0
+_QUIET_SECONDS: Final = 5.0  # The member list is compacted after this long without a change.
+_RTT_SMOOTHING: Final = 0.2  # The weight of a new sample in the moving average.
 
 
 @dataclasses.dataclass(slots=True)
 class _Relay:
-    """A ping that the local node sent on behalf of another node that could not reach the target directly."""
+    """A ping that this node sent for a peer that could not reach the target directly."""
 
     requester: str
     address: Address
@@ -73,15 +73,17 @@ class Gossip:
         self._sequence = itertools.count(1)
         # Sequence number and time of the latest ping round.
         self._round: tuple[int, float] = (0, now)
-        self._watched = -1
+        self._watched_version: int | None = None
         self._events: list[GossipEvent] = []
-        self._left = False
+        self._has_left = False
+
         self._next_round = now + self._rng.random() * preset.interval
         first_probe = now + self._rng.random() * preset.probe
         self._next_reconnect = now + self._rng.random() * preset.reconnect
-        self._next_housekeeping = now + self._rng.random() * _HOUSEKEEPING
+        self._next_housekeeping = now + self._rng.random() * _HOUSEKEEPING_INTERVAL
         self._started_at = now
         self._due = now
+
         self._outbox = Outbox(me, self.view, preset, self._rng)
         self._handler = UpdateHandler(
             self._outbox,
@@ -97,11 +99,11 @@ class Gossip:
 
     def report(self) -> dict[str, Any]:
         """Return the gossip fields of a `NodeHeartbeat`. Round-trip times are in milliseconds."""
-        seen = self.observer
+        observer = self.observer
         rtt = {name: round(1e3 * elapsed, 3) for name, elapsed in self.rtt.items()}
         return {
-            "silent": tuple(sorted(seen.silent)),
-            "isolated": seen.isolated,
+            "silent": tuple(sorted(observer.silent)),
+            "isolated": observer.isolated,
             "view": self.view.digest,
             "rtt": rtt,
         }
@@ -110,20 +112,20 @@ class Gossip:
         """Return the time at which `on_timer` should be called next."""
         return self._due
 
-    # ------------------------------------------------------------------------------------------------ input and output
+    # Input and output
 
     def transmit(self) -> list[tuple[Address, Packet]]:
-        """Return the gossip packets that the caller must send, with their addresses, and clear the queue."""
+        """Return the packets that the caller must send, with their addresses."""
         return self._outbox.take()
 
     def take_events(self) -> list[GossipEvent]:
-        """Return the gossip events, such as nodes joining or failing, that occurred since the previous call."""
-        out = self._events
+        """Return the events, such as joins and failures, since the previous call."""
+        events = self._events
         self._events = []
-        return out
+        return events
 
     def join(self, addresses: Iterable[Address]) -> None:
-        """Join the gossip cluster by contacting the nodes at these addresses, unless they are already known."""
+        """Join the cluster by contacting the nodes at these addresses, unless they are known."""
         self._anti_entropy.join(addresses)
 
     def leave(self, now: float) -> None:
@@ -132,67 +134,67 @@ class Gossip:
         The caller should send the packets from `transmit` and then stop.
         """
         self._handler.leave(now)
-        self._left = True
+        self._has_left = True
         for name in self._outbox.random_members(4 * self._preset.fanout):
             self._outbox.send(name, (), self._handler.own_update)
 
     def on_packet(self, now: float, packet: Packet, source: Address) -> None:
-        """Process a gossip packet from another node: apply its membership updates and handle its messages."""
+        """Apply the membership updates of a received packet, and handle its messages."""
         me = self._outbox.me.name
-        if self._left or packet.of == me or packet.to not in (me, ""):
+        if self._has_left or packet.of == me or packet.to not in (me, ""):
             return
-        known = self.view.get(packet.of)
-        if known is not None and packet.epoch < known.epoch:
+        sender = self.view.get(packet.of)
+        if sender is not None and packet.epoch < sender.epoch:
             # Notify the sender that it has been superseded.
-            self._outbox.post(source, packet.of, (), known)
+            self._outbox.post(source, packet.of, (), sender)
             return
+
         for update in packet.updates:
             self._handler.apply(update, now)
-        for part in packet.parts:
-            if isinstance(part, Ping):
-                self._outbox.answer(
-                    packet.of, source, Ack(part.seq, self.view.digest if part.view else 0)
-                )
-                if part.view:
-                    self._anti_entropy.compare(packet.of, part.view, now)
-            elif isinstance(part, Ack):
-                self._acknowledged(packet.of, part, now)
-            elif isinstance(part, PingReq):
-                self._relay_ping(packet.of, source, part, now)
-            elif isinstance(part, Nack):
-                self._prober.nack(part.seq)
+        for message in packet.parts:
+            if isinstance(message, Ping):
+                self._handle_ping(packet.of, source, message, now)
+            elif isinstance(message, Ack):
+                self._handle_ack(packet.of, message, now)
+            elif isinstance(message, PingReq):
+                self._relay_ping(packet.of, source, message, now)
+            elif isinstance(message, Nack):
+                self._prober.nack(message.seq)
             else:
-                self._anti_entropy.answer(packet.of, source, part)
+                self._anti_entropy.answer(packet.of, source, message)
 
     def on_timer(self, now: float) -> None:
-        """Run the gossip protocol's periodic work that is due, such as sending pings and checking timeouts.
+        """Run the periodic work that is due, such as sending pings and checking timeouts.
 
         Also call this right after `on_packet` if `due()` has moved earlier.
         """
-        if self._left:
+        if self._has_left:
             self._due = math.inf
             return
+
         lag = now - self._due
         if lag > self._preset.interval:
             self._extend_timeouts(lag)
-        if self._watched != self.view.version:
+        if self._watched_version != self.view.version:
             self._update_subjects(now)
         if now >= self._next_round:
             self._ping_subjects(now)
+
         self._prober.step(now)
         self._time_out(now)
         self._housekeeping(now)
         self._handler.gossip_round(now)
         if self.observer.check(now):
             self._events.append(GossipEvent("report"))
-        self._due = self._next(now)
+        self._due = self._next_deadline(now)
 
     def _time_out(self, now: float) -> None:
-        for seq in [seq for seq, relay in self._relays.items() if now >= relay.until]:
+        expired = [seq for seq, relay in self._relays.items() if now >= relay.until]
+        for seq in expired:
             relay = self._relays.pop(seq)
             self._outbox.answer(relay.requester, relay.address, Nack(relay.seq))
-        for of in self._prober.unanswered(now):
-            self._handler.suspect_member(of, now)
+        for target in self._prober.unanswered(now):
+            self._handler.suspect_member(target, now)
         self._handler.time_out(now)
 
     def _housekeeping(self, now: float) -> None:
@@ -200,16 +202,16 @@ class Gossip:
             self._next_reconnect = now + self._preset.reconnect
             self._anti_entropy.reconnect()
         if now >= self._next_housekeeping:
-            self._next_housekeeping = now + _HOUSEKEEPING
+            self._next_housekeeping = now + _HOUSEKEEPING_INTERVAL
             self.view.forget(now - self._preset.tombstone)
-            self.view.settle(now, _QUIET)
-            if now - self._started_at > 2 * _QUIET:
+            self.view.settle(now, _QUIET_SECONDS)
+            if now - self._started_at > 2 * _QUIET_SECONDS:
                 self._handler.settled = True
 
-    # ------------------------------------------------------------------------------------------------ rings
+    # Rings
 
     def _update_subjects(self, now: float) -> None:
-        self._watched = self.view.version
+        self._watched_version = self.view.version
         self._preset = self._base.for_size(self.view.size)
         self.observer.watch(self.view.successors(self._outbox.me.name, self._preset.rings), now)
         subjects = set(self.observer.subjects)
@@ -224,18 +226,27 @@ class Gossip:
         for name in self.observer.subjects:
             self._outbox.send(name, ping)
 
-    def _acknowledged(self, name: str, ack: Ack, now: float) -> None:
+    def _handle_ping(self, name: str, source: Address, ping: Ping, now: float) -> None:
+        if ping.view:
+            self._outbox.answer(name, source, Ack(ping.seq, self.view.digest))
+            self._anti_entropy.compare(name, ping.view, now)
+        else:
+            self._outbox.answer(name, source, Ack(ping.seq))
+
+    def _record_rtt(self, name: str, seconds: float) -> None:
+        if name in self.rtt:
+            self.rtt[name] += _RTT_SMOOTHING * (seconds - self.rtt[name])
+        elif name in self.observer.subjects:
+            self.rtt[name] = seconds
+
+    def _handle_ack(self, name: str, ack: Ack, now: float) -> None:
         self.observer.acknowledged(name, now)
-        seq, at = self._round
+        seq, sent_at = self._round
         if ack.seq == seq:
-            before = self.rtt.get(name)
-            if before is not None or name in self.observer.subjects:
-                elapsed = now - at
-                self.rtt[name] = (
-                    elapsed if before is None else before + _SMOOTH * (elapsed - before)
-                )
+            self._record_rtt(name, now - sent_at)
+
         probe = self._prober.acknowledged(ack)
-        if probe is not None and ack.view and name == probe.of.name:
+        if probe is not None and ack.view and name == probe.target.name:
             self._anti_entropy.compare(name, ack.view, now)
         relay = self._relays.pop(ack.seq, None)
         if relay is not None:
@@ -256,10 +267,10 @@ class Gossip:
     def _emit(self, event: GossipEvent) -> None:
         self._events.append(event)
 
-    # ------------------------------------------------------------------------------------------------ time
+    # Time
 
     def _extend_timeouts(self, seconds: float) -> None:
-        """Extend all gossip timeouts by `seconds`, because the local process was suspended and missed replies."""
+        """Extend all timeouts, because this process was suspended and has missed replies."""
         self.observer.extend(seconds)
         self._handler.extend(seconds)
         self._prober.extend(seconds)
@@ -267,7 +278,7 @@ class Gossip:
     def _schedule(self, at: float) -> None:
         self._due = min(self._due, at)
 
-    def _next(self, now: float) -> float:
+    def _next_deadline(self, now: float) -> float:
         times = [
             self._next_round,
             self._next_reconnect,

@@ -1,4 +1,4 @@
-"""Authenticated connections between workers, agents and reduction servers, over TCP, mutual TLS or shared memory.
+"""Authenticated connections between workers, agents and reduction servers.
 
 `listener` accepts all incoming connections. `mutual_tls` (in a secured cluster) and
 `peer_authentication` then verify the peer. A ring connection becomes a `link`, which carries

@@ -67,7 +67,7 @@ class Neighbors:
         self._context = context
         self._listener = listener
         self._wait = wait
-        self._moved = moved
+        self._membership_changed = moved
 
     def link(
         self,
@@ -76,27 +76,29 @@ class Neighbors:
         generation: int,
         without: tuple[str, ...] = (),
     ) -> None:
-        """Close the current links, connect to the next worker, and accept the connection from the previous one.
+        """Close the current links, connect to the next worker, and accept the previous one.
 
         `without` names the failed workers of this generation, which `members` does not include.
         """
         self.close()
         if len(members) == 1:
             return
+
         assert self._listener is not None
         context = self._context
-        place = [m.worker for m in members].index(context.worker)
-        previous = members[place - 1]
-        following = members[(place + 1) % len(members)]
+        position = [member.worker for member in members].index(context.worker)
+        previous = members[position - 1]
+        following = members[(position + 1) % len(members)]
         self._listener.forget_before(generation)
-        me = name_in_ring(context.worker, without)
-        greeting = Hello(context.job, "ring", generation, me, incarnation, following.worker)
+
+        ring_name = name_in_ring(context.worker, without)
+        greeting = Hello(context.job, "ring", generation, ring_name, incarnation, following.worker)
         self.following = connect_next(
             following.address,
             greeting,
             context.secret,
             self._send_failed,
-            self._moved,
+            self._membership_changed,
             share_memory=context.shared_memory,
             tls=MutualTls.of(context),
         )
@@ -106,16 +108,16 @@ class Neighbors:
             name_in_ring(previous.worker, without),
             on_error=self._send_failed,
             wait=self._wait,
-            moved=self._moved,
+            moved=self._membership_changed,
         )
-        if self._moved():
+        if self._membership_changed():
             raise MembershipChangedError("the membership changed while connecting the ring")
 
     def drain(self) -> None:
-        """Wait until all frames for the next worker are sent, the link is aborted, or the membership changes."""
+        """Wait until all frames are sent, the link is aborted, or the membership changes."""
         following = self.following
         while following is not None and not following.drain(POLL_INTERVAL):
-            if following.aborted or self._moved():
+            if following.aborted or self._membership_changed():
                 return
 
     def bye(self, step: int) -> None:
@@ -124,12 +126,14 @@ class Neighbors:
             self.following.bye(step)
 
     def abort(self, before: int | None = None) -> None:
-        """Abort the ring connections of membership generations before `before`, or all if it is None.
+        """Abort the links of the generations before `before`, or all links if it is None.
 
         Thread-safe.
         """
         for link in (self.previous, self.following):
-            if link is not None and (before is None or link.generation < before):
+            if link is None:
+                continue
+            if before is None or link.generation < before:
                 link.abort()
 
     def close(self) -> None:
@@ -137,7 +141,8 @@ class Neighbors:
         for link in (self.previous, self.following):
             if link is not None:
                 link.close()
-        self.previous = self.following = None
+        self.previous = None
+        self.following = None
 
     def _send_failed(self) -> None:
         # The ring thread may be blocked on the other link. Wake it without notifying that link's
@@ -178,19 +183,18 @@ def connect_next(
             sock = connect(address, CONNECT_TIMEOUT, raise_if_cancelled)
         except OSError as error:
             raise LinkBroken("next", str(error), unmade=True) from error
+
         # Retries share one deadline, so a peer that repeatedly accepts and closes also times out.
-        deadline = deadline or time.monotonic() + HELLO_TIMEOUT
+        if deadline is None:
+            deadline = time.monotonic() + HELLO_TIMEOUT
         offer = Offer()
+        send_offer = offer if share_memory else _no_offer
         taken = False
         try:
             if tls is not None:
                 sock = tls.connect(sock, _HandshakeSocket(sock, moved, deadline))
-            taken = peer_authentication.initiate(
-                _HandshakeSocket(sock, moved, deadline),
-                greeting,
-                secret,
-                offer if share_memory else _no_offer,
-            )
+            transport = _HandshakeSocket(sock, moved, deadline)
+            taken = peer_authentication.initiate(transport, greeting, secret, send_offer)
         except Refused as error:
             sock.close()
             if moved():
@@ -219,7 +223,7 @@ def _no_offer(_name: str) -> bytes:
 
 
 class _HandshakeSocket:
-    """Wraps a socket during the handshake, so that receiving stops at a deadline or when the membership changes.
+    """A socket for the handshake, which stops receiving at a deadline or a membership change.
 
     A short delay must not cause a reconnect. The peer may already have accepted this connection,
     and a second connection would break the link that it has just established.
@@ -227,7 +231,7 @@ class _HandshakeSocket:
 
     def __init__(self, sock: socket.socket, moved: Callable[[], bool], deadline: float) -> None:
         self._sock = sock
-        self._moved = moved
+        self._membership_changed = moved
         self._deadline = deadline
 
     def sendall(self, data: bytes) -> None:
@@ -241,7 +245,7 @@ class _HandshakeSocket:
         while True:
             with contextlib.suppress(TimeoutError):
                 return self._sock.recv(count)
-            if self._moved():
+            if self._membership_changed():
                 raise MembershipChangedError("the membership changed during the handshake")
             if time.monotonic() > self._deadline:
                 raise TimeoutError("the peer did not respond")

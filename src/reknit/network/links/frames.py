@@ -40,7 +40,7 @@ LARGE = 16 << 20
 
 
 class Kind(enum.IntEnum):
-    """The type of a message (frame) between neighbors in the all-reduce ring, or to or from a reduction server."""
+    """The type of a frame between ring neighbors, or between a worker and a reduction server."""
 
     REDUCE = 1
     """A partially summed chunk, sent from the first active worker toward the last."""
@@ -121,16 +121,25 @@ def unpack(data: bytes | bytearray | memoryview) -> Header:
         WireError: The header is corrupted, or has a wrong magic, an unknown kind or a length above
             `MAX_PAYLOAD`.
     """
-    magic, kind, shared, generation, piece, coverage, length, step, of_payload, of_header = (
-        HEADER.unpack(data)
-    )
+    (
+        magic,
+        kind_code,
+        shared,
+        generation,
+        piece,
+        coverage,
+        length,
+        step,
+        payload_check,
+        header_check,
+    ) = HEADER.unpack(data)
     if magic != MAGIC:
         raise WireError(f"ring frame with magic {bytes(magic)!r}, expected {MAGIC!r}")
-    if of_header != check(memoryview(data)[: -_CHECK.size]):
+    if header_check != check(memoryview(data)[: -_CHECK.size]):
         raise WireError("the header of a ring frame was corrupted in transit")
-    known = _KINDS.get(kind)
-    if known is None:
-        raise WireError(f"ring frame of unknown kind {kind}")
+    kind = _KINDS.get(kind_code)
+    if kind is None:
+        raise WireError(f"ring frame of unknown kind {kind_code}")
     if length > MAX_PAYLOAD:
         raise WireError(f"ring frame of {length} bytes, more than {MAX_PAYLOAD}")
-    return Header(known, generation, step, piece, coverage, length, bool(shared), of_payload)
+    return Header(kind, generation, step, piece, coverage, length, bool(shared), payload_check)

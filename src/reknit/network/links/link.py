@@ -1,4 +1,4 @@
-"""A connection to a ring neighbor, with ordered non-blocking sends and receives that can be aborted.
+"""A connection to a ring neighbor, with ordered sends that never block and abortable receives.
 
 `Link.send` returns a sequence number (a ticket), and the caller must not modify the payload until
 `link.done >= ticket`. Any thread may call `Link.abort`, which shuts down the socket and thereby
@@ -79,33 +79,23 @@ class Link:
         outgoing: shared_memory.Outgoing | None = None,
         incoming: shared_memory.Incoming | None = None,
     ) -> None:
-        sock.settimeout(None)
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        # Setting a buffer size disables autotuning, and most systems cap it at 208 KiB, too little
-        # for high latency.
-        for option in () if tcp.has_high_latency(sock) else (socket.SO_SNDBUF, socket.SO_RCVBUF):
-            with contextlib.suppress(OSError):
-                sock.setsockopt(socket.SOL_SOCKET, option, SOCKET_BUFFER)
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        for name, value in KEEPALIVE.items():
-            if hasattr(socket, name):
-                sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+        _configure(sock)
         self.side = side
         self.generation = generation
-        self.issued = 0
-        self.done = 0
+        self.issued = 0  # The ticket of the latest frame.
+        self.done = 0  # The ticket of the latest frame that was sent completely.
         self._sock = sock
         self._on_error = on_error
-        self._aborted = self._freed = False
+        self._aborted = False
+        self._freed = False
         self._outgoing = outgoing
         self._incoming = incoming
         self._payload_is_shared = False
-        self._check = 0
-        self._kept = b""
+        self._payload_checksum = 0
+        self._deferred = b""
         self._queue: collections.deque[_Frame] = collections.deque()
         self._cv = threading.Condition()
         self._sender: threading.Thread | None = None
-        self._closing = False
         self.closed = False
         self.failure = ""
         self._header = bytearray(frames.HEADER.size)
@@ -126,46 +116,40 @@ class Link:
 
         Both ends give the same answer.
         """
-        return (self._outgoing is not None or self._incoming is not None) and shared_memory.fits(
-            size
-        )
+        has_segment = self._outgoing is not None or self._incoming is not None
+        return has_segment and shared_memory.fits(size)
 
-    # ------------------------------------------------------------------------------------------------ sending
+    # Sending
 
     def send(
         self, kind: Kind, step: int, piece: int, coverage: int, payload: memoryview | bytes = b""
     ) -> int:
-        """Send a frame to the ring neighbor without blocking, and return its sequence number (a ticket).
+        """Send a frame without blocking, and return its sequence number (a ticket).
 
         The payload must not be modified until `done` reaches that number.
         """
         view = memoryview(payload).cast("B") if len(payload) else memoryview(b"")
         shared = self._outgoing is not None and shared_memory.fits(view.nbytes)
         check = 0 if shared else frames.payload_checksum(view)
-        header = memoryview(
-            Header(kind, self.generation, step, piece, coverage, view.nbytes, shared, check).pack()
-        )
+        header = Header(kind, self.generation, step, piece, coverage, view.nbytes, shared, check)
+
+        frame = _Frame([memoryview(header.pack())])
         if shared:
-            return self._issue(_Frame([header], view))
-        return self._issue(_Frame([header, view] if view.nbytes else [header]))
+            frame.shared_payload = view
+        elif view.nbytes:
+            frame.parts.append(view)
+        return self._issue(frame)
 
     def send_with_next(
         self, kind: Kind, step: int, piece: int, coverage: int, payload: memoryview
     ) -> None:
-        """Copy a small frame and send it together with the next frame, so that the peer wakes up only once."""
-        header = Header(
-            kind,
-            self.generation,
-            step,
-            piece,
-            coverage,
-            payload.nbytes,
-            check=frames.payload_checksum(payload),
-        )
-        self._kept += header.pack() + payload
+        """Copy a small frame and send it with the next one, so that the peer wakes only once."""
+        check = frames.payload_checksum(payload)
+        header = Header(kind, self.generation, step, piece, coverage, payload.nbytes, check=check)
+        self._deferred += header.pack() + payload
 
     def reserve(self, size: int) -> Buffer | None:
-        """Return a shared-memory buffer for the next payload, which the caller fills and sends with `send_reserved`.
+        """Return a shared-memory buffer that the caller fills and sends with `send_reserved`.
 
         Returns None if shared memory is unavailable or full, or if frames are queued. The caller
         then uses `send`.
@@ -175,24 +159,24 @@ class Link:
         return self._outgoing.chunk(size)
 
     def send_reserved(self, kind: Kind, step: int, piece: int, coverage: int, size: int) -> int:
-        """Send the payload that was written to the buffer from `reserve`, and return the frame's sequence number."""
+        """Send the payload in the buffer from `reserve`, and return the frame's ticket."""
         assert self._outgoing is not None
         self._outgoing.filled()
-        header = memoryview(
-            Header(kind, self.generation, step, piece, coverage, size, shared=True).pack()
-        )
-        return self._issue(_Frame([header]))
+        header = Header(kind, self.generation, step, piece, coverage, size, shared=True)
+        return self._issue(_Frame([memoryview(header.pack())]))
 
     def _issue(self, frame: _Frame) -> int:
-        if self._kept:
-            frame.parts.insert(0, memoryview(self._kept))
-            self._kept = b""
+        if self._deferred:
+            frame.parts.insert(0, memoryview(self._deferred))
+            self._deferred = b""
         self.issued += 1
         frame.ticket = self.issued
+
         with self._cv:
             if self._aborted:
                 raise LinkBroken(self.side, "aborted")
-            if not self._queue and self.done == frame.ticket - 1 and self._try_send(frame):
+            is_idle = not self._queue and self.done == frame.ticket - 1
+            if is_idle and self._try_send(frame):
                 self.done = frame.ticket
                 return frame.ticket
             self._queue.append(frame)
@@ -205,17 +189,16 @@ class Link:
         return frame.ticket
 
     def _try_send(self, frame: _Frame) -> bool:
-        """Send as much as possible without blocking, and return whether the whole frame was sent."""
+        """Send what fits without blocking, and return whether the whole frame was sent."""
         if not self._copy_to_shared_memory(frame):
             return False
         try:
-            frame.parts = _skip(
-                frame.parts, self._sock.sendmsg(frame.parts, (), socket.MSG_DONTWAIT)
-            )
+            sent = self._sock.sendmsg(frame.parts, (), socket.MSG_DONTWAIT)
         except BlockingIOError:
             return False
         except OSError as error:
             raise LinkBroken(self.side, _format_error(error)) from error
+        frame.parts = _skip(frame.parts, sent)
         return not frame.parts
 
     def _copy_to_shared_memory(self, frame: _Frame) -> bool:
@@ -237,11 +220,12 @@ class Link:
     def _run(self) -> None:
         while True:
             with self._cv:
-                while not self._queue and not self._closing and not self._aborted:
+                while not self._queue and not self._aborted:
                     self._cv.wait()
-                if self._aborted or (self._closing and not self._queue):
+                if self._aborted:
                     return
                 frame = self._queue[0]
+
             try:
                 while not self._copy_to_shared_memory(frame):
                     assert self._outgoing is not None
@@ -254,6 +238,7 @@ class Link:
                 self.abort()
                 self._on_error()
                 return
+
             with self._cv:
                 if not self._queue:  # The link was aborted during the send.
                     return
@@ -261,11 +246,11 @@ class Link:
                 self.done = frame.ticket
                 self._cv.notify_all()
 
-    # ---------------------------------------------------------------------------------------------- receiving
+    # Receiving
 
     @contextlib.contextmanager
     def spinning(self, seconds: float) -> Iterator[None]:
-        """Poll for each frame for up to `seconds` before sleeping, because waking an idle CPU is slow."""
+        """Poll for up to `seconds` before sleeping, because waking an idle CPU is slow."""
         self._spin_seconds = seconds
         try:
             yield
@@ -273,6 +258,8 @@ class Link:
             self._spin_seconds = 0.0
 
     def _spin(self) -> None:
+        if self._aborted or self.has_buffered_input:
+            return
         poll = select.poll()
         deadline = time.monotonic() + self._spin_seconds
         poll.register(self._sock, select.POLLIN)
@@ -284,13 +271,14 @@ class Link:
 
         Raises `LinkBroken` if the neighbor has finished.
         """
-        if self._spin_seconds and not (self._aborted or self.has_buffered_input):
+        if self._spin_seconds:
             self._spin()
         self._receive(memoryview(self._header))
         try:
             header = frames.unpack(self._header)
         except WireError as error:
             raise LinkBroken(self.side, str(error)) from error
+
         if header.generation != self.generation:
             raise LinkBroken(
                 self.side,
@@ -299,10 +287,13 @@ class Link:
             )
         if header.kind is Kind.BYE:
             raise LinkBroken(self.side, "finished", orderly=True)
-        if header.shared and (self._incoming is None or not shared_memory.fits(header.length)):
-            raise LinkBroken(self.side, f"protocol: {header} is invalid for shared memory")
+        if header.shared:
+            can_share = self._incoming is not None and shared_memory.fits(header.length)
+            if not can_share:
+                raise LinkBroken(self.side, f"protocol: {header} is invalid for shared memory")
+
         self._payload_is_shared = header.shared
-        self._check = header.check
+        self._payload_checksum = header.check
         return header
 
     def receive_into(self, view: memoryview) -> None:
@@ -321,21 +312,21 @@ class Link:
         return bytes(data)
 
     def payload(self, place: Buffer) -> Buffer:
-        """Return the current frame's payload, either in `place` or in shared memory (read-only, until `release`)."""
+        """Return the current payload in `place`, or read-only in shared memory until `release`."""
         if self._incoming is not None and self._payload_is_shared:
             return self._incoming.payload(place.nbytes)
         self._receive_checked(place.data)
         return place
 
     def release(self) -> None:
-        """Release the shared-memory buffer that `payload` returned, so that the sender can reuse it."""
+        """Release the shared-memory buffer that `payload` returned, for the sender to reuse."""
         if self._incoming is not None and self._payload_is_shared:
             self._payload_is_shared = False
             self._incoming.release()
 
     def _receive_checked(self, view: memoryview) -> None:
         self._receive(view)
-        if frames.payload_checksum(view) != self._check:
+        if frames.payload_checksum(view) != self._payload_checksum:
             raise LinkBroken(self.side, "a payload was corrupted in transit")
 
     def _receive(self, view: memoryview) -> None:
@@ -343,14 +334,17 @@ class Link:
             try:
                 count = self._sock.recv_into(view, view.nbytes, socket.MSG_WAITALL)
             except OSError as error:
-                raise LinkBroken(
-                    self.side, "aborted" if self._aborted else _format_error(error)
-                ) from error
+                raise self._receive_error(_format_error(error)) from error
             if count == 0:
-                raise LinkBroken(self.side, "aborted" if self._aborted else "closed by the peer")
+                raise self._receive_error("closed by the peer")
             view = view[count:]
 
-    # ------------------------------------------------------------------------------------------------ closing
+    def _receive_error(self, reason: str) -> LinkBroken:
+        if self._aborted:
+            return LinkBroken(self.side, "aborted")
+        return LinkBroken(self.side, reason)
+
+    # Closing
 
     def bye(self, step: int) -> None:
         """Notify the ring neighbor, after all queued frames, that this worker has finished.
@@ -379,10 +373,8 @@ class Link:
         Returns False on timeout or after `abort`.
         """
         with self._cv:
-            return (
-                self._cv.wait_for(lambda: self._aborted or not self._queue, seconds)
-                and not self._aborted
-            )
+            in_time = self._cv.wait_for(lambda: self._aborted or not self._queue, seconds)
+            return in_time and not self._aborted
 
     def abort(self) -> None:
         """Shut down the link, so that blocked calls raise `LinkBroken`.
@@ -408,6 +400,7 @@ class Link:
                 # number.
                 return
             self._freed = True
+
         if self._sender is not None and self._sender is not threading.current_thread():
             self._sender.join()
         self._sock.close()
@@ -419,14 +412,32 @@ class Link:
 
 @dataclasses.dataclass(slots=True)
 class _Frame:
-    """A frame that is queued for sending: its unsent buffers, and any payload to copy to shared memory first."""
+    """A queued frame: its unsent buffers, and any payload to copy to shared memory first."""
 
     parts: list[memoryview]
     shared_payload: memoryview | None = None
     ticket: int = 0
 
 
+def _configure(sock: socket.socket) -> None:
+    sock.settimeout(None)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+
+    # Setting a buffer size disables autotuning, and most systems cap it at 208 KiB, too little for
+    # high latency.
+    if not tcp.has_high_latency(sock):
+        for option in (socket.SO_SNDBUF, socket.SO_RCVBUF):
+            with contextlib.suppress(OSError):
+                sock.setsockopt(socket.SOL_SOCKET, option, SOCKET_BUFFER)
+
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    for name, value in KEEPALIVE.items():
+        if hasattr(socket, name):
+            sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+
+
 def _skip(parts: list[memoryview], count: int) -> list[memoryview]:
+    """Return the buffers without their first `count` bytes."""
     rest = []
     for part in parts:
         if count >= part.nbytes:

@@ -1,4 +1,4 @@
-"""The listening socket of a worker, an agent or a server, which authenticates incoming connections and queues them.
+"""The listening socket of a worker, agent or server, which authenticates and queues clients.
 
 A connection for a future membership generation stays queued, because its client may have received
 the membership change first. Connections for past generations are rejected. Each handshake runs on
@@ -14,6 +14,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable
+from typing import NamedTuple
 
 from reknit._utils import log
 from reknit.config.address import join
@@ -27,6 +28,7 @@ from .tcp import choose_congestion_control
 
 HELLO_SECONDS = 5.0
 _MAX_PENDING = 64
+_MAX_REFUSALS = 32  # The number of recent rejections that are kept for diagnostics.
 _LOG_INTERVAL = 60.0  # Seconds during which the same rejection is not logged again.
 _MAX_LOGGED = 16  # The most distinct rejections that are logged in that interval.
 
@@ -35,7 +37,7 @@ _log = log.get("links")
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Accepted:
-    """An authenticated connection, with the client's shared-memory segment if the client is on this host."""
+    """An authenticated connection, with the shared-memory segment of a client on this host."""
 
     sock: socket.socket
     segment: Incoming | None
@@ -47,8 +49,19 @@ class Accepted:
             self.segment.close()
 
 
+class _RingKey(NamedTuple):
+    purpose: str
+    generation: int
+    worker: str
+
+
+class _PeerConnection(NamedTuple):
+    hello: Hello
+    sock: socket.socket
+
+
 class Listener:
-    """Accepts and authenticates all incoming connections of one worker, agent or reduction server."""
+    """Accepts and authenticates the incoming connections of a worker, agent or server."""
 
     def __init__(
         self,
@@ -73,10 +86,10 @@ class Listener:
         self.refusals: list[str] = []
         self._identity = (job, worker, secret)
         self._on_arrival = on_arrival
-        self._oldest = 0
+        self._oldest_generation = 0
         self._handoff = HandoffSocket() if share_memory else None
-        self._waiting: dict[tuple[str, int, str], Accepted] = {}
-        self._calls: list[tuple[Hello, socket.socket]] = []
+        self._waiting: dict[_RingKey, Accepted] = {}
+        self._peer_connections: list[_PeerConnection] = []
         self._lock = threading.Lock()
         self._closed = False
         self._tls = tls
@@ -102,7 +115,7 @@ class Listener:
             ).start()
 
     def _drop_one(self) -> None:
-        """Abort the oldest handshake of the host with the most pending handshakes, so that no host can block others."""
+        """Abort the oldest handshake of the busiest host, so that it cannot block other hosts."""
         ((busiest_host, _),) = collections.Counter(self._pending.values()).most_common(1)
         oldest = next(sock for sock, host in self._pending.items() if host == busiest_host)
         del self._pending[oldest]
@@ -111,8 +124,10 @@ class Listener:
 
     def _authenticate(self, sock: socket.socket, host: str) -> socket.socket:
         """Perform the TLS handshake if the cluster is secured."""
+        if self._tls is None:
+            return sock
         try:
-            return sock if self._tls is None else self._tls.accept(sock)
+            return self._tls.accept(sock)
         except Refused as error:
             self._log_rejection(host, error)
             raise
@@ -138,11 +153,11 @@ class Listener:
             sock.settimeout(HELLO_SECONDS)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             sock = self._authenticate(sock, host)
-            claim, segment = peer_authentication.accept(
-                sock, job, worker, secret, self._oldest, handoff=self._handoff
+            hello, segment = peer_authentication.accept(
+                sock, job, worker, secret, self._oldest_generation, handoff=self._handoff
             )
         except (Refused, OSError) as error:
-            self.refusals = [*self.refusals[-31:], str(error)]
+            self.refusals = [*self.refusals, str(error)][-_MAX_REFUSALS:]
             if self._log_all:
                 self._log_rejection(host, error)
             # `_drop_one` must not shut down a descriptor that was closed and reused.
@@ -152,44 +167,50 @@ class Listener:
         finally:
             with self._lock:
                 self._pending.pop(accepted, None)
-        arrived = Accepted(sock, segment)
+        self._enqueue(hello, Accepted(sock, segment))
+
+    def _enqueue(self, hello: Hello, arrived: Accepted) -> None:
         with self._lock:
-            if self._closed or claim.generation < self._oldest:
+            if self._closed or hello.generation < self._oldest_generation:
                 arrived.close()
                 return
-            old = None
-            if claim.purpose == "ring":
-                old = self._waiting.pop((claim.purpose, claim.generation, claim.worker), None)
-                self._waiting[claim.purpose, claim.generation, claim.worker] = arrived
+            replaced = None
+            if hello.purpose == "ring":
+                key = _RingKey(hello.purpose, hello.generation, hello.worker)
+                replaced = self._waiting.pop(key, None)
+                self._waiting[key] = arrived
             else:
-                self._calls.append((claim, sock))
-        if old is not None:
-            old.close()
+                self._peer_connections.append(_PeerConnection(hello, arrived.sock))
+
+        if replaced is not None:
+            replaced.close()
         self._on_arrival()
 
     def take(self, purpose: str, generation: int, worker: str) -> Accepted | None:
-        """Return the accepted ring connection from the given worker, or None if it has not connected yet."""
+        """Return the ring connection from the given worker, or None if it has not connected."""
         with self._lock:
-            return self._waiting.pop((purpose, generation, worker), None)
+            return self._waiting.pop(_RingKey(purpose, generation, worker), None)
 
     def take_any(self, purpose: str) -> tuple[Hello, socket.socket] | None:
-        """Return the oldest accepted connection for a purpose such as state transfer, or None if there is none."""
+        """Return the oldest connection for a purpose such as state transfer, or None."""
         with self._lock:
-            for call in self._calls:
-                if call[0].purpose == purpose:
-                    self._calls.remove(call)
-                    return call
+            for connection in self._peer_connections:
+                if connection.hello.purpose == purpose:
+                    self._peer_connections.remove(connection)
+                    return connection
         return None
 
     def forget_before(self, generation: int) -> None:
-        """Close waiting connections from membership generations before `generation`, and reject future ones."""
+        """Close the waiting connections of earlier generations, and reject them from now on."""
         with self._lock:
-            self._oldest = max(self._oldest, generation)
-            for key in [k for k in self._waiting if k[1] < self._oldest]:
-                self._waiting.pop(key).close()
-            for call in [c for c in self._calls if c[0].generation < self._oldest]:
-                self._calls.remove(call)
-                call[1].close()
+            self._oldest_generation = max(self._oldest_generation, generation)
+            for key in list(self._waiting):
+                if key.generation < self._oldest_generation:
+                    self._waiting.pop(key).close()
+            for connection in list(self._peer_connections):
+                if connection.hello.generation < self._oldest_generation:
+                    self._peer_connections.remove(connection)
+                    connection.sock.close()
 
     def close(self) -> None:
         """Stop listening, and close all accepted connections that are still waiting to be used."""
@@ -201,9 +222,9 @@ class Listener:
         with self._lock:
             for arrived in self._waiting.values():
                 arrived.close()
-            for _, sock in self._calls:
+            for _, sock in self._peer_connections:
                 sock.close()
             self._waiting.clear()
-            self._calls.clear()
+            self._peer_connections.clear()
         if self._handoff is not None:
             self._handoff.close()

@@ -1,13 +1,13 @@
-"""Mutual TLS 1.3 for the connections of a secured cluster, using the standard library's `ssl` module.
+"""Mutual TLS 1.3 for the connections of a secured cluster, using the `ssl` module.
 
 During a key rotation, a node has certificates from two authorities and does not know which ones its
 peer trusts. The TLS handshake is therefore wrapped in messages that select the authority, and that
-tell a rejected client the reason:
+report the reason for a rejection:
 
-    client -> {tls: {authority: ClientHello}}       one for each authority that issued a certificate to the client
-    server -> {authority, tls}                      the latest authority that both trust, or {refused: reason}
+    client -> {tls: {authority: ClientHello}}   for each authority of the client
+    server -> {authority, tls}                  the latest common authority, or {refused: reason}
     client -> {tls: Finished, whether to encrypt}
-    server -> {tls: whether to encrypt}             or {refused: reason}
+    server -> {tls: whether to encrypt}         or {refused: reason}
 
 The same TLS session then carries all further bytes as ordinary TLS records (`TlsSocket`). The
 connection continues unencrypted only if both sides were started with `--no-encrypt-links`.
@@ -29,7 +29,7 @@ from typing import Any
 from reknit.config.child_process_env import RunContext
 from reknit.security.key_file import ALL_JOBS, NODE_NAME, Credentials, read_key, tls_context
 
-from .peer_authentication import Connection, Refused, receive_message, send_message
+from .peer_authentication import HandshakeTransport, Refused, receive_message, send_message
 
 MAX_SEND = 1 << 20
 """Maximum number of plaintext bytes that one send call encrypts.
@@ -57,31 +57,29 @@ class MutualTls:
     @classmethod
     def of(cls, context: RunContext) -> MutualTls | None:
         """Return the TLS configuration for a run, or None if the cluster is not secured."""
-        return (
-            cls(context.endpoint.key, context.job, context.encrypt_links)
-            if context.endpoint.key
-            else None
-        )
+        if not context.endpoint.key:
+            return None
+        return cls(context.endpoint.key, context.job, context.encrypt_links)
 
-    def connect(self, sock: socket.socket, transport: Connection) -> socket.socket:
+    def connect(self, sock: socket.socket, transport: HandshakeTransport) -> socket.socket:
         """Perform the client side of the TLS handshake.
 
         `transport` is `sock` or a wrapper that adds a timeout.
         """
         offers = {
-            name: _Handshake(mine, server=False) for name, mine in self._credentials().items()
+            name: _Handshake(credentials, server=False)
+            for name, credentials in self._credentials().items()
         }
-        reply = _request(
-            transport, {name: handshake.step(b"") for name, handshake in offers.items()}
-        )
+        client_hellos = {name: handshake.step(b"") for name, handshake in offers.items()}
+        reply = _request(transport, client_hellos)
         handshake = offers.get(str(reply.get("authority")))
         if handshake is None:
             raise Refused("the peer's credentials belong to a different cluster")
+
         finished = handshake.step(reply.get("tls"))
         handshake.check_peer(self.job)
-        reply = _request(
-            transport, finished + handshake.write(_ENCRYPTED if self.encrypt else _PLAIN)
-        )
+        mode = _ENCRYPTED if self.encrypt else _PLAIN
+        reply = _request(transport, finished + handshake.write(mode))
         plain = handshake.read(reply.get("tls")) == _PLAIN and not self.encrypt
         return sock if plain else handshake.wrap(sock)
 
@@ -91,15 +89,18 @@ class MutualTls:
         A client that is rejected receives the reason.
         """
         try:
-            offers, mine = receive_message(sock).get("tls"), self._credentials()
+            offers = receive_message(sock).get("tls")
+            credentials = self._credentials()
             if not isinstance(offers, dict):
                 raise Refused("no credentials were presented, but this cluster is secured")
-            name = next((name for name in reversed(mine) if name in offers), None)
-            if name is None:
+            common_authorities = [name for name in credentials if name in offers]
+            if not common_authorities:
                 raise Refused(
                     "the credentials belong to a different cluster, or were replaced by a rotation"
                 )
-            handshake = _Handshake(mine[name], server=True)
+
+            name = common_authorities[-1]
+            handshake = _Handshake(credentials[name], server=True)
             send_message(sock, {"authority": name, "tls": handshake.step(offers[name])})
             handshake.step(receive_message(sock).get("tls"))
             handshake.check_peer(self.job)
@@ -108,13 +109,15 @@ class MutualTls:
             with contextlib.suppress(OSError):
                 send_message(sock, {"refused": str(error)})
             raise
-        send_message(sock, {"tls": handshake.write(_PLAIN if plain else _ENCRYPTED)})
+
+        mode = _PLAIN if plain else _ENCRYPTED
+        send_message(sock, {"tls": handshake.write(mode)})
         return sock if plain else handshake.wrap(sock)
 
     def _credentials(self) -> dict[str, Credentials]:
         return {
-            hashlib.sha256(c.authority.encode()).hexdigest()[:16]: c
-            for c in read_key(self.key_file).credentials
+            hashlib.sha256(credentials.authority.encode()).hexdigest()[:16]: credentials
+            for credentials in read_key(self.key_file).credentials
         }
 
 
@@ -124,16 +127,23 @@ class _Handshake:
     Its methods take bytes from the peer and return bytes for the peer.
     """
 
-    def __init__(self, mine: Credentials, *, server: bool) -> None:
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-        context = tls_context(mine.identity, mine.authority, server=server)
+    def __init__(self, credentials: Credentials, *, server: bool) -> None:
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
+        context = tls_context(credentials.identity, credentials.authority, server=server)
+        hostname = None if server else NODE_NAME
         self._tls = context.wrap_bio(
-            self._incoming, self._outgoing, server, None if server else NODE_NAME
+            self._incoming, self._outgoing, server_side=server, server_hostname=hostname
         )
         self._done = False
 
+    def _feed(self, data: object) -> None:
+        # An unauthenticated peer can send a value of any type.
+        if isinstance(data, bytes):
+            self._incoming.write(data)
+
     def step(self, data: object) -> bytes:
-        self._incoming.write(data if isinstance(data, bytes) else b"")
+        self._feed(data)
         try:
             self._tls.do_handshake()
             self._done = True
@@ -162,7 +172,7 @@ class _Handshake:
         return self._outgoing.read()
 
     def read(self, data: object) -> bytes:
-        self._incoming.write(data if isinstance(data, bytes) else b"")
+        self._feed(data)
         try:
             return self._tls.read()
         except ssl.SSLError:
@@ -176,7 +186,7 @@ def _invalid_handshake() -> Refused:
     return Refused("the handshake does not belong to this connection: it was replayed or modified")
 
 
-def _request(transport: Connection, tls: object) -> dict[str, Any]:
+def _request(transport: HandshakeTransport, tls: object) -> dict[str, Any]:
     send_message(transport, {"tls": tls})
     reply = receive_message(transport)
     if "refused" in reply:
@@ -223,14 +233,14 @@ class TlsSocket(socket.socket):
 
     @property
     def has_buffered_input(self) -> bool:
-        """Whether this TLS socket has buffered data or a pending error, which `poll` would not report."""
+        """Whether there is buffered data or a pending error, which `poll` would not report."""
         with self._lock:
             return bool(self._failure or self._incoming.pending or self._session.pending())
 
     def sendmsg(
         self, buffers: Iterable[Any], _ancillary: Any = (), flags: int = 0, _address: Any = None, /
     ) -> int:
-        """Encrypt and send up to `MAX_SEND` bytes of the buffers, and return the number of plaintext bytes sent."""
+        """Encrypt and send up to `MAX_SEND` bytes, and return the plaintext size."""
         # Parent and child would encrypt different data with the same nonce.
         if os.getpid() != self._pid:
             raise OSError(
@@ -243,7 +253,7 @@ class TlsSocket(socket.socket):
         return self._plaintext_size
 
     def send(self, data: Any, flags: int = 0, /) -> int:
-        """Encrypt and send up to `MAX_SEND` bytes, and return the number of plaintext bytes sent."""
+        """Like `sendmsg`, but for a single buffer."""
         return self.sendmsg([data], (), flags)
 
     def sendall(self, data: Any, flags: int = 0, /) -> None:
@@ -272,7 +282,10 @@ class TlsSocket(socket.socket):
             OSError: The connection failed. If a record was invalid, this and all later calls fail
                 with `EBADMSG`.
         """
-        view = memoryview(buffer).cast("B")[: nbytes or None]
+        view = memoryview(buffer).cast("B")
+        if nbytes:
+            view = view[:nbytes]
+
         while view:
             if count := self._decrypt_into(view):
                 return count
@@ -300,7 +313,8 @@ class TlsSocket(socket.socket):
                 size += len(view)
                 while view:
                     view = view[self._session.write(view) :]
-            self._unsent, self._plaintext_size = memoryview(self._outgoing.read()), size
+            self._unsent = memoryview(self._outgoing.read())
+            self._plaintext_size = size
 
     def _decrypt_into(self, view: memoryview) -> int:
         """Decrypt the complete records that have been received, until `view` is full.

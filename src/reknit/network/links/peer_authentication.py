@@ -3,9 +3,9 @@
 The proofs are bound to the job, the generation, both workers and the purpose of the connection:
 
     client -> {hello: [job, purpose, generation, worker, incarnation, to], nonce}
-    server -> {nonce, proof = HMAC(secret, "server" | hello | nonce), handoff}      or {refused: reason}
+    server -> {nonce, proof = HMAC(secret, "server" | hello | nonce), handoff} or {refused: reason}
     client -> {proof = HMAC(secret, "client" | hello | nonce), token}
-    server -> {ok: true, shared_memory}                                             or {refused: reason}
+    server -> {ok: true, shared_memory} or {refused: reason}
 
 `handoff` names the server's `shared_memory.HandoffSocket`. A client on the same host sends a
 shared-memory segment to that socket, along with `token`. `shared_memory` confirms that the server
@@ -23,7 +23,7 @@ import hmac
 import secrets
 import struct
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
 from reknit._utils import msgpack_codec
 from reknit._utils.errors import ReknitError, WireError
@@ -33,10 +33,11 @@ if TYPE_CHECKING:  # Agents import this module and must not load NumPy.
 
 _LENGTH = struct.Struct("<I")
 _MAX_MESSAGE = 4096
+_MAX_REASON = 300
 _TEXT_FIELDS = ("refused", "handoff", "authority")
 
 
-class Connection(Protocol):
+class HandshakeTransport(Protocol):
     """The socket methods that a handshake uses."""
 
     def sendall(self, data: bytes, /) -> None:
@@ -52,7 +53,11 @@ class Refused(ReknitError):
     def __init__(self, reason: str) -> None:
         # An unauthenticated peer controls part of this text, which is written to logs and
         # terminals.
-        super().__init__("".join(c if c.isprintable() else "?" for c in reason[:300]))
+        super().__init__("".join(map(_printable, reason[:_MAX_REASON])))
+
+
+def _printable(character: str) -> str:
+    return character if character.isprintable() else "?"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -67,14 +72,17 @@ class Hello:
     to: str  # The server's name.
 
     def bytes(self) -> bytes:
-        """Serialize the client's greeting to the bytes that both sides authenticate with an HMAC."""
+        """Serialize the greeting to the bytes that both sides authenticate with an HMAC."""
         return msgpack_codec.pack(list(dataclasses.astuple(self)))
 
 
 def initiate(
-    sock: Connection, hello: Hello, secret: str, offer: Callable[[str], bytes] = lambda _name: b""
+    sock: HandshakeTransport,
+    hello: Hello,
+    secret: str,
+    offer: Callable[[str], bytes] = lambda _name: b"",
 ) -> bool:
-    """Authenticate to a peer with the job's secret, and return whether the peer agreed to use shared memory.
+    """Authenticate with the job's secret, and return whether the peer accepts shared memory.
 
     The caller sets the timeout. `offer` sends a shared-memory segment to the named Unix socket and
     returns the token that identifies it, which is empty if that socket is unreachable.
@@ -84,26 +92,25 @@ def initiate(
     """
     client_nonce = secrets.token_bytes(16)
     send_message(sock, {"hello": list(dataclasses.astuple(hello)), "nonce": client_nonce})
+
     reply = receive_message(sock)
     if "refused" in reply:
         raise Refused(str(reply["refused"]))
-    if not hmac.compare_digest(
-        _bytes(reply.get("proof")), _proof(secret, b"server", hello, client_nonce)
-    ):
+    if not _has_proof(reply, _proof(secret, b"server", hello, client_nonce)):
         raise Refused(f"{hello.to} does not know the secret of job {hello.job!r}")
+
     token = offer(str(reply.get("handoff", "")))
-    send_message(
-        sock,
-        {"proof": _proof(secret, b"client", hello, _bytes(reply.get("nonce"))), "token": token},
-    )
-    last = receive_message(sock)
-    if not last.get("ok"):
-        raise Refused(str(last.get("refused", "refused without a reason")))
-    return bool(token) and last.get("shared_memory") is True
+    server_nonce = _bytes(reply.get("nonce"))
+    send_message(sock, {"proof": _proof(secret, b"client", hello, server_nonce), "token": token})
+
+    verdict = receive_message(sock)
+    if not verdict.get("ok"):
+        raise Refused(str(verdict.get("refused", "refused without a reason")))
+    return bool(token) and verdict.get("shared_memory") is True
 
 
 def accept(
-    sock: Connection,
+    sock: HandshakeTransport,
     job: str,
     worker: str,
     secret: str,
@@ -111,7 +118,7 @@ def accept(
     *,
     handoff: HandoffSocket | None = None,
 ) -> tuple[Hello, Incoming | None]:
-    """Perform the server's handshake, and return the client's identity and its shared-memory segment, if any.
+    """Authenticate a client, and return its identity and its shared-memory segment, if any.
 
     The caller sets the timeout.
 
@@ -119,36 +126,38 @@ def accept(
         Refused: The job, worker or secret is wrong, the generation is stale, or the client uses a
             different protocol.
     """
-    first = receive_message(sock)
+    greeting = receive_message(sock)
     try:
-        hello = Hello(*msgpack_codec.typed(first["hello"], tuple[str, str, int, str, int, str]))
-        client_nonce = _bytes(first["nonce"])
+        hello = Hello(*msgpack_codec.typed(greeting["hello"], tuple[str, str, int, str, int, str]))
+        client_nonce = _bytes(greeting["nonce"])
     except (KeyError, WireError) as error:
         raise Refused(f"invalid hello: {error}") from error
-    reason = ""
+
     if hello.job != job:
-        reason = f"this worker belongs to job {job!r}, not {hello.job!r}"
-    elif hello.to != worker:
-        reason = f"the connection was meant for {hello.to!r}, but reached {worker!r}"
-    elif hello.generation < oldest_generation:
-        reason = (
-            f"generation {hello.generation} is stale; the current generation is {oldest_generation}"
+        _refuse(sock, f"this worker belongs to job {job!r}, not {hello.job!r}")
+    if hello.to != worker:
+        _refuse(sock, f"the connection was meant for {hello.to!r}, but reached {worker!r}")
+    if hello.generation < oldest_generation:
+        _refuse(
+            sock,
+            f"generation {hello.generation} is stale; "
+            f"the current generation is {oldest_generation}",
         )
-    if reason:
-        send_message(sock, {"refused": reason})
-        raise Refused(reason)
+
+    handoff_name = ""
+    if handoff is not None and hello.purpose == "ring":
+        handoff_name = handoff.name
     server_nonce = secrets.token_bytes(16)
-    name = handoff.name if handoff is not None and hello.purpose == "ring" else ""
     proof = _proof(secret, b"server", hello, client_nonce)
-    send_message(sock, {"nonce": server_nonce, "proof": proof, "handoff": name})
+    send_message(sock, {"nonce": server_nonce, "proof": proof, "handoff": handoff_name})
+
     reply = receive_message(sock)
-    if not hmac.compare_digest(
-        _bytes(reply.get("proof")), _proof(secret, b"client", hello, server_nonce)
-    ):
-        reason = f"{hello.worker!r} does not know the secret of job {job!r}"
-        send_message(sock, {"refused": reason})
-        raise Refused(reason)
-    segment = handoff.take(_bytes(reply.get("token"))) if handoff is not None and name else None
+    if not _has_proof(reply, _proof(secret, b"client", hello, server_nonce)):
+        _refuse(sock, f"{hello.worker!r} does not know the secret of job {job!r}")
+
+    segment = None
+    if handoff is not None and handoff_name:
+        segment = handoff.take(_bytes(reply.get("token")))
     try:
         send_message(sock, {"ok": True, "shared_memory": segment is not None})
     except OSError:
@@ -158,23 +167,31 @@ def accept(
     return hello, segment
 
 
+def _refuse(sock: HandshakeTransport, reason: str) -> NoReturn:
+    send_message(sock, {"refused": reason})
+    raise Refused(reason)
+
+
+def _has_proof(message: dict[str, Any], expected: bytes) -> bool:
+    return hmac.compare_digest(_bytes(message.get("proof")), expected)
+
+
 def _proof(secret: str, side: bytes, hello: Hello, nonce: bytes) -> bytes:
-    return hmac.new(
-        secret.encode(), side + b"|" + hello.bytes() + b"|" + nonce, hashlib.sha256
-    ).digest()
+    signed = b"|".join((side, hello.bytes(), nonce))
+    return hmac.new(secret.encode(), signed, hashlib.sha256).digest()
 
 
 def _bytes(value: object) -> bytes:
     return value if isinstance(value, bytes) else b""
 
 
-def send_message(sock: Connection, message: dict[str, Any]) -> None:
+def send_message(sock: HandshakeTransport, message: dict[str, Any]) -> None:
     """Send one length-prefixed message."""
     data = msgpack_codec.pack(message)
     sock.sendall(_LENGTH.pack(len(data)) + data)
 
 
-def receive_message(sock: Connection) -> dict[str, Any]:
+def receive_message(sock: HandshakeTransport) -> dict[str, Any]:
     """Receive one handshake message. Raises `Refused` if it is malformed."""
     (length,) = _LENGTH.unpack(_receive_exactly(sock, _LENGTH.size))
     if length > _MAX_MESSAGE:
@@ -183,14 +200,16 @@ def receive_message(sock: Connection) -> dict[str, Any]:
         message = msgpack_codec.unpack(_receive_exactly(sock, length))
     except WireError as error:
         raise Refused(str(error)) from error
-    if not isinstance(message, dict) or not all(
-        isinstance(message.get(name, ""), str) for name in _TEXT_FIELDS
-    ):
+    if not isinstance(message, dict) or not _has_valid_text_fields(message):
         raise Refused("received a message that is not a reknit handshake")
     return message
 
 
-def _receive_exactly(sock: Connection, count: int) -> bytes:
+def _has_valid_text_fields(message: dict[str, Any]) -> bool:
+    return all(isinstance(message.get(name, ""), str) for name in _TEXT_FIELDS)
+
+
+def _receive_exactly(sock: HandshakeTransport, count: int) -> bytes:
     data = bytearray()
     while len(data) < count:
         part = sock.recv(count - len(data))

@@ -50,7 +50,7 @@ class Broken(ReknitError):
 
 
 def spread(members: Sequence[Member], worker: str, turn: int = 0) -> list[Member]:
-    """Return `members` in a rotated order that depends on `worker` and `turn`, to spread the load across peers."""
+    """Rotate `members` depending on `worker` and `turn`, to spread the load across peers."""
     first = (zlib.crc32(worker.encode()) + turn) % max(1, len(members))
     return [*members[first:], *members[:first]]
 
@@ -121,6 +121,7 @@ def receive(sock: socket.socket, most: int = _MAX_MESSAGE) -> dict[str, Any]:
     (length,) = _LENGTH.unpack(head)
     if length > most:
         raise Broken(f"received a message of {length} bytes, but the limit is {most}")
+
     data = bytearray(length)
     receive_into(sock, memoryview(data))
     try:
@@ -135,7 +136,7 @@ def receive(sock: socket.socket, most: int = _MAX_MESSAGE) -> dict[str, Any]:
 def receive_into(
     sock: socket.socket, view: memoryview, each: Callable[[memoryview], object] | None = None
 ) -> None:
-    """Fill `view` with bytes from a socket, calling `each` on every received chunk, for example to hash it.
+    """Fill `view` from a socket, and call `each` on every received chunk.
 
     Raises:
         Broken: The peer closed the connection before all bytes arrived.
@@ -166,7 +167,7 @@ def shutdown(sock: socket.socket | None) -> None:
 
 
 class SideServer:
-    """Serves one kind of peer connection, such as file transfers, by calling `serve` on a thread per connection."""
+    """Serves one kind of peer connection, such as file transfers, with a thread per connection."""
 
     def __init__(
         self, purpose: str, serve: Callable[[socket.socket], None], *, limit: int = _MAX_CONNECTIONS
@@ -179,16 +180,17 @@ class SideServer:
         self._closed = False
 
     def arrived(self, listener: Listener) -> None:
-        """Start a handler thread for each connection to this server that `listener` has accepted."""
+        """Start a thread for each connection to this server that `listener` has accepted."""
         while (taken := listener.take_any(self._purpose)) is not None:
+            _hello, sock = taken
             thread = threading.Thread(
-                target=self._run, args=(taken[1],), name=f"ring-{self._purpose}", daemon=True
+                target=self._run, args=(sock,), name=f"ring-{self._purpose}", daemon=True
             )
             with self._lock:
                 if self._closed or len(self._served) >= self._limit:
-                    taken[1].close()
+                    sock.close()
                     continue
-                self._served[thread] = taken[1]
+                self._served[thread] = sock
                 thread.start()
 
     def close(self) -> None:

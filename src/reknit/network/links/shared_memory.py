@@ -43,7 +43,8 @@ sender's thread.
 
 _SEALS = memfd.SEAL_SHRINK | memfd.SEAL_GROW | memfd.SEAL_FUTURE_WRITE | memfd.SEAL_SEAL
 _SIZE = CHUNK * CHUNKS
-_NOTHING: Buffer = np.empty(0, np.uint8)
+_UNMAPPED: Buffer = np.empty(0, np.uint8)
+_CLOSED = -1  # The value of a closed file descriptor, as in `socket.fileno`.
 _FD = struct.Struct("i")
 _TOKEN_SIZE = 16
 _MAX_UNCLAIMED = 32
@@ -66,9 +67,9 @@ class Outgoing:
     """
 
     def __init__(self) -> None:
-        self._memory = _NOTHING
+        self._memory = _UNMAPPED
         self._memory_fd = memfd.create("reknit-link", sealable=True)
-        self._release_fd = -1
+        self._release_fd = _CLOSED
         try:
             os.ftruncate(self._memory_fd, _SIZE)
             # The memory is mapped before it is sealed, so this is the only writable mapping.
@@ -92,20 +93,20 @@ class Outgoing:
     def close_memory_fd(self) -> None:
         """Close the file descriptor of the shared memory after the receiver has mapped it."""
         os.close(self._memory_fd)
-        self._memory_fd = -1
+        self._memory_fd = _CLOSED
 
     def chunk(self, size: int) -> Buffer | None:
-        """Return a shared-memory buffer of `size` bytes for the next payload, or None if all buffers are in use."""
+        """Return a buffer of `size` bytes for the next payload, or None if all are in use."""
         if not self._free:
             with contextlib.suppress(BlockingIOError):
                 self._free += os.eventfd_read(self._release_fd)
         if not self._free:
             return None
-        at = self._next * CHUNK
-        return self._memory[at : at + size]
+        offset = self._next * CHUNK
+        return self._memory[offset : offset + size]
 
     def filled(self) -> None:
-        """Mark the shared-memory buffer that `chunk` returned as written, and advance to the next one."""
+        """Mark the buffer that `chunk` returned as written, and advance to the next one."""
         self._free -= 1
         self._next = (self._next + 1) % CHUNKS
 
@@ -119,10 +120,8 @@ class Outgoing:
         # The receiver never sends on this socket, so it becomes readable only when it is closed.
         poll.register(sock, select.POLLIN | select.POLLRDHUP)
         if any(fd != self._release_fd for fd, _ in poll.poll()):
-            raise ConnectionResetError(
-                sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) or errno.ECONNRESET,
-                "closed by the peer",
-            )
+            code = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+            raise ConnectionResetError(code or errno.ECONNRESET, "closed by the peer")
 
     def close(self) -> None:
         """Close the sender's file descriptors.
@@ -130,10 +129,11 @@ class Outgoing:
         The shared memory is unmapped when its last view is released.
         """
         for fd in (self._memory_fd, self._release_fd):
-            if fd >= 0:
+            if fd != _CLOSED:
                 os.close(fd)
-        self._memory_fd = self._release_fd = -1
-        self._memory = _NOTHING  # The mapping holds a descriptor of its own.
+        self._memory_fd = _CLOSED
+        self._release_fd = _CLOSED
+        self._memory = _UNMAPPED  # The mapping holds a duplicate of the descriptor.
 
 
 class Incoming:
@@ -143,7 +143,7 @@ class Incoming:
     """
 
     def __init__(self, memory_fd: int, release_fd: int) -> None:
-        self._memory = _NOTHING
+        self._memory = _UNMAPPED
         self._release_fd = release_fd
         try:
             seals = memfd.get_seals(memory_fd)
@@ -165,8 +165,8 @@ class Incoming:
 
         It is valid until `release` is called.
         """
-        at = self._next * CHUNK
-        return self._memory[at : at + size]
+        offset = self._next * CHUNK
+        return self._memory[offset : offset + size]
 
     def release(self) -> None:
         """Allow the sender to reuse the shared-memory buffer that holds the current payload."""
@@ -181,14 +181,14 @@ class Incoming:
 
         The shared memory is unmapped when its last view is released.
         """
-        if self._release_fd >= 0:
+        if self._release_fd != _CLOSED:
             os.close(self._release_fd)
-        self._release_fd = -1
-        self._memory = _NOTHING
+        self._release_fd = _CLOSED
+        self._memory = _UNMAPPED
 
 
 class HandoffSocket:
-    """The Unix socket on which a worker receives shared-memory file descriptors from peers on the same host."""
+    """The Unix socket on which a worker receives shared memory from peers on the same host."""
 
     def __init__(self) -> None:
         self.name = ""  # Empty after `close`, and on systems without abstract sockets.
@@ -202,7 +202,7 @@ class HandoffSocket:
             self.name = name
 
     def take(self, token: bytes) -> Incoming | None:
-        """Return the shared-memory segment that a peer sent with `token`, or None if there is no valid one."""
+        """Return the segment that a peer sent with `token`, or None if there is no valid one."""
         with self._lock:
             self._receive_pending()
             descriptors = self._unclaimed.pop(token, [])
@@ -215,7 +215,7 @@ class HandoffSocket:
             return None
 
     def close(self) -> None:
-        """Close the Unix socket and all shared-memory file descriptors that were received but never used."""
+        """Close the Unix socket and all file descriptors that were received but never used."""
         with self._lock:
             self.name = ""
             if self._sock is not None:
@@ -229,21 +229,25 @@ class HandoffSocket:
     def _receive_pending(self) -> None:
         while self._sock is not None:
             try:
-                token, extra, _, _ = self._sock.recvmsg(
+                token, ancillary, _, _ = self._sock.recvmsg(
                     _TOKEN_SIZE, socket.CMSG_SPACE(2 * _FD.size), socket.MSG_CMSG_CLOEXEC
                 )
             except OSError:
                 return
-            descriptors = [
-                fd for _, _, data in extra for (fd,) in _FD.iter_unpack(data[: len(data) // 4 * 4])
-            ]
+
+            descriptors: list[int] = []
+            for _level, _type, data in ancillary:
+                complete_size = len(data) - len(data) % _FD.size  # The data may be truncated.
+                descriptors.extend(fd for (fd,) in _FD.iter_unpack(data[:complete_size]))
+
             if len(token) == _TOKEN_SIZE and descriptors:
                 _close(self._unclaimed.pop(token, []))
                 self._unclaimed[token] = descriptors
             else:
                 _close(descriptors)
             while len(self._unclaimed) > _MAX_UNCLAIMED:
-                _close(self._unclaimed.pop(next(iter(self._unclaimed))))
+                oldest = next(iter(self._unclaimed))
+                _close(self._unclaimed.pop(oldest))
 
 
 class Offer:
@@ -277,12 +281,13 @@ class Offer:
         """
         segment = self.segment
         self.segment = None
-        if segment is not None and taken:
-            segment.close_memory_fd()
-            return segment
-        if segment is not None:
+        if segment is None:
+            return None
+        if not taken:
             segment.close()
-        return None
+            return None
+        segment.close_memory_fd()
+        return segment
 
 
 def _close(descriptors: list[int]) -> None:

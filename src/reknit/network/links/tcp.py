@@ -31,7 +31,7 @@ _UNKNOWN_RTT = 0xFFFFFFFF
 
 
 def ready(sock: socket.socket, events: int, seconds: float) -> bool:
-    """Wait until a socket is readable (`select.POLLIN`) or writable (`select.POLLOUT`), or has failed."""
+    """Wait until a socket is readable (`POLLIN`) or writable (`POLLOUT`), or has failed."""
     # select() rejects descriptors above 1023, and scripts may have many open files.
     poll = select.poll()
     poll.register(sock, events)
@@ -62,6 +62,7 @@ def connect(
         on_socket(sock)
         sock.setblocking(False)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+
         deadline = time.monotonic() + timeout
         code = sock.connect_ex(target)
         while code in (errno.EINPROGRESS, errno.EWOULDBLOCK):
@@ -70,11 +71,10 @@ def connect(
                 code = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
             elif time.monotonic() > deadline:
                 raise TimeoutError(f"no response from {target[0]} within {timeout:g} s")
+
         if code not in (0, errno.EISCONN):
-            kind_of_error = (
-                ConnectionRefusedError if code == errno.ECONNREFUSED else ConnectionError
-            )
-            raise kind_of_error(f"{errno.errorcode.get(code, '?')} (errno {code})")
+            error_type = ConnectionRefusedError if code == errno.ECONNREFUSED else ConnectionError
+            raise error_type(f"{errno.errorcode.get(code, '?')} (errno {code})")
         choose_congestion_control(sock)
     except BaseException:
         sock.close()
@@ -83,18 +83,17 @@ def connect(
 
 
 def has_high_latency(sock: socket.socket) -> bool:
-    """Return whether the shortest round trip that the kernel has measured is at least `HIGH_LATENCY`."""
+    """Return whether the shortest measured round trip is at least `HIGH_LATENCY`."""
     try:
-        (min_rtt,) = _MIN_RTT.unpack(
-            sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _MIN_RTT.size)
-        )
+        tcp_info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _MIN_RTT.size)
+        (min_rtt,) = _MIN_RTT.unpack(tcp_info)
     except (OSError, struct.error):
         return False
     return bool(HIGH_LATENCY * 1e6 <= min_rtt < _UNKNOWN_RTT)
 
 
 def choose_congestion_control(sock: socket.socket) -> None:
-    """Switch a new high-latency connection to BBR, or log one warning if the kernel does not allow that."""
+    """Switch a new high-latency connection to BBR, or warn once if the kernel forbids that."""
     if has_high_latency(sock):
         try:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"bbr")

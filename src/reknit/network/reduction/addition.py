@@ -36,9 +36,8 @@ def _add_bfloat16(left: Buffer, right: Buffer, out: Buffer) -> None:
     value is the upper half of a float32 value. The lower half of a NaN stays zero, so the rounding
     cannot turn it into a different value.
     """
-    bits, addend = (
-        np.left_shift(values.view(np.uint16), 16, dtype=np.uint32) for values in (left, right)
-    )
+    bits = np.left_shift(left.view(np.uint16), 16, dtype=np.uint32)
+    addend = np.left_shift(right.view(np.uint16), 16, dtype=np.uint32)
     np.add(bits.view(np.float32), addend.view(np.float32), out=bits.view(np.float32))
     bits += 0x7FFF + ((bits >> 16) & 1)
     out.view(np.uint16)[:] = bits >> 16

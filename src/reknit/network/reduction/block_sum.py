@@ -34,7 +34,7 @@ open block.
 
 @dataclasses.dataclass(frozen=True, slots=True, eq=False)
 class SlotSum:
-    """The sum of the slots from `first` up to but excluding `end`, which is a subexpression of the canonical sum."""
+    """The sum of the slots in `range(first, end)`, a subexpression of the canonical sum."""
 
     first: int
     end: int
@@ -62,11 +62,11 @@ class Blocks:
         return slot % self.size == 0 or slot >= self.used
 
     def is_open(self, end: int) -> bool:
-        """Return whether the slots before `end` have two partial sums, the total and the open block, instead of one."""
+        """Return whether the slots before `end` need two sums: the total and the open block."""
         return end > self.size and not self.is_boundary(end)
 
     def can_merge(self, left: range, right: range) -> bool:
-        """Return whether the canonical order adds the sum of the slots `right` directly to the sum of `left`."""
+        """Return whether the canonical order adds the sum of `right` directly to `left`'s."""
         if left.stop != right.start:
             return False
         if self.is_boundary(right.start):
@@ -78,20 +78,23 @@ class Blocks:
         return slots.start == 0 or self.can_merge(slots, range(slots.stop, slots.stop + 1))
 
     def first_term(self, slots: range) -> range:
-        """Return the longest prefix of a nonempty range of slots whose sum is part of the canonical sum."""
+        """Return the longest prefix of a nonempty range whose sum is part of the canonical sum."""
         if slots.start == 0:
-            return range(
-                slots.stop - slots.stop % self.size if self.is_open(slots.stop) else slots.stop
-            )
-        return slots[: self.size if self.is_boundary(slots.start) else 1]
+            if self.is_open(slots.stop):
+                return range(slots.stop - slots.stop % self.size)
+            return slots
+        if self.is_boundary(slots.start):
+            return slots[: self.size]
+        return slots[:1]
 
     def split(self, slots: range) -> tuple[range, ...]:
-        """Divide the used slots in a range into the fewest ranges whose sums are part of the canonical sum."""
+        """Divide a range's used slots into the fewest terms of the canonical sum."""
         terms = []
         rest = range(slots.start, min(slots.stop, self.used))
         while rest:
-            terms.append(self.first_term(rest))
-            rest = rest[len(terms[-1]) :]
+            term = self.first_term(rest)
+            terms.append(term)
+            rest = rest[len(term) :]
         return tuple(terms)
 
     def sum(self, terms: Iterable[tuple[range, T]], add: Callable[[T, T, Target], T]) -> T:
@@ -111,7 +114,7 @@ class Blocks:
         terms: Iterable[tuple[range, T]],
         add: Callable[[T, T, Target], T],
     ) -> tuple[T | None, T | None]:
-        """Continue the canonical sum with further terms, and return the new total and the sum of the open block.
+        """Add further terms, and return the new total and the sum of the open block.
 
         Args:
             total: The sum of the first block and of all complete blocks before the terms, or None

@@ -29,13 +29,22 @@ def send(
         OSError: If the connection has failed or was shut down.
     """
     body = memoryview(payload)
-    head = memoryview(
-        Header(kind, 0, number, piece, 0, body.nbytes, check=frames.check(body)).pack()
+    header = Header(
+        kind,
+        generation=0,
+        step=number,
+        piece=piece,
+        coverage=0,
+        length=body.nbytes,
+        check=frames.check(body),
     )
+    head = memoryview(header.pack())
+
     while head or body:
         with contextlib.suppress(TimeoutError):
             count = sock.sendmsg([head, body])
-            head, body = head[count:], body[max(0, count - len(head)) :]
+            body = body[max(0, count - len(head)) :]
+            head = head[count:]
 
 
 def receive_header(sock: socket.socket) -> Header:
@@ -54,7 +63,7 @@ def receive_header(sock: socket.socket) -> Header:
 def receive_payload(
     sock: socket.socket, header: Header, expected: tuple[Kind, int, int], into: memoryview
 ) -> None:
-    """Receive the payload of a frame whose kind, round and chunk must be `expected`, and that must fill `into`.
+    """Fill `into` with the payload of a frame whose kind, round and chunk must be `expected`.
 
     It raises the same errors as `receive_header`, and `WireError` if the frame is unexpected or
     corrupted.
@@ -66,6 +75,7 @@ def receive_payload(
             f"round {header.step}, expected {kind.name} with {into.nbytes} bytes for chunk "
             f"{piece} of round {number}"
         )
+
     peer_connection.receive_into(sock, into)
     if frames.check(into) != header.check:
         raise WireError(f"chunk {header.piece} of round {header.step} was corrupted in transit")

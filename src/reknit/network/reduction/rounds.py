@@ -5,7 +5,7 @@ IDs, and each one that takes part in a *round* then sends the same description o
 
     worker -> ROUND    the `Round`
     worker -> REDUCE   for each chunk, one frame per term of this worker
-    server -> FINAL    for each chunk, its sum if the worker is a receiver, and otherwise an empty acknowledgment
+    server -> FINAL    for each chunk, its sum for a receiver, or else an empty acknowledgment
     server -> ALIVE    when it has nothing else to send
     server -> BYE      in place of ALIVE, once the server is draining
 
@@ -38,7 +38,7 @@ MAX_ROUND = 4 << 20
 
 
 class Term(msgspec.Struct, frozen=True, array_like=True):
-    """The sum of the slots from `first` up to but excluding `end`, which the worker on `connection` uploads."""
+    """The sum of the slots in `range(first, end)`, which the worker on `connection` uploads."""
 
     connection: int
     first: int
@@ -71,21 +71,23 @@ class Round(msgspec.Struct, frozen=True):
         return Blocks(self.block_size, self.terms[-1].end)
 
     def check(self) -> None:
-        """Raise `WireError` unless the terms make up a canonical sum and all chunks have valid sizes."""
+        """Raise `WireError` unless the terms form a canonical sum and the chunks are valid."""
         if self.block_size < 1 or not self.terms or not self.receivers:
             raise WireError("a round needs a positive block size, a term and a receiver")
-        if self.terms[0].first != 0 or any(
-            left.end != right.first for left, right in itertools.pairwise(self.terms)
-        ):
+
+        has_gap = any(left.end != right.first for left, right in itertools.pairwise(self.terms))
+        if self.terms[0].first != 0 or has_gap:
             raise WireError(
                 "the terms of a round must cover consecutive slots, starting with slot 0"
             )
+
         for term in self.terms:
             if term.end <= term.first or self.blocks.first_term(term.slots) != term.slots:
                 raise WireError(
                     f"the sum of the slots {term.first} to {term.end} is not part of the "
                     "canonical sum"
                 )
+
         for dtype, size in self.chunks:
             if not 0 < size <= MAX_CHUNK or size % ITEM_SIZES[dtype]:
                 raise WireError(
