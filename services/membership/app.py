@@ -52,7 +52,7 @@ def main() -> None:
         disconnects=True,
         act=prober.act,
         span="verdict",
-        beside=run_background_tasks,
+        resources=run_background_tasks,
     )
     run_process(NAME, run_service(service))
 

@@ -96,7 +96,7 @@ async def _run() -> None:
         quiet_tick=QUIET_TICK,
         heartbeats=True,
         act=act,
-        beside=beside,
+        resources=beside,
         span="alert",
     )
     await run_service(service)

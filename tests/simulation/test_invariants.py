@@ -12,7 +12,7 @@ from reknit.bus.service_runner.reducer_types import Decision, Publication, Reduc
 from reknit.deploy.embedded_broker import MAX_PAYLOAD
 from reknit.events import WorldChanged
 from reknit.network.gossip import members
-from reknit.network.gossip.members import State, with_state
+from reknit.network.gossip.members import MemberState, with_state
 from reknit.services.membership.decide import decide
 from reknit.services.membership.state import MembershipState
 from support.simulation import invariants as invariants_of
@@ -166,7 +166,7 @@ def test_checker_detects_diverged_gossip_views() -> None:
     assert gossip is not None
     held = gossip.view.get("n4")
     assert held is not None
-    gossip.view.put(with_state(held, State.DEAD, "n2"), cluster.clock.now)
+    gossip.view.put(with_state(held, MemberState.DEAD, "n2"), cluster.clock.now)
     assert not invariants.views_are_equal(final=True)
     assert "n2 misses n4" in str(invariants.violations[-1])
 

@@ -490,9 +490,9 @@ class Agent:
             self._tasks.start(self._send_heartbeat(self._bus))
         elif event.what == "superseded":
             self._report(f"a newer agent at {event.detail} has taken the node name {event.name}")
-        elif not self._bus.connected and event.words:
+        elif not self._bus.connected and event.message:
             # During a broker outage, gossip is the only source of information about other nodes.
-            self._report(f"the broker is unavailable; gossip reports: {event.words}")
+            self._report(f"the broker is unavailable; gossip reports: {event.message}")
 
     def _on_exit(self, worker: str, running: WorkerProcess) -> None:
         code = self._forkserver.exit_code(running.handle)

@@ -109,7 +109,6 @@ class Bandwidth:
                 hello,
                 context.secret,
                 cancelled=lambda: self._is_suspended,
-                made=id,
                 tls=self._tls,
             ) as sock,
         ):

@@ -106,7 +106,6 @@ class DeathNotices:
                 hello,
                 context.secret,
                 cancelled=lambda: not self._dead,
-                made=id,
                 tls=MutualTls.of(context),
             ) as sock,
         ):

@@ -271,7 +271,7 @@ class ServerPool:
         hello = Hello(context.job, PURPOSE, 0, context.worker, context.incarnation, offer.server)
         tls = MutualTls.of(context)
         with peer_connection.connect(
-            peer, hello, context.secret, cancelled=is_withdrawn, made=id, tls=tls
+            peer, hello, context.secret, cancelled=is_withdrawn, tls=tls
         ) as sock:
             host, _ = split(offer.address)
             # The lambda is needed because `wake` can be replaced while the connection is open.

@@ -54,7 +54,7 @@ from reknit.events.subjects import (
 )
 
 from .backlog import Backlog
-from .connection import Connection, Listener, RequestError
+from .connection import Connection, RequestError, Subscriber
 from .envelope import Received, decode_event, encode_event
 from .event_log import EventLog
 from .follow import LogSubscription, MergedSubscription, subjects
@@ -475,7 +475,7 @@ class Bus:
 
     async def subscribe_heartbeats(
         self, callback: Callable[[str, AnyHeartbeat], None], *, job: str = "*", member: str = "*"
-    ) -> Listener:
+    ) -> Subscriber:
         """Subscribe to the heartbeats of workers and nodes.
 
         The callback receives the job name and the heartbeat.

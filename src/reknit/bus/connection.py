@@ -55,13 +55,14 @@ _log = log.get("bus")
 class RequestError(ControlPlaneUnreachable):
     """Raised when a NATS request receives no reply.
 
-    The `why` attribute gives the cause: `"lost"` for a disconnect, `"late"` for a timeout, or
-    `"nobody"` if no responder is subscribed.
+    The broker may have received the request, unless `cause` is `"no_responders"`.
     """
 
-    def __init__(self, message: str, why: Literal["lost", "late", "nobody"]) -> None:
+    def __init__(
+        self, message: str, cause: Literal["disconnected", "timeout", "no_responders"]
+    ) -> None:
         super().__init__(message)
-        self.why = why
+        self.cause = cause
 
 
 class Forbidden(Unauthorized):
@@ -90,7 +91,7 @@ class Connection:
         self._new_client = login.client if login else Client
         self._client = self._new_client()
         self._inbox = Inbox(self.new_inbox())
-        self._listeners: set[Listener] = set()
+        self._subscribers: set[Subscriber] = set()
         self._denied: dict[str, str] = {}
         self._up = asyncio.Event()
         self._closing = False
@@ -119,8 +120,8 @@ class Connection:
         """
         connection = cls(url, user, password, name, login)
         inbox = connection._inbox
-        connection._listeners.add(
-            Listener(inbox.subject, inbox.take, connection._listeners.discard, bounded=False)
+        connection._subscribers.add(
+            Subscriber(inbox.subject, inbox.take, connection._subscribers.discard, bounded=False)
         )
         try:
             await connection._connect(timeout)
@@ -152,8 +153,8 @@ class Connection:
             await asyncio.wait({connecting}, timeout=1.0)
 
         try:
-            for listener in list(self._listeners):
-                await listener.begin(client)
+            for subscriber in list(self._subscribers):
+                await subscriber.activate(client)
             await self._confirm_connected(deadline)
         except RequestError as error:
             raise self._unreachable(str(error)) from error
@@ -166,7 +167,7 @@ class Connection:
                 await self.round_trip(max(deadline - time.monotonic(), 0.1))
                 return
             except RequestError as error:
-                if error.why != "lost" or time.monotonic() + RECONNECT_WAIT > deadline:
+                if error.cause != "disconnected" or time.monotonic() + RECONNECT_WAIT > deadline:
                     raise
                 await asyncio.sleep(RECONNECT_WAIT)  # nats-py reconnects in the meantime.
 
@@ -193,7 +194,7 @@ class Connection:
             max_reconnect_attempts=-1,
             ping_interval=PING_INTERVAL,
             max_outstanding_pings=PINGS_OUTSTANDING,
-            reconnect_to_server_handler=choose,
+            reconnect_to_server_handler=choose_server,
             # Effectively unlimited, because the publishers limit what they send while disconnected.
             pending_size=1 << 30,
             **login_options,
@@ -234,7 +235,7 @@ class Connection:
         return tuple(int(part) for part in parts[:3])
 
     @property
-    def stores(self) -> bool:
+    def has_jetstream(self) -> bool:
         """Whether the connected broker has JetStream enabled.
 
         Other brokers in its cluster may differ.
@@ -289,14 +290,14 @@ class Connection:
         try:
             with self._inbox.pending_request(subject) as (reply, future):
                 if not self.connected:
-                    raise RequestError(f"the connection to {self.url} is down", "lost")
+                    raise RequestError(f"the connection to {self.url} is down", "disconnected")
                 await self.publish(subject, payload, reply=reply, headers=headers)
                 async with asyncio.timeout(timeout):
                     response = await future
         except TimeoutError:
-            raise RequestError(f"no reply on {subject} within {timeout:g} s", "late") from None
+            raise RequestError(f"no reply on {subject} within {timeout:g} s", "timeout") from None
         if response.headers and response.headers.get("Status") == "503":
-            raise RequestError(f"no responders on {subject}", "nobody")
+            raise RequestError(f"no responders on {subject}", "no_responders")
         return response
 
     async def publish(
@@ -319,7 +320,9 @@ class Connection:
                 f"{limit} bytes"
             ) from error
         except nats.errors.Error as error:
-            raise RequestError(f"the connection to {self.url} is down: {error}", "lost") from error
+            raise RequestError(
+                f"the connection to {self.url} is down: {error}", "disconnected"
+            ) from error
 
     async def subscribe(
         self,
@@ -328,29 +331,29 @@ class Connection:
         *,
         queue: str = "",
         bounded: bool = True,
-    ) -> Listener:
+    ) -> Subscriber:
         """Call `callback` for each message on a subject, in order.
 
         The subscription survives reconnects.
         """
-        listener = Listener(
-            subject, callback, self._listeners.discard, queue=queue, bounded=bounded
+        subscriber = Subscriber(
+            subject, callback, self._subscribers.discard, queue=queue, bounded=bounded
         )
-        self._listeners.add(listener)
+        self._subscribers.add(subscriber)
         try:
-            await listener.begin(self._client)
+            await subscriber.activate(self._client)
             if self.connected:
                 # Afterward, the broker has accepted or denied the subscription.
                 await self.round_trip(2.0)
         except (RequestError, nats.errors.Error):
             pass  # The connection broke. nats-py or `_recreate_client` will resubscribe.
         except asyncio.CancelledError:
-            await listener.stop()
+            await subscriber.stop()
             raise
         if self._denied.pop(f"subscription {subject.lower()}", None):
-            await listener.stop()
+            await subscriber.stop()
             raise Forbidden(f"the broker at {self.url} denied permission to subscribe to {subject}")
-        return listener
+        return subscriber
 
     async def round_trip(self, timeout: float) -> None:
         """Wait until the broker has processed all messages sent so far."""
@@ -360,10 +363,12 @@ class Connection:
                 async with asyncio.timeout(timeout):
                     await future
         except TimeoutError:
-            raise RequestError(f"no reply from {self.url} within {timeout:g} s", "late") from None
+            raise RequestError(
+                f"no reply from {self.url} within {timeout:g} s", "timeout"
+            ) from None
 
     def _fail_requests(self, reason: str) -> None:
-        self._inbox.fail(lambda: RequestError(f"{self.url}: {reason}", "lost"))
+        self._inbox.fail(lambda: RequestError(f"{self.url}: {reason}", "disconnected"))
 
     # nats-py callbacks
 
@@ -393,15 +398,15 @@ class Connection:
 
     def _count_drop(self, subscription: Subscription) -> None:
         self.dropped[subscription.subject] += 1
-        for listener in self._listeners:
-            if listener.is_served_by(subscription):
+        for subscriber in self._subscribers:
+            if subscriber.is_served_by(subscription):
                 if self.dropped[subscription.subject] == 1:
                     _log.warning(
                         "dropped messages because the subscriber is too slow",
-                        subject=listener.subject,
+                        subject=subscriber.subject,
                     )
-                if listener.on_drop:
-                    listener.on_drop()
+                if subscriber.on_drop:
+                    subscriber.on_drop()
 
     async def _on_disconnected(self) -> None:
         self._last_attempt = time.monotonic()
@@ -482,7 +487,7 @@ async def _close_client(client: Client) -> None:
         _log.debug("failed to close the NATS client", exc_info=error)
 
 
-class Listener:
+class Subscriber:
     """A subscription that survives reconnects, created by `Connection.subscribe`.
 
     The callback runs for each message in order, and its exceptions are logged. Subscriptions with
@@ -494,7 +499,7 @@ class Listener:
         self,
         subject: str,
         callback: Callable[[Msg], None],
-        forget: Callable[[Listener], None],
+        forget: Callable[[Subscriber], None],
         *,
         queue: str = "",
         bounded: bool = True,
@@ -507,7 +512,7 @@ class Listener:
         self._bounded = bounded
         self._subscription: Subscription | None = None
 
-    async def begin(self, client: Client) -> None:
+    async def activate(self, client: Client) -> None:
         """Activate this subscription on a nats-py client.
 
         This is repeated whenever the client is replaced.
@@ -616,7 +621,7 @@ def connection_id(server: str, number: int) -> int:
     return (zlib.crc32(server.encode()) << 31) | (number & 0x7FFFFFFF)
 
 
-def choose(servers: list[Server], _info: dict[str, Any]) -> tuple[Server | None, float]:
+def choose_server(servers: list[Server], _info: dict[str, Any]) -> tuple[Server | None, float]:
     """Return the NATS server to reconnect to, and the delay in seconds before the attempt.
 
     The server with the fewest failed attempts is selected. The delay is randomized, so that clients

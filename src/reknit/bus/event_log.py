@@ -48,7 +48,7 @@ from .jetstream import (
     STALE,
     SUBJECTS_IN_USE,
     WRONG_STREAM,
-    Refused,
+    JetStreamError,
     StoredMessage,
     call,
     header_lines,
@@ -195,7 +195,7 @@ class EventLog:
             return self._adopt(info)
         except BaseException as error:
             self._needs_check = True
-            if not self._has_opened and isinstance(error, RequestError | Refused):
+            if not self._has_opened and isinstance(error, RequestError | JetStreamError):
                 elapsed = time.monotonic() - self._started
                 unsupported = unsupported_broker_error(self._connection, error, elapsed)
                 if unsupported is not None:
@@ -229,7 +229,7 @@ class EventLog:
             await asyncio.sleep(1.0)
             current_info = await self._info(self.name)
             if current_info is None:
-                raise RequestError("the event log no longer exists", "nobody")
+                raise RequestError("the event log no longer exists", "no_responders")
             if current_info["state"]["last_seq"] >= known_seq:
                 return await self._has_reused_numbers()
         return True
@@ -242,7 +242,7 @@ class EventLog:
         seq, stored_at = self._witness
         try:
             message = (await self._call(f"STREAM.MSG.GET.{self.name}", {"seq": seq}))["message"]
-        except Refused as refused:
+        except JetStreamError as refused:
             if refused.transient:
                 raise
             return False
@@ -257,16 +257,16 @@ class EventLog:
             if self._rejected != self.name:
                 _log.warning(f"{problem}; {advice}")
             self._rejected = self.name
-            raise RequestError(f"{problem}; {advice}", "nobody")
+            raise RequestError(f"{problem}; {advice}", "no_responders")
 
         _log.warning(
             "the broker has lost acknowledged events; starting a new event log", stream=self.name
         )
         try:
             await self._call(f"STREAM.DELETE.{self.name}")
-        except Refused as refused:
+        except JetStreamError as refused:
             raise RequestError(
-                f"failed to delete the stream {self.name}: {refused}", "nobody"
+                f"failed to delete the stream {self.name}: {refused}", "no_responders"
             ) from refused
         return await self._create()
 
@@ -277,7 +277,8 @@ class EventLog:
     async def _create(self) -> dict[str, Any]:
         if is_restricted(self._connection):
             raise RequestError(
-                "the event log does not exist yet; it is created when a service starts", "nobody"
+                "the event log does not exist yet; it is created when a service starts",
+                "no_responders",
             )
 
         replicas = str(self._requested_replicas) if self._requested_replicas else _AUTO
@@ -296,10 +297,12 @@ class EventLog:
         await self._create_stream(config, self._stream.byte_limits)
 
         # From now on, the broker rejects any other name, because the subjects are in use.
-        with contextlib.suppress(Refused):
+        with contextlib.suppress(JetStreamError):
             await self._call(f"STREAM.DELETE.{self._stream.proposal}")
         if (info := await self._find_stream()) is None:
-            raise RequestError("another stream stores some subjects of the event log", "nobody")
+            raise RequestError(
+                "another stream stores some subjects of the event log", "no_responders"
+            )
         return info
 
     async def _agree_on_name(self) -> str:
@@ -307,12 +310,14 @@ class EventLog:
         name = f"{self._stream.prefix}-{secrets.token_hex(8)}"
         await self._create_stream({"name": self._stream.proposal, "description": name})
         if (proposal := await self._info(self._stream.proposal)) is None:
-            raise RequestError("another client has just created the event log", "nobody")
+            raise RequestError("another client has just created the event log", "no_responders")
         # The creator of the lost log has left this behind.
         if proposal["config"]["description"] == self.name:
-            with contextlib.suppress(Refused):
+            with contextlib.suppress(JetStreamError):
                 await self._call(f"STREAM.DELETE.{self._stream.proposal}")
-            raise RequestError("the proposed name of the event log was already used", "nobody")
+            raise RequestError(
+                "the proposed name of the event log was already used", "no_responders"
+            )
         return str(proposal["config"]["description"])
 
     async def _create_stream(
@@ -331,7 +336,7 @@ class EventLog:
             sizes = {"num_replicas": replicas, "max_bytes": max_bytes}
             try:
                 await self._call(f"STREAM.CREATE.{config['name']}", config | sizes)
-            except Refused as refused:
+            except JetStreamError as refused:
                 if refused.code in (NO_PEERS, NO_STORAGE) and (replicas, limit) != choices[-1]:
                     continue
                 if refused.code in (NAME_IN_USE, SUBJECTS_IN_USE):
@@ -378,7 +383,7 @@ class EventLog:
         }
         try:
             return await self._call(f"STREAM.UPDATE.{config['name']}", config | changes)
-        except Refused as refused:
+        except JetStreamError as refused:
             if existing < set(self._stream.subjects):
                 raise
             _log.debug(
@@ -480,7 +485,7 @@ class EventLog:
                 )
             except RequestError as problem:
                 wait = min(2 * wait, _LONGEST_WAIT)
-                if problem.why == "nobody":
+                if problem.cause == "no_responders":
                     await self._ensure_soon(deadline)
                 else:
                     may_be_stored = True
@@ -488,7 +493,7 @@ class EventLog:
 
             try:
                 return int(parse_reply(reply)["seq"])
-            except Refused as refused:
+            except JetStreamError as refused:
                 if refused.code not in STALE:
                     raise
                 # An earlier attempt of this call may have succeeded. It would be the next message
@@ -601,7 +606,7 @@ class EventLog:
         try:
             async with self._reading():
                 message = (await self._call(f"STREAM.MSG.GET.{self.name}", query))["message"]
-        except Refused as refused:
+        except JetStreamError as refused:
             if refused.code in NOT_FOUND:
                 return None
             raise
@@ -642,19 +647,19 @@ class EventLog:
     @contextlib.asynccontextmanager
     async def _reading(self) -> AsyncIterator[None]:
         try:
-            async with self.reads.one():
+            async with self.reads.track():
                 yield
-        except Refused as refused:
+        except JetStreamError as refused:
             if refused.code != NO_STREAM:
                 raise
             self.mark_for_check()
-            raise RequestError("the event log no longer exists", "nobody") from refused
+            raise RequestError("the event log no longer exists", "no_responders") from refused
 
     async def _info(self, name: str) -> dict[str, Any] | None:
         try:
-            async with self.reads.one():
+            async with self.reads.track():
                 return await stream_info(self._connection, name, timeout=_REPLY_TIMEOUT)
-        except Refused as refused:
+        except JetStreamError as refused:
             if refused.code not in NOT_FOUND:
                 raise
             return None
@@ -671,7 +676,7 @@ class EventLog:
                 return await attempt()
             except RequestError as error:
                 problem = str(error)
-            except Refused as refused:
+            except JetStreamError as refused:
                 if refused.code == WRONG_STREAM:
                     self.mark_for_check()
                 elif not refused.transient:

@@ -32,7 +32,7 @@ from reknit._utils import log
 from reknit._utils.errors import ReknitError, Unauthorized
 from reknit.events.subjects import LEDGER_KIND, LIVE, ROOT, narrow, root_of
 
-from .connection import Connection, Listener, RequestError
+from .connection import Connection, RequestError, Subscriber
 from .event_log import EventLog
 from .jetstream import StoredMessage, live
 from .streams import belongs_to, precedes
@@ -85,7 +85,7 @@ class LogSubscription:
         self._event_log = event_log
         self._filters = list(filters)
         self._sink = sink
-        self._listeners: list[Listener] = []
+        self._subscribers: list[Subscriber] = []
         self._covered = 0  # Replays have delivered all matching events up to this sequence number.
         # Like `_covered`, but also counts live messages whose order can be trusted.
         self._complete = 0
@@ -128,9 +128,9 @@ class LogSubscription:
 
     async def _subscribe(self) -> None:
         for subject in self._filters:
-            listener = await self._connection.subscribe(f"{LIVE}.{subject}", self._on_live)
-            listener.on_drop = self.read_again
-            self._listeners.append(listener)
+            subscriber = await self._connection.subscribe(f"{LIVE}.{subject}", self._on_live)
+            subscriber.on_drop = self.read_again
+            self._subscribers.append(subscriber)
 
     async def stop(self) -> None:
         """Cancel the subscription to the event log. Its callback receives no further events."""
@@ -142,9 +142,9 @@ class LogSubscription:
             self._task.cancel()
         if not self._first_replay.done():
             self._first_replay.cancel()
-        for listener in self._listeners:
-            await listener.stop()
-        self._listeners.clear()
+        for subscriber in self._subscribers:
+            await subscriber.stop()
+        self._subscribers.clear()
         self._waiting.clear()
 
     def read_again(self) -> None:
@@ -228,7 +228,7 @@ class LogSubscription:
         if self._reading or self._connection.clustered:
             return
         # If no message from this connection is still queued, no event before `last` is missing.
-        if not any(listener.pending for listener in self._listeners):
+        if not any(subscriber.pending for subscriber in self._subscribers):
             self._complete = self.last
 
     def _is_delivered(self, stored: StoredMessage) -> bool:

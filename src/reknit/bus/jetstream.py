@@ -43,7 +43,7 @@ NOT_NOW = 503
 _SHORT_ACK_TOKENS = 9  # The length of a `$JS.ACK` subject without a domain and an account hash.
 
 
-class Refused(ReknitError):
+class JetStreamError(ReknitError):
     """Raised when the NATS broker replies to a JetStream API request with an error."""
 
     def __init__(self, error: dict[str, Any]) -> None:
@@ -63,7 +63,7 @@ async def call(
     """Send a JetStream API request, such as `STREAM.NAMES`, and return the reply.
 
     Raises:
-        Refused: If the broker replies with an error.
+        JetStreamError: If the broker replies with an error.
         RequestError: If no reply arrives.
     """
     payload = json.dumps(body).encode() if body is not None else b""
@@ -79,20 +79,20 @@ async def stream_info(connection: Connection, stream: str, *, timeout: float) ->
     if connection.clustered and not info.get("cluster", {}).get("leader"):
         # Without a leader any replica replies, and a lagging replica would look like a log that has
         # lost events.
-        raise RequestError("the event log has no leader", "nobody")
+        raise RequestError("the event log has no leader", "no_responders")
     return info
 
 
 def parse_reply(response: Msg) -> dict[str, Any]:
-    """Parse a JetStream API reply, and raise `Refused` if it contains an error."""
+    """Parse a JetStream API reply, and raise `JetStreamError` if it contains an error."""
     body: dict[str, Any] = json.loads(response.data)
     if "error" in body:
-        raise Refused(body["error"])
+        raise JetStreamError(body["error"])
     return body
 
 
 def unsupported_broker_error(
-    connection: Connection, error: RequestError | Refused, elapsed: float
+    connection: Connection, error: RequestError | JetStreamError, elapsed: float
 ) -> UsageError | None:
     """Return an error if the broker is too old or lacks JetStream, and None otherwise."""
     url = connection.url
@@ -105,7 +105,7 @@ def unsupported_broker_error(
         )
 
     if isinstance(error, RequestError):
-        has_jetstream = connection.stores
+        has_jetstream = connection.has_jetstream
     else:
         has_jetstream = error.code not in NO_JETSTREAM
     if has_jetstream or elapsed < OPENS_WITHIN:

@@ -91,12 +91,16 @@ def refusal(error: Exception, *, with_key: bool) -> Refusal | None:
             "check the user and password, or the job's endpoint file",
         )
 
+    if isinstance(error, ssl.SSLError):
+        return _certificate_refusal(error, with_key=with_key)
+    return None
+
+
+def _certificate_refusal(error: ssl.SSLError, *, with_key: bool) -> Refusal | None:
     if isinstance(error, ssl.SSLCertVerificationError):
         if with_key:
             return Refusal(f"{OTHER_KEY} ({error.verify_message})")
         return Refusal(NO_KEY)
-    if not isinstance(error, ssl.SSLError):
-        return None
 
     reason = str(getattr(error, "reason", ""))
     if "CERTIFICATE_EXPIRED" in reason:

@@ -159,10 +159,10 @@ class ServiceDiscovery:
                 return  # A "no responders" status, or a reply in a different protocol.
 
         inbox = self._connection.new_inbox()
-        listener = await self._connection.subscribe(inbox, on_message)
+        subscriber = await self._connection.subscribe(inbox, on_message)
         try:
             await self._connection.publish(f"$SRV.{operation}", reply=inbox)
             await asyncio.sleep(seconds)
         finally:
-            await listener.stop()
+            await subscriber.stop()
         return responses

@@ -43,7 +43,7 @@ async def replay(
     Raises:
         RequestError: If the connection breaks or the broker stalls. The messages delivered until
             then have no gaps.
-        Refused: If the broker rejects the read, either temporarily or permanently.
+        JetStreamError: If the broker rejects the read, either temporarily or permanently.
     """
     config: dict[str, Any] = {
         "ack_policy": "none",
@@ -129,13 +129,13 @@ async def _create_on_leader(
                 consumer = attempt.result()
                 if consumer["cluster"].get("leader") == leader:
                     if await _leadership(connection, stream) != (leader, since):
-                        raise RequestError("the event log's leader changed", "lost")
+                        raise RequestError("the event log's leader changed", "disconnected")
                     del attempts[attempt]
                     return consumer
                 del attempts[attempt]
                 await _delete(connection, stream, consumer["name"])
         raise RequestError(
-            f"the cluster placed no consumer on {leader}, the leader of the event log", "late"
+            f"the cluster placed no consumer on {leader}, the leader of the event log", "timeout"
         )
     finally:
         for attempt in attempts:
@@ -175,7 +175,7 @@ class PendingReads:
         self._open: set[asyncio.Timeout] = set()
 
     @contextlib.asynccontextmanager
-    async def one(self) -> AsyncIterator[None]:
+    async def track(self) -> AsyncIterator[None]:
         """Track a read, and raise `RequestError` in it if `interrupt` is called."""
         limit = asyncio.timeout(None)
         try:
@@ -183,7 +183,7 @@ class PendingReads:
                 self._open.add(limit)
                 yield
         except TimeoutError:
-            raise RequestError("the event log's leader changed", "lost") from None
+            raise RequestError("the event log's leader changed", "disconnected") from None
         finally:
             self._open.discard(limit)
 
@@ -229,12 +229,12 @@ def _to_stored(message: Msg) -> StoredMessage:
 
 def _stall_error() -> RequestError:
     return RequestError(
-        f"the broker stalled for {_STALL_TIMEOUT:g} s while reading the event log", "late"
+        f"the broker stalled for {_STALL_TIMEOUT:g} s while reading the event log", "timeout"
     )
 
 
 def _interruption_error() -> RequestError:
-    return RequestError("reading the event log was interrupted", "lost")
+    return RequestError("reading the event log was interrupted", "disconnected")
 
 
 async def _receive_pushed(
@@ -248,7 +248,7 @@ async def _receive_pushed(
     """
     queue: asyncio.Queue[Msg | None] = asyncio.Queue()  # Bounded by JetStream flow control.
     lost = functools.partial(queue.put_nowait, None)
-    listener = await connection.subscribe(inbox, queue.put_nowait, bounded=False)
+    subscriber = await connection.subscribe(inbox, queue.put_nowait, bounded=False)
     connection.on_lost.append(lost)
     try:
         received = 0
@@ -274,7 +274,7 @@ async def _receive_pushed(
         raise _stall_error() from None
     finally:
         connection.on_lost.remove(lost)
-        await listener.stop()
+        await subscriber.stop()
 
 
 async def _pull(
@@ -308,7 +308,7 @@ async def _pull(
         woken.set()
 
     connection.on_lost.append(on_lost)
-    listener = await connection.subscribe(f"{inbox}.*", on_message, bounded=False)
+    subscriber = await connection.subscribe(f"{inbox}.*", on_message, bounded=False)
     try:
         while count > 0:
             received = 0
@@ -324,7 +324,7 @@ async def _pull(
                 woken.clear()
                 if lost:
                     raise RequestError(
-                        "the connection was lost while reading the event log", "lost"
+                        "the connection was lost while reading the event log", "disconnected"
                     )
                 try:
                     async with asyncio.timeout(_STALL_TIMEOUT):
@@ -335,8 +335,10 @@ async def _pull(
             if received == 0:
                 if status.startswith("404"):
                     return  # Fewer messages than expected, because some were deleted manually.
-                raise RequestError(f"reading the event log failed with status {status}", "lost")
+                raise RequestError(
+                    f"reading the event log failed with status {status}", "disconnected"
+                )
             count -= received
     finally:
         connection.on_lost.remove(on_lost)
-        await listener.stop()
+        await subscriber.stop()

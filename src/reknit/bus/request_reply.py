@@ -103,7 +103,7 @@ async def request_once(
             service_subject(service, operation), payload, timeout=timeout
         )
     except RequestError as problem:
-        if problem.why == "nobody":
+        if problem.cause == "no_responders":
             return None
         raise
     return bytes(reply.data)
@@ -121,7 +121,7 @@ async def request(
             remaining = max(deadline - time.monotonic(), 0.01)
             reply = await connection.request(subject, payload, timeout=remaining)
         except RequestError as problem:
-            if problem.why == "late" or time.monotonic() + _RETRY_INTERVAL > deadline:
+            if problem.cause == "timeout" or time.monotonic() + _RETRY_INTERVAL > deadline:
                 raise ControlPlaneUnreachable(
                     f"the service {service!r} is not responding at {connection.url}: {problem}",
                     hint=f"if the service is not running, start it with `reknit service {service}`",

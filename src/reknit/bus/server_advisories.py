@@ -81,12 +81,12 @@ class ServerAdvisories:
         if (system := await self._system_connection(endpoint, source)) is None:
             return []
         inbox = system.new_inbox()
-        listener = await system.subscribe(inbox, on_message)
+        subscriber = await system.subscribe(inbox, on_message)
         try:
             await system.publish("$SYS.REQ.SERVER.PING", reply=inbox)
             await asyncio.sleep(seconds)
         finally:
-            await listener.stop()
+            await subscriber.stop()
         return statistics
 
     async def _system_connection(self, endpoint: Endpoint, source: str) -> Connection | None:

@@ -9,7 +9,7 @@ import time
 from reknit._utils.errors import ReknitError
 from reknit._utils.output import Color, Screen
 from reknit.bus.bus import Bus, Received
-from reknit.bus.connection import Listener
+from reknit.bus.connection import Subscriber
 from reknit.checkpoint.deadline import in_thread, list_within
 from reknit.checkpoint.latest import candidates
 from reknit.deploy.control_plane import ControlPlane
@@ -101,7 +101,7 @@ class RunObserver:
         self._logged_throughput = False
         self._next_sample_at = time.monotonic() + _RESTART_MODE_LOG_INTERVAL
         self._sampled_line: str | None = None
-        self._sampling: Listener | None = None
+        self._sampling: Subscriber | None = None
         self._waiting_notices = WaitingNotices()
 
     @property

@@ -131,18 +131,18 @@ async def test_pending_request_fails_immediately_when_server_dies(broker: Broker
         broker.kill()
         with pytest.raises(RequestError) as raised:
             await asyncio.wait_for(request_task, 30.0)
-        assert raised.value.why == "lost"
+        assert raised.value.cause == "disconnected"
 
 
 async def test_request_distinguishes_no_responders_from_timeout(broker: Broker) -> None:
     async with opened(broker.endpoint) as connection:
         with pytest.raises(RequestError) as raised:
             await connection.request("nobody.here", timeout=300.0)
-        assert raised.value.why == "nobody"
+        assert raised.value.cause == "no_responders"
         await connection.subscribe("silent", lambda _message: None)
         with pytest.raises(RequestError) as raised:
             await connection.request("silent", timeout=0.05)
-        assert raised.value.why == "late"
+        assert raised.value.cause == "timeout"
 
 
 def _deny(config: dict) -> None:  # type: ignore[type-arg]

@@ -13,7 +13,7 @@ import pytest
 from nats.aio.msg import Msg
 
 from reknit.bus import follow as follow_module
-from reknit.bus.connection import Connection, Listener, RequestError
+from reknit.bus.connection import Connection, RequestError, Subscriber
 from reknit.bus.event_log import EventLog
 from reknit.bus.follow import LogSubscription
 from reknit.bus.jetstream import StoredMessage
@@ -126,9 +126,9 @@ class FakeBroker:
 
     # The parts of Connection and EventLog that a follower uses.
 
-    async def subscribe(self, subject: str, callback: Callable[[Msg], None]) -> Listener:
+    async def subscribe(self, subject: str, callback: Callable[[Msg], None]) -> Subscriber:
         self.subscriptions.append(FakeSubscription(subject.removeprefix("live."), callback))
-        return cast("Listener", self.subscriptions[-1])
+        return cast("Subscriber", self.subscriptions[-1])
 
     async def wait_connected(self, deadline: float) -> None:
         del deadline
@@ -142,7 +142,7 @@ class FakeBroker:
             if stored.seq >= from_seq and any(matches(one, stored.subject) for one in filters):
                 await asyncio.sleep(0)
                 if not self.up.is_set():
-                    raise RequestError("away", "lost")
+                    raise RequestError("away", "disconnected")
                 sink(stored)
 
 

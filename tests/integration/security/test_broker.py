@@ -16,7 +16,7 @@ from reknit import events
 from reknit._utils import msgpack_codec
 from reknit._utils.errors import ControlPlaneUnreachable, StaleWorld, Unauthorized
 from reknit.bus.connection import Connection, Forbidden
-from reknit.bus.jetstream import Refused, call
+from reknit.bus.jetstream import JetStreamError, call
 from reknit.config.child_process_env import Endpoint
 from reknit.deploy.embedded_broker import Broker
 from reknit.events import (
@@ -200,7 +200,7 @@ async def test_consumer_cannot_read_other_jobs_or_republish_events(
             {"filter_subject": own, "filter_subjects": [f"reknit.{OTHER}.>"]},
             {"filter_subject": own, "deliver_subject": f"reknit.{JOB}.job.stop"},
         ):
-            with pytest.raises(Refused):
+            with pytest.raises(JetStreamError):
                 await create(**config)
         await create(filter_subject=own)
 

@@ -20,7 +20,7 @@ from reknit.config.address import Address
 from reknit.events import JobSubmitted, WorldChanged
 from reknit.network.gossip.config import TRAIN, Preset
 from reknit.network.gossip.dissemination import GossipEvent
-from reknit.network.gossip.members import MemberUpdate, Roster, State, get_shared_roster
+from reknit.network.gossip.members import MemberState, MemberUpdate, Roster, get_shared_roster
 from reknit.network.gossip.messages import Packet
 from reknit.services.membership.decide import decide
 
@@ -126,7 +126,7 @@ class Cluster:
         digest = 0
         for node in self.nodes:
             update = MemberUpdate(
-                node.name, node.boots + 1, 0, int(State.ALIVE), *node.address, node.name
+                node.name, node.boots + 1, 0, int(MemberState.ALIVE), *node.address, node.name
             )
             entries[node.name] = update
             digest ^= update.digest()

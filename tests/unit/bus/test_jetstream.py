@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from reknit.bus.jetstream import Refused
+from reknit.bus.jetstream import JetStreamError
 
 
 @pytest.mark.parametrize(
@@ -21,6 +21,6 @@ def test_error_is_transient_when_the_broker_can_recover(
     status: int, code: int, description: str, *, transient: bool
 ) -> None:
     assert (
-        Refused({"code": status, "err_code": code, "description": description}).transient
+        JetStreamError({"code": status, "err_code": code, "description": description}).transient
         is transient
     )

@@ -194,7 +194,6 @@ class FileClient:
             hello,
             context.secret,
             cancelled=lambda: False,
-            made=lambda _sock: None,
             tls=MutualTls.of(context),
         )
 

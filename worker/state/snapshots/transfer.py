@@ -29,7 +29,7 @@ def connect(context: RunContext, node: str, address: str) -> socket.socket:
     peer = Member(worker=node, incarnation=0, node=node, pid=0, address=address)
     hello = Hello(context.job, PURPOSE, 0, context.node, 0, node)
     return peer_connection.connect(
-        peer, hello, context.secret, cancelled=bool, made=id, tls=MutualTls.of(context)
+        peer, hello, context.secret, cancelled=bool, tls=MutualTls.of(context)
     )
 
 

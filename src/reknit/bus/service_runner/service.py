@@ -144,7 +144,7 @@ class Service(Generic[S]):
     span: str = "decide"  # Each traced publication creates a span named `<name>.<span>`.
     # Creates a context for extra resources, such as an HTTP server. It is entered once the bus is
     # connected.
-    beside: Callable[[Bus, Runner[S]], AbstractAsyncContextManager[object]] | None = None
+    resources: Callable[[Bus, Runner[S]], AbstractAsyncContextManager[object]] | None = None
 
 
 async def run_service(service: Service[S]) -> None:
@@ -171,8 +171,8 @@ async def run_service(service: Service[S]) -> None:
     bus.micro.announce(name, service.about, lambda: runner.health, runner.about)
     try:
         async with contextlib.AsyncExitStack() as stack:
-            if service.beside is not None:
-                await stack.enter_async_context(service.beside(bus, runner))
+            if service.resources is not None:
+                await stack.enter_async_context(service.resources(bus, runner))
             await runner.run(ended)
     finally:
         await bus.close()

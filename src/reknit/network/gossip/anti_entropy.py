@@ -12,7 +12,7 @@ from reknit.config.address import Address
 from .dissemination import UpdateHandler
 from .members import BUCKETS, MemberUpdate
 from .messages import Ping, Sync
-from .outbox import Outbox
+from .outbox import PacketOutbox
 
 # Maximum number of packets in reply to one comparison, which a socket buffer can hold.
 MAX_BATCHES: Final = 64
@@ -57,7 +57,7 @@ def split_into_batches(
 class AntiEntropy:
     """Synchronizes the member list with other nodes, and reconnects after network partitions."""
 
-    def __init__(self, outbox: Outbox, handler: UpdateHandler) -> None:
+    def __init__(self, outbox: PacketOutbox, handler: UpdateHandler) -> None:
         self._outbox = outbox
         self._view = outbox.view
         self._handler = handler

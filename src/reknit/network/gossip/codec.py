@@ -91,10 +91,10 @@ class PacketCodec:
         magic = _MAGIC if len(self._keys) == 1 else _ROTATION_MAGIC
         body = _HEADER.pack(magic, self._sender, self._counter) + msgpack_codec.encode(packet)
         self._counter += 1
-        if len(body) + _TAG_SIZE > MAX_DATAGRAM:
+        size = len(body) + _TAG_SIZE
+        if size > MAX_DATAGRAM:
             raise WireError(
-                f"gossip packet of {len(body) + _TAG_SIZE} bytes exceeds the limit of {MAX_DATAGRAM} "
-                "bytes"
+                f"gossip packet of {size} bytes exceeds the limit of {MAX_DATAGRAM} bytes"
             )
         return body + b"".join(self._tags(body))
 

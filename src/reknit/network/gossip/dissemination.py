@@ -14,8 +14,8 @@ from typing import Literal
 import msgspec
 
 from .lifeguard import Suspicion, suspect
-from .members import MemberUpdate, State, with_state
-from .outbox import Outbox
+from .members import MemberState, MemberUpdate, with_state
+from .outbox import PacketOutbox
 
 _DESCRIPTIONS = {
     "gone": "is no longer a member",
@@ -39,7 +39,7 @@ class GossipEvent:
     detail: str = ""
 
     @property
-    def words(self) -> str:
+    def message(self) -> str:
         """The log message for this event, which is empty if the event is not logged."""
         if self.what not in _DESCRIPTIONS:
             return ""
@@ -54,7 +54,7 @@ class UpdateHandler:
 
     def __init__(
         self,
-        outbox: Outbox,
+        outbox: PacketOutbox,
         now: float,
         *,
         settled: bool,
@@ -65,7 +65,13 @@ class UpdateHandler:
         me = outbox.me
         host, port = me.address
         self.own_update = MemberUpdate(
-            me.name, me.epoch, incarnation=0, state=State.ALIVE, host=host, port=port, by=me.name
+            me.name,
+            me.epoch,
+            incarnation=0,
+            state=MemberState.ALIVE,
+            host=host,
+            port=port,
+            by=me.name,
         )
         self.settled = settled  # Other members' updates are forwarded only after the initial sync.
         self.last_update_at = now  # Time of the latest new update.
@@ -89,7 +95,11 @@ class UpdateHandler:
             return
 
         before = self._view.get(update.name)
-        if before is not None and update.state == State.SUSPECT and update.rank == before.rank:
+        if (
+            before is not None
+            and update.state == MemberState.SUSPECT
+            and update.rank == before.rank
+        ):
             suspicion = self._suspicions.get(update.name)
             if suspicion is not None and suspicion.confirmed(update.by):
                 self._broadcast(update, now)
@@ -102,7 +112,7 @@ class UpdateHandler:
             return
 
         self._suspicions.pop(update.name, None)
-        if update.state == State.SUSPECT:
+        if update.state == MemberState.SUSPECT:
             suspicion = suspect(self._preset, self._view.size, update.by, now)
             self._suspicions[update.name] = suspicion
             self._schedule(suspicion.deadline)
@@ -112,19 +122,23 @@ class UpdateHandler:
     def suspect_member(self, target: MemberUpdate, now: float) -> None:
         """Suspect a node that did not reply to a ping, unless it has since restarted or died."""
         member = self._view.get(target.name)
-        if member is not None and member.state <= State.SUSPECT and member.epoch == target.epoch:
-            self.apply(with_state(member, State.SUSPECT, self._me), now)
+        if (
+            member is not None
+            and member.state <= MemberState.SUSPECT
+            and member.epoch == target.epoch
+        ):
+            self.apply(with_state(member, MemberState.SUSPECT, self._me), now)
 
     def time_out(self, now: float) -> None:
         """Mark suspected nodes as dead if they have not proved to be alive before their timeout."""
         expired = [name for name, timer in self._suspicions.items() if now >= timer.deadline]
         for name in expired:
             if (member := self._view.get(name)) is not None:
-                self.apply(with_state(member, State.DEAD, self._me), now)
+                self.apply(with_state(member, MemberState.DEAD, self._me), now)
 
     def leave(self, now: float) -> None:
         """Mark the local node as having left the gossip cluster."""
-        self.own_update = with_state(self.own_update, State.LEFT, self._me)
+        self.own_update = with_state(self.own_update, MemberState.LEFT, self._me)
         self._view.put(self.own_update, now)
 
     def gossip_round(self, now: float) -> None:
@@ -153,7 +167,7 @@ class UpdateHandler:
             return
         member = self._view.get(owner)
         if member is not None and member.epoch < update.epoch:
-            self.apply(with_state(member, State.DEAD, self._me), now)
+            self.apply(with_state(member, MemberState.DEAD, self._me), now)
 
     def _handle_own_update(self, update: MemberUpdate, now: float) -> None:
         own = self.own_update
@@ -181,11 +195,11 @@ class UpdateHandler:
         if update.present and not was_present:
             self._on_event(GossipEvent("joined", update.name))
         elif was_present and not update.present:
-            reason = "left" if update.state == State.LEFT else f"declared dead by {update.by}"
+            reason = "left" if update.state == MemberState.LEFT else f"declared dead by {update.by}"
             self._on_event(GossipEvent("gone", update.name, reason))
-        elif update.state == State.SUSPECT:
+        elif update.state == MemberState.SUSPECT:
             self._on_event(GossipEvent("suspected", update.name, update.by))
-        elif before is not None and before.state == State.SUSPECT:
+        elif before is not None and before.state == MemberState.SUSPECT:
             self._on_event(GossipEvent("refuted", update.name))
 
     def _broadcast(self, update: MemberUpdate, now: float) -> None:

@@ -28,7 +28,7 @@ BUCKETS: Final = 64  # Number of buckets of a member list, which anti-entropy co
 MAX_DEAD_ADDRESSES = 4096
 
 
-class State(enum.IntEnum):
+class MemberState(enum.IntEnum):
     """The liveness of a node in the gossip protocol.
 
     For the same incarnation, a higher value overrides a lower one.
@@ -48,7 +48,7 @@ class MemberUpdate(msgspec.Struct, frozen=True, array_like=True, gc=False):
     # epoch.
     epoch: int
     incarnation: int  # Incremented each time the process refutes a suspicion.
-    state: int  # A `State` value.
+    state: int  # A `MemberState` value.
     host: str
     port: int
     by: str = ""  # The node that originated the update.
@@ -69,7 +69,7 @@ class MemberUpdate(msgspec.Struct, frozen=True, array_like=True, gc=False):
     @property
     def present(self) -> bool:
         """Whether the node is part of the cluster, because it is alive or only suspected."""
-        return self.state <= State.SUSPECT
+        return self.state <= MemberState.SUSPECT
 
     @property
     def size(self) -> int:
@@ -89,7 +89,7 @@ class MemberUpdate(msgspec.Struct, frozen=True, array_like=True, gc=False):
         )
 
 
-def with_state(update: MemberUpdate, state: State, by: str) -> MemberUpdate:
+def with_state(update: MemberUpdate, state: MemberState, by: str) -> MemberUpdate:
     """Return a copy of an update with a new state, attributed to the node named `by`."""
     return MemberUpdate(
         update.name, update.epoch, update.incarnation, int(state), update.host, update.port, by
@@ -347,7 +347,7 @@ class MemberList:
             update = self._changed.get(name)
             if update is None:
                 continue
-            if update.state == State.DEAD:
+            if update.state == MemberState.DEAD:
                 self._lost[name] = update.address
             if name not in self._roster.entries:
                 del self._changed[name]
@@ -360,7 +360,7 @@ class MemberList:
         dead = []
         for name in self._tombstones:
             update = self._changed.get(name)
-            if update is not None and update.state == State.DEAD:
+            if update is not None and update.state == MemberState.DEAD:
                 dead.append(update)
         return (*dead, *self._lost.values())
 
@@ -368,7 +368,7 @@ class MemberList:
         """Compact the list into a shared roster once it has not changed for `quiet` seconds."""
         if not self._changed or self._tombstones or now - self.changed_at < quiet:
             return
-        if any(update.state == State.SUSPECT for update in self._changed.values()):
+        if any(update.state == MemberState.SUSPECT for update in self._changed.values()):
             return  # A roster is shared, so it must not contain local suspicions.
 
         latest = self._roster.entries | self._changed

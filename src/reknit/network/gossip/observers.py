@@ -18,7 +18,7 @@ import math
 from collections.abc import Collection, Iterable, Mapping
 
 from .config import Preset
-from .members import MemberList, MemberUpdate, Roster, State
+from .members import MemberList, MemberState, MemberUpdate, Roster
 
 # With fewer subjects than this, a node considers itself isolated only if no member at all responds.
 FEW = 4
@@ -89,7 +89,7 @@ def observers(names: Iterable[str], preset: Preset) -> dict[str, tuple[str, ...]
     The result depends only on the names.
     """
     entries = {
-        name: MemberUpdate(name, epoch=0, incarnation=0, state=State.ALIVE, host="", port=0)
+        name: MemberUpdate(name, epoch=0, incarnation=0, state=MemberState.ALIVE, host="", port=0)
         for name in names
     }
     view = MemberList(Roster(entries))

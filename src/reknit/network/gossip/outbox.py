@@ -9,13 +9,13 @@ from reknit.config.address import Address
 
 from .broadcast_queue import BroadcastQueue
 from .config import LocalNode, Preset
-from .members import MemberList, MemberUpdate, State
+from .members import MemberList, MemberState, MemberUpdate
 from .messages import Message, Packet, header_size, size_of
 
 MAX_PACKET: Final = 1400 - 64  # Maximum packet size in bytes, excluding authentication.
 
 
-class Outbox:
+class PacketOutbox:
     """Builds and queues the outgoing gossip packets of the local node.
 
     It also holds the node's identity, member list, parameters and RNG, which the other gossip
@@ -65,7 +65,7 @@ class Outbox:
         member = self.view.get(name)
         if member is None:
             return
-        if first is None and member.state != State.ALIVE:
+        if first is None and member.state != MemberState.ALIVE:
             first = member
         self.post(member.address, name, messages, first)
 
@@ -103,6 +103,6 @@ class Outbox:
     def failure_update_for(self, name: str) -> MemberUpdate | None:
         """Return any update that claims that a node has failed or left, for it to refute."""
         update = self.view.get(name)
-        if update is None or update.state == State.ALIVE:
+        if update is None or update.state == MemberState.ALIVE:
             return None
         return update

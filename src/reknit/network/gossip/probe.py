@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from .lifeguard import LocalHealth
 from .members import MemberList, MemberUpdate
 from .messages import Ack, Ping, PingReq
-from .outbox import Outbox
+from .outbox import PacketOutbox
 
 
 @dataclasses.dataclass(slots=True)
@@ -71,7 +71,11 @@ class Prober:
     """Checks whether nodes are alive by pinging them, first directly and then through peers."""
 
     def __init__(
-        self, outbox: Outbox, health: LocalHealth, sequence: Iterator[int], first_probe_at: float
+        self,
+        outbox: PacketOutbox,
+        health: LocalHealth,
+        sequence: Iterator[int],
+        first_probe_at: float,
     ) -> None:
         self._outbox = outbox
         self._view = outbox.view

@@ -30,7 +30,7 @@ from .lifeguard import LocalHealth
 from .members import MemberList, Roster
 from .messages import Ack, Nack, Packet, Ping, PingReq
 from .observers import Observer
-from .outbox import Outbox
+from .outbox import PacketOutbox
 from .probe import Prober
 
 _HOUSEKEEPING_INTERVAL: Final = 1.0
@@ -84,7 +84,7 @@ class Gossip:
         self._started_at = now
         self._due = now
 
-        self._outbox = Outbox(me, self.view, preset, self._rng)
+        self._outbox = PacketOutbox(me, self.view, preset, self._rng)
         self._handler = UpdateHandler(
             self._outbox,
             now,

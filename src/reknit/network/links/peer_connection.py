@@ -62,7 +62,7 @@ def connect(
     *,
     cancelled: Callable[[], bool],  # Polled while connecting. Returning True cancels the attempt.
     # Receives each new socket, so that another thread can shut it down.
-    made: Callable[[socket.socket], object],
+    on_socket: Callable[[socket.socket], object] = lambda _sock: None,
     tls: MutualTls | None = None,
 ) -> socket.socket:
     """Connect to a peer's listener and authenticate.
@@ -77,13 +77,13 @@ def connect(
         if cancelled():
             raise Broken("the connection attempt was cancelled")
 
-    sock = tcp.connect(peer.address, SILENCE, raise_if_cancelled, made)
+    sock = tcp.connect(peer.address, SILENCE, raise_if_cancelled, on_socket)
     try:
         raise_if_cancelled()
         sock.settimeout(SILENCE)
         if tls is not None:
             sock = tls.connect(sock, sock)
-            made(sock)
+            on_socket(sock)
             raise_if_cancelled()
         peer_authentication.initiate(sock, greeting, secret)
     except BaseException:
@@ -93,7 +93,7 @@ def connect(
 
 
 def send_bytes(
-    sock: socket.socket, view: memoryview, cut: Callable[[], bool] = lambda: False
+    sock: socket.socket, view: memoryview, cancelled: Callable[[], bool] = lambda: False
 ) -> None:
     """Send a buffer over a peer connection.
 
@@ -101,16 +101,16 @@ def send_bytes(
 
     Raises:
         OSError: The connection failed, or the peer stopped reading.
-        Broken: The cancellation callback `cut`, which is called before each send, returned True.
+        Broken: The cancellation callback `cancelled`, which is called before each send, returned True.
     """
     while view.nbytes:
-        if cut():
+        if cancelled():
             raise Broken("the transfer was interrupted")
         view = view[sock.send(view[:SLICE]) :]
 
 
-def receive(sock: socket.socket, most: int = _MAX_MESSAGE) -> dict[str, Any]:
-    """Receive a length-prefixed msgpack message from a peer. `most` is the size limit in bytes.
+def receive(sock: socket.socket, max_size: int = _MAX_MESSAGE) -> dict[str, Any]:
+    """Receive a length-prefixed msgpack message from a peer. `max_size` is the size limit in bytes.
 
     Raises:
         Broken: The peer closed the connection or sent an invalid message.
@@ -119,8 +119,8 @@ def receive(sock: socket.socket, most: int = _MAX_MESSAGE) -> dict[str, Any]:
     head = bytearray(_LENGTH.size)
     receive_into(sock, memoryview(head))
     (length,) = _LENGTH.unpack(head)
-    if length > most:
-        raise Broken(f"received a message of {length} bytes, but the limit is {most}")
+    if length > max_size:
+        raise Broken(f"received a message of {length} bytes, but the limit is {max_size}")
 
     data = bytearray(length)
     receive_into(sock, memoryview(data))
@@ -134,9 +134,9 @@ def receive(sock: socket.socket, most: int = _MAX_MESSAGE) -> dict[str, Any]:
 
 
 def receive_into(
-    sock: socket.socket, view: memoryview, each: Callable[[memoryview], object] | None = None
+    sock: socket.socket, view: memoryview, on_chunk: Callable[[memoryview], object] | None = None
 ) -> None:
-    """Fill `view` from a socket, and call `each` on every received chunk.
+    """Fill `view` from a socket, and call `on_chunk` on every received chunk.
 
     Raises:
         Broken: The peer closed the connection before all bytes arrived.
@@ -146,8 +146,8 @@ def receive_into(
         count = sock.recv_into(view[:SLICE])
         if not count:
             raise Broken("closed by the peer")
-        if each is not None:
-            each(view[:count])
+        if on_chunk is not None:
+            on_chunk(view[:count])
         view = view[count:]
 
 

@@ -82,7 +82,10 @@ sys.modules["counting"] = counting
 spec.loader.exec_module(counting)
 from reknit.bus.service_runner.service import Service, run_service
 first = lambda job: counting.Counted()
-asyncio.run(run_service(Service(name="membership", about="counts", initial=first, decide=counting.count, tick=0.02)))
+service = Service(
+    name="membership", about="counts", initial=first, decide=counting.count, tick=0.02
+)
+asyncio.run(run_service(service))
 """
 
 

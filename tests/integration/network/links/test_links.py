@@ -91,8 +91,16 @@ def test_handshake_cannot_be_replayed(listener):
     assert listener.take("ring", 3, "a") is None
 
 
-@pytest.mark.parametrize("garbage", [b"", b"GET / HTTP/1.1\r\n\r\n", b"\xff" * 64, b"\x04\x00\x00\x00\xc1\xc1\xc1\xc1",
-                                     b"\x05\x00\x00\x00" + msgpack_codec.pack({"h": 1})])  # fmt: skip
+@pytest.mark.parametrize(
+    "garbage",
+    [
+        b"",
+        b"GET / HTTP/1.1\r\n\r\n",
+        b"\xff" * 64,
+        b"\x04\x00\x00\x00\xc1\xc1\xc1\xc1",
+        b"\x05\x00\x00\x00" + msgpack_codec.pack({"h": 1}),
+    ],
+)
 def test_garbage_does_not_block_other_connections(listener, garbage):
     with connect(listener) as noise:
         noise.sendall(garbage)

@@ -40,9 +40,7 @@ class Client:
     ) -> None:
         peer = Member(worker="s", incarnation=0, node="s", pid=0, address=server.address)
         hello = Hello(JOB, PURPOSE, 0, "w", 1, "s")
-        self.sock = peer_connection.connect(
-            peer, hello, secret, cancelled=lambda: False, made=id, tls=tls
-        )
+        self.sock = peer_connection.connect(peer, hello, secret, cancelled=lambda: False, tls=tls)
         self.sock.settimeout(60)
         self.id = peer_connection.receive(self.sock)["connection"]
 

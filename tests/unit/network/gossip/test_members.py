@@ -11,14 +11,14 @@ from hypothesis import strategies as st
 from reknit.network.gossip.broadcast_queue import BroadcastQueue
 from reknit.network.gossip.config import TRAIN
 from reknit.network.gossip.lifeguard import LocalHealth, suspect
-from reknit.network.gossip.members import MemberList, MemberUpdate, State, newer, with_state
+from reknit.network.gossip.members import MemberList, MemberState, MemberUpdate, newer, with_state
 from support.membership.gossip_timing import FAST
 
 NAMES = ("a", "b", "c", "d")
 
 
 def alive(name: str, epoch: int = 1, incarnation: int = 0) -> MemberUpdate:
-    return MemberUpdate(name, epoch, incarnation, State.ALIVE, name, 1, name)
+    return MemberUpdate(name, epoch, incarnation, MemberState.ALIVE, name, 1, name)
 
 
 updates = st.builds(
@@ -28,7 +28,7 @@ updates = st.builds(
     st.sampled_from(NAMES),
     st.integers(1, 3),
     st.integers(0, 3),
-    st.sampled_from(list(State)),
+    st.sampled_from(list(MemberState)),
 )
 
 
@@ -36,12 +36,16 @@ updates = st.builds(
     ("one", "than", "expected"),
     [
         (alive("a", 1, 0), alive("a", 1, 0), False),
-        (alive("a", 1, 1), with_state(alive("a"), State.SUSPECT, "b"), True),
-        (with_state(alive("a"), State.SUSPECT, "b"), alive("a"), True),
-        (alive("a"), with_state(alive("a"), State.SUSPECT, "b"), False),
-        (with_state(alive("a"), State.DEAD, "b"), with_state(alive("a"), State.SUSPECT, "b"), True),
-        (alive("a", 2), with_state(alive("a", 1, 9), State.LEFT, "a"), True),
-        (with_state(alive("a", 1, 9), State.LEFT, "a"), alive("a", 2), False),
+        (alive("a", 1, 1), with_state(alive("a"), MemberState.SUSPECT, "b"), True),
+        (with_state(alive("a"), MemberState.SUSPECT, "b"), alive("a"), True),
+        (alive("a"), with_state(alive("a"), MemberState.SUSPECT, "b"), False),
+        (
+            with_state(alive("a"), MemberState.DEAD, "b"),
+            with_state(alive("a"), MemberState.SUSPECT, "b"),
+            True,
+        ),
+        (alive("a", 2), with_state(alive("a", 1, 9), MemberState.LEFT, "a"), True),
+        (with_state(alive("a", 1, 9), MemberState.LEFT, "a"), alive("a", 2), False),
     ],
 )
 def test_update_precedence(one: MemberUpdate, than: MemberUpdate, expected: bool) -> None:
@@ -110,8 +114,8 @@ def test_observer_assignment_is_same_for_settled_and_unsettled_views() -> None:
         incremental.put(alive(name), 0.0)
         settled.put(alive(name), 0.0)
     settled.settle(10.0, 5.0)
-    settled.put(with_state(alive("n7"), State.DEAD, "n1"), 20.0)
-    incremental.put(with_state(alive("n7"), State.DEAD, "n1"), 20.0)
+    settled.put(with_state(alive("n7"), MemberState.DEAD, "n1"), 20.0)
+    incremental.put(with_state(alive("n7"), MemberState.DEAD, "n1"), 20.0)
     for view in (incremental, settled):
         watched = {name: view.successors(name, 5) for name in view.names()}
         watchers = {name: view.predecessors(name, 5) for name in view.names()}
@@ -144,8 +148,8 @@ def test_least_sent_and_latest_updates_are_sent_first() -> None:
 def test_newer_update_replaces_queued_update_for_same_member() -> None:
     queue = BroadcastQueue(6)
     queue.enqueue(alive("a"))
-    queue.enqueue(with_state(alive("a"), State.SUSPECT, "b"))
-    assert queue.take(1000, 10) == (with_state(alive("a"), State.SUSPECT, "b"),)
+    queue.enqueue(with_state(alive("a"), MemberState.SUSPECT, "b"))
+    assert queue.take(1000, 10) == (with_state(alive("a"), MemberState.SUSPECT, "b"),)
 
 
 @given(st.lists(st.sampled_from(NAMES), max_size=30), st.integers(0, 400))

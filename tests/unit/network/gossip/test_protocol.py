@@ -7,7 +7,7 @@ from __future__ import annotations
 import pytest
 
 from reknit.network.gossip.config import TRAIN, LocalNode
-from reknit.network.gossip.members import MemberUpdate, State, with_state
+from reknit.network.gossip.members import MemberState, MemberUpdate, with_state
 from reknit.network.gossip.messages import Packet, Ping
 from reknit.network.gossip.observers import aggregate_reports, observers
 from reknit.network.gossip.protocol import Gossip
@@ -130,7 +130,7 @@ def test_name_of_departed_node_can_be_reused_at_new_address() -> None:
     net.crash("n2")
     net.run(1.0)
     assert all(
-        not (held := g.view.get("n2")) or held.state == State.LEFT for g in net.nodes.values()
+        not (held := g.view.get("n2")) or held.state == MemberState.LEFT for g in net.nodes.values()
     )
     joining = Gossip(
         LocalNode("n2", 2, address("elsewhere")),
@@ -202,7 +202,7 @@ def test_stale_leave_does_not_override_newer_join() -> None:
     net.crash("n1")
     net.add("n1", epoch=2, seeds=["n0"])
     net.until(net.agree, 10.0)
-    late = with_state(MemberUpdate("n1", 1, 7, 0, *address("n1")), State.LEFT, "n1")
+    late = with_state(MemberUpdate("n1", 1, 7, 0, *address("n1")), MemberState.LEFT, "n1")
     for name in ("n0", "n2", "n3"):
         net.nodes[name].on_packet(
             net.now, Packet("n2" if name != "n2" else "n0", 1, name, (), (late,)), address("n2")

@@ -290,7 +290,7 @@ class CatchUpClient:
             hello,
             context.secret,
             cancelled=lambda: not self._running,
-            made=self._on_connected,
+            on_socket=self._on_connected,
             tls=MutualTls.of(context),
         ) as sock:
             with self._condition:

@@ -311,7 +311,7 @@ class StateFetcher:
             hello,
             context.secret,
             cancelled=self._cancelled,
-            made=self._on_connected,
+            on_socket=self._on_connected,
             tls=MutualTls.of(context),
         ) as sock:
             peer_connection.send(sock, {"at_least": min_step})

@@ -48,9 +48,7 @@ def call(
     member: Member, worker: str = "c", purpose: str = "feed", generation: int = 1
 ) -> socket.socket:
     hello = Hello("job", purpose, generation, worker, 1, member.worker)
-    return peer_connection.connect(
-        member, hello, SECRET, cancelled=lambda: False, made=lambda _sock: None
-    )
+    return peer_connection.connect(member, hello, SECRET, cancelled=lambda: False)
 
 
 def open_stream(member: Member, after: int | None = None) -> tuple[socket.socket, dict]:

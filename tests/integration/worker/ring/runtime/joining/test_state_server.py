@@ -27,9 +27,7 @@ def test_no_copy_is_made_for_disconnected_client(fake_run):
     fake_run.advance(1)
     member = fake_run.members["m0"]
     hello = Hello("job", "state", 1, "c", 1, "m0")
-    with peer_connection.connect(
-        member.member, hello, SECRET, cancelled=lambda: False, made=lambda _sock: None
-    ) as sock:
+    with peer_connection.connect(member.member, hello, SECRET, cancelled=lambda: False) as sock:
         peer_connection.send(sock, {"at_least": 5})
         wait_until(lambda: member.driver.protocol.source.requests)
     wait_until(lambda: not member.driver.protocol.source.requests)
@@ -41,9 +39,7 @@ def test_closing_server_cancels_pending_transfers(fake_run):
     fake_run.advance(1)
     member = fake_run.members["m0"]
     hello = Hello("job", "state", 1, "c", 1, "m0")
-    with peer_connection.connect(
-        member.member, hello, SECRET, cancelled=lambda: False, made=lambda _sock: None
-    ) as sock:
+    with peer_connection.connect(member.member, hello, SECRET, cancelled=lambda: False) as sock:
         peer_connection.send(sock, {"at_least": 5})
         wait_until(lambda: member.driver.protocol.source.requests)
         thread = threading.Thread(target=member.close)
@@ -62,9 +58,7 @@ def test_invalid_request_closes_connection(fake_run, message):
     fake_run.advance(1)
     hello = Hello("job", "state", 1, "c", 1, "m0")
     member = fake_run.members["m0"].member
-    with peer_connection.connect(
-        member, hello, SECRET, cancelled=lambda: False, made=lambda _sock: None
-    ) as sock:
+    with peer_connection.connect(member, hello, SECRET, cancelled=lambda: False) as sock:
         peer_connection.send(sock, message)
         with pytest.raises(peer_connection.Broken):
             peer_connection.receive(sock)
