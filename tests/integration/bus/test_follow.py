@@ -21,6 +21,7 @@ from reknit._utils import msgpack_codec
 from reknit.bus import connection as connection_module
 from reknit.bus import follow as follow_module
 from reknit.bus.bus import Bus, Received
+from reknit.bus.connection import choose_server
 from reknit.config.child_process_env import Endpoint
 from reknit.events import Event, RingBroken, WorkerStarted, WorldChanged
 from support.buses import Broker, PlainServer, joined, numbered, numbers, until
@@ -145,7 +146,7 @@ async def test_dropped_live_message_is_read_from_event_log(endpoint: Endpoint) -
         received: list[Received] = []
         follow = await other.follow(received.append)
         readings = follow.readings
-        listener = follow._listeners[0]
+        listener = follow._subscribers[0]
         take, dropped = listener._callback, []
 
         def lose_some(message: Msg) -> None:
@@ -391,9 +392,19 @@ async def test_follow_waits_for_stopped_broker(broker: Broker) -> None:
         assert numbers(received) == [1]
 
 
-@pytest.mark.slow
-async def test_client_reconnects_after_a_long_outage(tmp_path: Path) -> None:
+async def test_client_reconnects_after_a_long_outage(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The outage lasts longer than the 60 attempts after which nats-py gives up by default."""
+    attempts = 0
+
+    def choose_without_delay(servers, info):
+        nonlocal attempts
+        attempts += 1
+        server, _delay = choose_server(servers, info)
+        return server, 0.001
+
+    monkeypatch.setattr("reknit.bus.connection.choose_server", choose_without_delay)
     broker = Broker(tmp_path)
     async with joined(broker.start()) as bus:
         received: list[Received] = []
@@ -401,7 +412,7 @@ async def test_client_reconnects_after_a_long_outage(tmp_path: Path) -> None:
         await bus.publish("j", numbered(0))
         broker.kill()
         bus.post("j", numbered(1))
-        await asyncio.sleep(30)
+        await until(lambda: attempts > 100, "100 failed attempts to reconnect")
         assert not bus.connected
         broker.start()
         await until(lambda: len(received) == 2, "the event")

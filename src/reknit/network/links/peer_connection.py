@@ -101,7 +101,7 @@ def send_bytes(
 
     Raises:
         OSError: The connection failed, or the peer stopped reading.
-        Broken: The cancellation callback `cancelled`, which is called before each send, returned True.
+        Broken: `cancelled`, which is called before each send, returned True.
     """
     while view.nbytes:
         if cancelled():

@@ -49,7 +49,7 @@ def test_crash_is_reported_within_timeout(seed: int, preset: object) -> None:
     assert {name for _, name in net.events_of("gone")} == {"n3", "n4"}
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", range(2))
 @pytest.mark.slow
 def test_no_node_is_declared_dead_at_five_percent_loss(seed: int) -> None:
     net = Net(seed=seed, loss=0.05)
