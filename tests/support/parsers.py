@@ -195,10 +195,10 @@ def gossip(data: bytes) -> None:
     first, older = (
         b"RKG2" + bytes(16) + counter + data for counter in (b"\xff" * 8, xxhash.xxh64_digest(data))
     )
-    seal.open(first + seal._tags(first)[0])
+    seal.decode(first + seal._tags(first)[0])
     for datagram in (older + seal._tags(older)[0], b"RKGR" + data):
         with contextlib.suppress(ReknitError):
-            seal.open(datagram)
+            seal.decode(datagram)
 
 
 add("tls offer", lambda data: TLS.accept(peer(data)), codec.pack({"tls": {AUTHORITY: OFFER}}))

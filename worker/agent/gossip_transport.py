@@ -48,7 +48,7 @@ class GossipTransport(asyncio.DatagramProtocol):
         self.dropped = 0  # Number of datagrams that failed authentication or decoding.
         self._node = node
         self._preset = preset
-        self._seal = PacketCodec(secret)
+        self._codec = PacketCodec(secret)
         self._on_change = changed
         self._transport: asyncio.DatagramTransport | None = None
         self._local_address: Address = ("", 0)
@@ -65,7 +65,7 @@ class GossipTransport(asyncio.DatagramProtocol):
         if key_file:
             key = read_key(key_file, wait=wait)
             secrets = [key.for_job(credentials.gossip, job) for credentials in key.credentials]
-            self._seal.use(*secrets)
+            self._codec.use(*secrets)
 
     def report(self) -> dict[str, Any]:
         """Return the gossip-related fields of `NodeHeartbeat`."""
@@ -129,7 +129,7 @@ class GossipTransport(asyncio.DatagramProtocol):
             return
         source = (addr[0], addr[1])
         try:
-            packet = self._seal.open(data)
+            packet = self._codec.decode(data)
         except WireError as error:
             self.dropped += 1
             self._warn(f"a datagram from {join(*source)} was dropped: {error}")
@@ -163,7 +163,7 @@ class GossipTransport(asyncio.DatagramProtocol):
         assert self._transport is not None
         for address, packet in self.core.transmit():
             try:
-                self._transport.sendto(self._seal.close(packet), address)
+                self._transport.sendto(self._codec.encode(packet), address)
             except (OSError, ValueError, WireError) as error:
                 # ValueError means that the address family is wrong.
                 self._warn(f"a datagram to {join(*address)} was not sent: {error}")

@@ -258,4 +258,4 @@ def test_nodes_interoperate_only_within_one_rotation_phase(keys: Keys, tmp_path)
             one.use_key(a, JOB)
             other.use_key(b, JOB)
             with expected(InvalidDatagramError):
-                other._seal.open(one._seal.close(packet))
+                other._codec.decode(one._codec.encode(packet))

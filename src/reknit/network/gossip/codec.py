@@ -86,7 +86,7 @@ class PacketCodec:
             hmac.digest(secret.encode(), b"reknit gossip", "sha256") for secret in secrets
         ]
 
-    def close(self, packet: Packet) -> bytes:
+    def encode(self, packet: Packet) -> bytes:
         """Encode a packet as an authenticated datagram."""
         magic = _MAGIC if len(self._keys) == 1 else _ROTATION_MAGIC
         body = _HEADER.pack(magic, self._sender, self._counter) + msgpack_codec.encode(packet)
@@ -98,7 +98,7 @@ class PacketCodec:
             )
         return body + b"".join(self._tags(body))
 
-    def open(self, data: bytes) -> Packet:
+    def decode(self, data: bytes) -> Packet:
         """Verify and decode a datagram.
 
         Raises:

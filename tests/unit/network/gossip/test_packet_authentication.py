@@ -51,39 +51,39 @@ packets = st.builds(
 
 @given(packets)
 def test_packet_round_trips_within_its_estimated_size(packet: Packet) -> None:
-    data = PacketCodec("s").close(packet)
-    assert PacketCodec("s").open(data) == packet
+    data = PacketCodec("s").encode(packet)
+    assert PacketCodec("s").decode(data) == packet
     assert len(data) <= packet.size + OVERHEAD
 
 
 def test_oversized_packet_is_not_sent() -> None:
     update = MemberUpdate("n" * 60, 1, 0, 0, "h" * 60, 1, "b" * 60)
     with pytest.raises(WireError, match=str(MAX_DATAGRAM)):
-        PacketCodec("s").close(Packet("a", 1, "b", (), (update,) * 12))
+        PacketCodec("s").encode(Packet("a", 1, "b", (), (update,) * 12))
 
 
 @given(st.integers(0, 10_000), st.integers(0, 7))
 def test_flipped_bit_is_rejected(place: int, bit: int) -> None:
-    data = bytearray(PacketCodec("s").close(Packet("a", 1, "b", (Ping(1),))))
+    data = bytearray(PacketCodec("s").encode(Packet("a", 1, "b", (Ping(1),))))
     data[place % len(data)] ^= 1 << bit
     with pytest.raises(InvalidDatagramError):
-        PacketCodec("s").open(bytes(data))
+        PacketCodec("s").decode(bytes(data))
 
 
 @given(st.binary(max_size=1500))
 def test_garbage_is_rejected(data: bytes) -> None:
     with pytest.raises(InvalidDatagramError):
-        PacketCodec("s").open(data)
+        PacketCodec("s").decode(data)
 
 
 def test_replayed_packet_is_rejected() -> None:
     sender, receiver = PacketCodec("s"), PacketCodec("s")
-    sent = [sender.close(Packet("a", 1, "b", (Ping(i),))) for i in range(3)]
+    sent = [sender.encode(Packet("a", 1, "b", (Ping(i),))) for i in range(3)]
     for i in (2, 0, 1):  # Reordering is allowed.
-        assert receiver.open(sent[i]).parts == (Ping(i),)
+        assert receiver.decode(sent[i]).parts == (Ping(i),)
     for data in sent:
         with pytest.raises(InvalidDatagramError):
-            receiver.open(data)
+            receiver.decode(data)
 
 
 @given(st.lists(st.integers(0, 3 * REPLAY_WINDOW), max_size=200))
@@ -98,4 +98,4 @@ def test_replay_window_accepts_each_counter_once(counters: list[int]) -> None:
 
 def test_packet_with_another_secret_is_rejected() -> None:
     with pytest.raises(InvalidDatagramError):
-        PacketCodec("s").open(PacketCodec("other").close(Packet("a", 1, "b")))
+        PacketCodec("s").decode(PacketCodec("other").encode(Packet("a", 1, "b")))
