@@ -118,52 +118,69 @@ class Agent:
         self, context: AgentContext, forkserver: Forkserver, console: Console, threads: int
     ) -> None:
         self._context = context
-        self._forkserver = forkserver
         self._console = console
-        self._process = psutil.Process()
-        self._seen_tracebacks = SeenTracebacks()
         self._threads = threads
-        self._bus: Bus | None = None
-        self._running: dict[str, WorkerProcess] = {}
-        self._subscribed: set[str] = set()
-        self._orphan_killer = OrphanKiller()
-        self._health_check = HealthCheck(context.health_check, context.health_check_timeout)
-        log_directory = Path(context.log_dir) if context.log_dir else None
-        self._logs = WorkerLogs(log_directory, context.log_bytes or None)
-        self._state_directory_problem: str | None = None
-        self._resources = measure_resources((), context.memory_bytes)
-        self._snapshots = SnapshotStore(context)
-        self._liveness_locks = LivenessLocks(self._report)
-        self._publisher = TracingPublisher(context.node, context.run)
-        self._deaths = DeathNotices(context)
-        self._bandwidth = Bandwidth(context)
-        self._outages = OutageReporter()
-        self._process_states: dict[str, str] = {}
-        preset = None if context.gossip == "off" else TRAIN
-        self._gossip = GossipTransport(
-            context.node, preset, secret=context.secret, changed=self._on_gossip
-        )
-        self._gossip.use_key(context.endpoint.key, context.job)
+        self._state = _initial_state(context)
         self._tasks = Tasks()
-        self._factory = ProcessFactory(context, forkserver, self._liveness_locks, self._report)
         self._ended: asyncio.Future[End] = asyncio.get_running_loop().create_future()
-        # The incarnation of the event log with which this agent has registered.
-        self._event_log = ""
+
+        # The connection to the job.
+        self._bus: Bus | None = None
+        self._event_log = ""  # The incarnation of the log with which this agent has registered.
         self._spec = JobSubmitted(run="", script="")
         self._world: WorldChanged | None = None
+        self._subscribed: set[str] = set()  # The workers whose heartbeats the agent receives.
+        self._publisher = TracingPublisher(context.node, context.run)
+        self._outages = OutageReporter()
+
+        # The worker processes and their output. The dictionaries are keyed by worker ID.
+        self._forkserver = forkserver
+        self._liveness_locks = LivenessLocks(self._report)
+        self._factory = ProcessFactory(context, forkserver, self._liveness_locks, self._report)
+        self._running: dict[str, WorkerProcess] = {}
+        self._forked: dict[str, ForkedProcess] = {}  # The connections of each running process.
+        self._process_states: dict[str, str] = {}  # The kernel's state letters at the last tick.
+        self._orphan_killer = OrphanKiller()
+        self._seen_tracebacks = SeenTracebacks()
+        log_directory = Path(context.log_dir) if context.log_dir else None
+        self._logs = WorkerLogs(log_directory, context.log_bytes or None)
+
+        # The health of this node.
+        self._process = psutil.Process()
+        self._health_check = HealthCheck(context.health_check, context.health_check_timeout)
+        self._state_directory_problem: str | None = None
+        self._resources = measure_resources((), context.memory_bytes)
+
+        # The direct connections to other nodes.
+        self._liveness: asyncio.Server | None = None
+        self._deaths = DeathNotices(context)
+        self._bandwidth = Bandwidth(context)
+        self._gossip = self._create_gossip()
+
+        # The parts that make a restart fast and lossless.
+        self._snapshots = SnapshotStore(context)
         self._ranks = Ranks(context, self._snapshots, self._running, self._dispatch, self._post)
         self._saver = self._create_saver()
-        self._liveness: asyncio.Server | None = None
-        self._forked: dict[str, ForkedProcess] = {}  # The connections of each running process.
+        self._standbys = self._create_standbys()
+
+    def _create_gossip(self) -> GossipTransport:
+        context = self._context
+        preset = None if context.gossip == "off" else TRAIN
+        gossip = GossipTransport(
+            context.node, preset, secret=context.secret, changed=self._on_gossip
+        )
+        gossip.use_key(context.endpoint.key, context.job)
+        return gossip
+
+    def _create_standbys(self) -> Standbys:
         callbacks = AgentCallbacks(
             fork=self._fork_standby,
             share=self._share,
-            is_shared=functools.partial(forkserver.has_shared, ready=True),
+            is_shared=functools.partial(self._forkserver.has_shared, ready=True),
             publish=self._publish_imports,
             report=self._report,
         )
-        self._standbys = Standbys(context, callbacks)
-        self._state = _initial_state(context)
+        return Standbys(self._context, callbacks)
 
     async def run(self) -> int:
         """Supervise the workers until the node leaves the job, and return the agent's exit code."""
@@ -238,7 +255,7 @@ class Agent:
             areas=subscriptions.for_agent(context.mode),
             abridged=True,
         )
-        self._report_standbys()  # The first `node.ready` must say whether this node needs a plan.
+        self._report_standbys()  # The first `node.ready` must state whether this node needs a plan.
         self._dispatch(StartupCompleted(time.monotonic()))
         self._tasks.start(self._maintain_standbys())
         return bus
@@ -400,7 +417,9 @@ class Agent:
 
     def _report_state_directory(self) -> None:
         problem = self._logs.problem
-        if (problem is None) != (self._state_directory_problem is None):
+        is_usable = problem is None
+        was_usable = self._state_directory_problem is None
+        if is_usable != was_usable:
             self._report(problem or "the state directory works again")
         self._state_directory_problem = problem
 
@@ -568,10 +587,18 @@ class Agent:
         self._ranks.stop(worker, state.stop_signal, request, graceful=state.healthy)
 
     def _create_saver(self) -> Saver:
-        common = self._context, self._snapshots, self._factory.fork_saver, self._post
-        if self._context.mode != "ring":
-            return GroupSaver(*common, ranks=self._ranks)
-        return RingSaver(*common, world=lambda: self._world, event_log=lambda: self._event_log)
+        context = self._context
+        fork = self._factory.fork_saver
+        if context.mode != "ring":
+            return GroupSaver(context, self._snapshots, fork, self._post, ranks=self._ranks)
+        return RingSaver(
+            context,
+            self._snapshots,
+            fork,
+            self._post,
+            world=lambda: self._world,
+            event_log=lambda: self._event_log,
+        )
 
     async def _save_snapshot(self, action: SaveSnapshot) -> None:
         try:

@@ -41,9 +41,7 @@ class Bandwidth:
         self._tls = MutualTls.of(context)
         self._server = SideServer(_PURPOSE, _send)
         self._listener: Listener | None = None
-        self._unmeasured: dict[
-            str, str
-        ] = {}  # Probe address of each node that has not been measured yet.
+        self._unmeasured: dict[str, str] = {}  # The probe addresses, by node.
         self._is_suspended = False  # True while the ring is training and must not be disturbed.
         self._pool = ThreadPoolExecutor(1, thread_name_prefix=_PURPOSE)
 

@@ -95,9 +95,9 @@ _WAIT_TIMEOUT = 10.0
 The agent's death ends the wait immediately.
 """
 _CONNECT_TIMEOUT = 2.0
+# The initial and maximum backoff, in seconds, between attempts to connect to the broker.
 _FIRST_PAUSE = 0.2
 _LONGEST_PAUSE = 5.0
-"""Initial and maximum backoff, in seconds, between attempts to connect to the broker."""
 _PUBLISH_TIMEOUT = 1.0
 """Seconds that the orphan guard waits for the broker to acknowledge the last-will message."""
 

@@ -120,7 +120,7 @@ class OrphanKiller:
 
     def __init__(self) -> None:
         self._process_owners = ProcessOwners(_worker_in_environment)
-        self._observed: object = None
+        self._observed: object = None  # The inputs of the latest scan, to skip an identical one.
         # Processes outside the agent's tree, which they can never enter.
         self._unrelated: set[int] = set()
         self._sweeps: dict[str, asyncio.Task[set[int]]] = {}

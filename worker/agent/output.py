@@ -89,7 +89,7 @@ class SeenTracebacks:
     """The set of tracebacks that have been printed, ignoring memory addresses in them."""
 
     def __init__(self) -> None:
-        self._tracebacks: dict[bytes, None] = {}
+        self._tracebacks: dict[bytes, None] = {}  # An ordered set, with the most recent last.
 
     def note(self, data: bytes) -> bool:
         """Record a traceback, and return whether it is new."""
@@ -98,7 +98,8 @@ class SeenTracebacks:
         self._tracebacks.pop(key, None)
         self._tracebacks[key] = None
         if len(self._tracebacks) > _MAX_TRACEBACKS:
-            del self._tracebacks[next(iter(self._tracebacks))]
+            least_recent = next(iter(self._tracebacks))
+            del self._tracebacks[least_recent]
         return is_new
 
 

@@ -113,7 +113,9 @@ class RankProgress:
         return max(0.0, lifetime - _ASSUMED_SETUP)
 
     def with_idle_time(self, stall: Stall | None, now: float, stall_after: float) -> Stall | None:
-        """Add the time without a step or collective to ``stall``, from ``stall_after`` seconds.
+        """Add the rank's idle time to its reported stall, once that time exceeds ``stall_after``.
+
+        A rank is idle while it neither completes a step nor starts a collective.
 
         The agent calls this for each heartbeat. The time for which the whole node is suspended does
         not count.

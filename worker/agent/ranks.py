@@ -92,24 +92,30 @@ class Ranks:
         self._dispatch = dispatch
         self._post = post
         self._snapshots = snapshots
-        self._generation = 0
-        self._spec = JobSubmitted(run="", script="")
-        self._first_run: str | None = None
-        self._reached_step = 0
+
+        # This node's processes and resources.
+        self._processes: dict[str, RankProcess] = {}
+        self._master_port: socket.socket | None = None
+        self._cpus: list[tuple[int, ...]] = []  # By GPU.
+
+        # What the ranks of later attempts must know about the run.
+        self._first_run: str | None = None  # The start of the lineage that `_reached_step` is in.
+        self._reached_step = 0  # The highest step that a rank has reported at its exit.
         self._event_log = ""
         self._history = History()
-        self._latest_checkpoint: tuple[int, int] | None = None
-        self._processes: dict[str, RankProcess] = {}
-        self._in_rank_order: list[str] = []  # This node's workers in the latest attempt.
-        self._nodes: list[str] = []  # The node of each rank in the latest attempt.
+        self._latest_checkpoint: tuple[int, int] | None = None  # Its generation and step.
+        self._servers: dict[str, ReductionServerJoined] = {}
+        self._resume_tests: dict[str, agent_channel.ResumeTestProgress] = {}  # By worker.
+
+        # The latest attempt. `start` resets these values.
+        self._generation = 0
+        self._spec = JobSubmitted(run="", script="")
+        self._in_rank_order: list[str] = []  # This node's workers.
+        self._nodes: list[str] = []  # The node of each rank.
         self._numerical_checks = NumericalChecks()
         self._snapshot_spares: tuple[tuple[str, str], ...] = ()
         self._is_resize_deferred = False
-        self._reported: set[str] = set()  # The message IDs of the latest attempt's reports.
-        self._servers: dict[str, ReductionServerJoined] = {}
-        self._resume_tests: dict[str, agent_channel.ResumeTestProgress] = {}  # By worker.
-        self._master_port: socket.socket | None = None
-        self._cpus: list[tuple[int, ...]] = []  # By GPU.
+        self._reported: set[str] = set()  # The message IDs of the published reports.
 
     def __contains__(self, worker: str) -> bool:
         return worker in self._processes

@@ -43,7 +43,7 @@ class RingSaver(Saver):
         self._event_log = event_log
         self._saved = RingSaveStatus()
         self._terms: Terms | None = None
-        self._reported: tuple[int, bool] | None = None
+        self._reported: tuple[int, bool] | None = None  # The last step and activity from `poll`.
 
     def on_event(self, event: Event) -> None:
         """Follow the checkpoints of the run."""

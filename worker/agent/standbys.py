@@ -1,4 +1,4 @@
-"""Keeps a standby process for each worker of a node, and the records of what it must import."""
+"""Keeps a standby process for each worker of a node, and records what the standbys must import."""
 
 from __future__ import annotations
 
@@ -76,19 +76,24 @@ class Standbys:
     def __init__(self, context: AgentContext, agent: AgentCallbacks) -> None:
         self._context = context
         self._agent = agent
-        self._recordings: dict[str, _Recording] = {}
-        self._published: ImportRecord | None = None
-        self._common: ImportRecord | None = None
-        self._common_sources: list[ImportRecord | None] = [None]
-        self._roles: dict[str, StandbyRole] = {}
-        self._expected: Mapping[str, StandbyRole] | None = None
-        self._standbys: dict[str, _Standby] = {}
-        self._failed: set[str] = set()
-        self._exiting: list[int] = []
-        self._retry_at = 0.0
-        self._publishes = False
+
+        # What the script imports.
+        self._recordings: dict[str, _Recording] = {}  # By local worker.
+        self._published: ImportRecord | None = None  # What all published records have in common.
+        self._common: ImportRecord | None = None  # The cached result of `_common_record`.
+        self._common_sources: list[ImportRecord | None] = [None]  # The key of that cache.
+        self._failed: set[str] = set()  # The modules that a standby could not import.
+        self._publishes = False  # Whether this node publishes its record for the other nodes.
         self._has_published = False
-        self._has_announced = False
+
+        # The standbys and their roles, by worker.
+        self._roles: dict[str, StandbyRole] = {}
+        self._expected: Mapping[str, StandbyRole] | None = None  # The roles after a planned resize.
+        self._standbys: dict[str, _Standby] = {}
+        self._exiting: list[int] = []  # The PIDs of discarded standbys that still hold memory.
+        self._retry_at = 0.0  # No standby is started before this monotonic time.
+
+        self._has_announced = False  # Whether the console has shown that restarts will be fast.
         self._started_at = time.monotonic()
         runs_python = not context.ranks.no_python and not os.environ.get("PYTHON_EXEC")
         self.status: StandbyStatus = "off"

@@ -42,7 +42,7 @@ def is_communication_error(error: BaseException) -> bool:
     distributed_error = getattr(sys.modules.get("torch.distributed"), "DistError", ())
     if isinstance(error, distributed_error):
         return True
-    # gloo has no exception type of its own. It raises a RuntimeError that names its source file.
+    # gloo has no dedicated exception type. It raises a RuntimeError that names its source file.
     return type(error) is RuntimeError and "gloo/transport/" in str(error)
 
 

@@ -75,21 +75,27 @@ class ProgressReporter:
         self._main_thread = threading.get_ident()
         self._reporting = threading.Lock()
         self._stopped = False
-        self._is_connecting = False
+        self._wall_time = time.time  # The script may patch the module.
+
+        # The rank's collectives. It is stalled for as long as `_activity` does not change.
         self._activity: object = None
         self._active_at = time.monotonic()
         self._pending: list[flight_recorder.PendingCollective] | None = None
         self._call: torch_internals.DistributedCall | None = None
         self._called_at = self._active_at
-        self._wall_time = time.time  # The script may patch the module.
         self._stack = ""
-        self._reported = agent_channel.Progress("")
-        self._next_report_at = 0.0
-        self._module_count = 0
-        self._imported_at = time.monotonic()
-        self._active_reports = 0
         self._sampler = WaitSampler()
         self._has_collectives = False
+
+        # What the agent has received.
+        self._is_connecting = False
+        self._reported = agent_channel.Progress(stack="")
+        self._next_report_at = 0.0
+
+        # The evidence that the script has finished its imports.
+        self._module_count = 0
+        self._imported_at = time.monotonic()  # When `_module_count` last changed.
+        self._active_reports = 0  # The number of samples with new collectives since then.
 
     def start(self) -> None:
         """Start the progress reporting thread.

@@ -63,16 +63,7 @@ def main(
             if it uses them.
         no_python: Whether the script is a program to execute directly.
     """
-    os.setsid()
-    die_with_parent(os.getppid())
-    _restore_default_signal_handlers()
-    os.environ[WORKER] = spec.context
-    context = from_env(WORKER, WorkerContext)
-    kind = "worker" if spec.standby is None else "standby"
-    _set_title(spec, context, kind)
-    script_runner.become_main_process()
-    script_runner.reseed()
-
+    context = _set_up_process(spec)
     for connection in (agent, stdout, stderr, imports):
         if connection is not None:
             os.set_inheritable(connection.fileno(), False)
@@ -81,13 +72,16 @@ def main(
     _open_output_streams()
     flight_recorder.enable_flight_recorder()
 
+    # A standby imports packages with the variables of the rank that it is expected to become. If it
+    # is assigned another rank, it must start again from this state.
     fresh = _Interpreter(dict(os.environ), list(sys.path))
     expected: dict[str, str] = {}
     may_have_read_role = False
     inherited = recorder.loaded_shared_modules()
     if imports is not None and spec.standby is not None:
         seed_generators(context)
-        argv = [spec.script, *_arguments(spec, int(spec.standby.environment["LOCAL_RANK"]))]
+        local_rank = int(spec.standby.environment["LOCAL_RANK"])
+        argv = [spec.script, *_arguments(spec, local_rank)]
         directory = script_runner.script_directory(spec.script, module=spec.module)
         activation, may_have_read_role = stand_by(
             spec.standby, imports, argv=argv, script_directory=directory, until=agent
@@ -114,6 +108,20 @@ def main(
 
     recording = None if imports is None else _Recording(imports, inherited)
     _start(spec, start, agent, recording, no_python=no_python)
+
+
+def _set_up_process(spec: WorkerSpec) -> WorkerContext:
+    """Replace the identity and the state that this process has inherited from the forkserver."""
+    os.setsid()
+    die_with_parent(os.getppid())
+    _restore_default_signal_handlers()
+    os.environ[WORKER] = spec.context
+    context = from_env(WORKER, WorkerContext)
+    kind = "worker" if spec.standby is None else "standby"
+    _set_title(spec, context, kind)
+    script_runner.become_main_process()
+    script_runner.reseed()
+    return context
 
 
 def _wait_for_start(agent: socket.socket) -> agent_channel.Start:

@@ -13,7 +13,7 @@ from reknit.bus.envelope import encode_event
 from reknit.bus.event_log import MSG_ID
 from reknit.bus.jetstream import parse_reply
 from reknit.config.child_process_env import Endpoint
-from reknit.deploy.embedded_broker import Broker, Credentials
+from reknit.deploy.embedded_broker import Broker, BrokerCredentials
 from reknit.job.sampling.micro_batch_assignment import split
 
 HOUR = 3600
@@ -192,7 +192,7 @@ class LongRun:
 class UnsyncedBroker(Broker):
     """The embedded broker without `fsync`, so that it can store a month of events in seconds."""
 
-    def _config(self, port: int, credentials: Credentials) -> str:
+    def _config(self, port: int, credentials: BrokerCredentials) -> str:
         config = json.loads(super()._config(port, credentials))
         del config["jetstream"]["sync_interval"]
         return json.dumps(config)

@@ -57,7 +57,8 @@ def configure(brokers: Sequence[Machine], secure: Path) -> None:
 async def connect(secure: Path) -> Bus:
     """Create the event log, and return a read-only connection, which cannot act as a service."""
     service, reader = (
-        broker_lookup.given(str(key_path(secure, key)), COUNT) for key in (SERVICE_KEY, _READER_KEY)
+        broker_lookup.parse_endpoint(str(key_path(secure, key)), COUNT)
+        for key in (SERVICE_KEY, _READER_KEY)
     )
     creator = await Bus.connect(service, source="soak", timeout=60.0)
     await creator.close()

@@ -23,7 +23,7 @@ from reknit.config.child_process_env import Endpoint
 from reknit.config.home import ControlDirectory, Home, JobDirectory, lock, read_endpoint
 from reknit.security.key_file import read_key
 
-from .embedded_broker import Broker, Credentials
+from .embedded_broker import Broker, BrokerCredentials
 
 DEFAULT_PORT = 4222
 # Lock holder name of read-only commands. They finish quickly, so other processes wait for them.
@@ -31,7 +31,7 @@ READ = "read"
 READER_TIMEOUT = 15.0  # Seconds to wait for a read-only command to release a broker's store.
 
 
-def given(nats: str, replicas: int = 0) -> Endpoint:
+def parse_endpoint(nats: str, replicas: int = 0) -> Endpoint:
     """Parse the value of `--nats` into the URL and credentials of a NATS broker.
 
     Args:
@@ -161,7 +161,7 @@ def start_broker(
     port: int = 0,
     host: str = "",
     any_port: bool = False,
-    credentials: Credentials | None = None,
+    credentials: BrokerCredentials | None = None,
     temporary: bool = False,
     ping_interval: int = 1,
 ) -> Broker:

@@ -37,7 +37,7 @@ from reknit.security.dashboard_token import TOKEN_FILE
 
 from . import broker_lookup
 from .dashboard_url import read_token, with_token
-from .embedded_broker import Broker, Credentials
+from .embedded_broker import Broker, BrokerCredentials
 from .job_reader import ping_all
 from .notify import Notify
 from .process_supervisor import ProcessSupervisor, module
@@ -97,7 +97,19 @@ class _ServiceHealth:
 
 
 class ControlPlane:
-    """The broker and the services of a job, supervised for the lifetime of the launcher."""
+    """The broker and the services of a job, supervised for the lifetime of the launcher.
+
+    Args:
+        directory: The directory with the broker's store, or None for an external broker.
+        logs: The directory for the logs and traces of the services.
+        supervisor: Starts and restarts the services.
+        notify: Prints a message.
+        restart_mode_only: Whether no ring uses the broker, which can then ping less often.
+
+    Attributes:
+        hosts_broker: Whether this process runs the broker.
+        storage_problem: Why the local broker cannot store events.
+    """
 
     def __init__(
         self,
@@ -108,24 +120,26 @@ class ControlPlane:
         *,
         restart_mode_only: bool = False,
     ) -> None:
-        self._broker_ping_interval = _RESTART_MODE_BROKER_PING_INTERVAL if restart_mode_only else 1
-        # The directory with the broker's store; None for an external broker.
         self.directory = directory
-        self.hosts_broker = False  # Whether this process runs the broker.
-        self._is_external = False
+        self.hosts_broker = False
+        self.storage_problem: str | None = None
         self._logs = logs
         self._supervisor = supervisor
         self._notify = notify
-        self._broker: Broker | None = None
         self._endpoint: Endpoint | None = None
-        self._lock = contextlib.ExitStack()
-        self._services = {name: _ServiceHealth() for name in SERVICES}
+        self._is_external = False  # Whether the broker is independent of the job's launchers.
+
+        # The broker that this process may start.
+        self._broker: Broker | None = None
+        self._lock = contextlib.ExitStack()  # Holds the lock on `directory` while the broker runs.
         self._host = loopback()
         self._port = 0
-        self._credentials: Credentials | None = None
-        self.storage_problem: str | None = None  # Why the local broker cannot store events.
-        self._copy_error: str | None = None
+        self._credentials: BrokerCredentials | None = None
+        self._broker_ping_interval = _RESTART_MODE_BROKER_PING_INTERVAL if restart_mode_only else 1
+        self._copy_error: str | None = None  # The reported failure to copy events to the store.
         self._storage_checker = BackgroundWriter("broker-storage")
+
+        self._services = {name: _ServiceHealth() for name in SERVICES}
         self._dashboard: DashboardMessage | None = None
         self._dashboard_read: Future[None] | None = None
 
@@ -167,7 +181,9 @@ class ControlPlane:
         self._is_external = True
         self._endpoint = endpoint
 
-    def configure(self, endpoint: Endpoint, host: str, port: int, credentials: Credentials) -> None:
+    def configure(
+        self, endpoint: Endpoint, host: str, port: int, credentials: BrokerCredentials
+    ) -> None:
         """Fix the broker's address and credentials, so that any node can start it."""
         self._endpoint = endpoint
         self._host = host

@@ -160,7 +160,7 @@ async def open_job(settings: Settings) -> AsyncIterator[JobReader]:
 
     broker: Endpoint | None
     if control.nats:
-        broker = broker_lookup.given(control.nats, control.nats_replicas)
+        broker = broker_lookup.parse_endpoint(control.nats, control.nats_replicas)
     else:
         broker = home.up.endpoint()
     if broker is None:
@@ -256,11 +256,11 @@ async def _resolve_on_broker(bus: Bus, name: str, scope: str) -> str:
     return latest
 
 
-def _unknown_job_error(name: str, known: Sequence[str]) -> UsageError:
-    """Build the error for an unknown job name, with a suggestion from `known`."""
-    if not known:
+def _unknown_job_error(name: str, jobs: Sequence[str]) -> UsageError:
+    """Build the error for an unknown job name, with a suggestion from `jobs`."""
+    if not jobs:
         return UsageError(f"unknown job {name!r}", hint="no jobs have been run on this machine")
-    return UsageError(f"unknown job {name!r}", hint=did_you_mean(name, known, "known jobs"))
+    return UsageError(f"unknown job {name!r}", hint=did_you_mean(name, jobs, "known jobs"))
 
 
 @contextlib.asynccontextmanager

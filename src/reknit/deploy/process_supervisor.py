@@ -80,7 +80,7 @@ class BrokerFailureCounter:
     """
 
     maximum: int = 3  # Number of such exits after which the broker is considered permanently down.
-    times: int = 0
+    consecutive_failures: int = 0
 
     def record_exit(self, code: int) -> bool:
         """Record a child process's exit code.
@@ -88,15 +88,15 @@ class BrokerFailureCounter:
         Return True if it has repeatedly failed to reach the broker.
         """
         if code == ControlPlaneUnreachable.exit_code:
-            self.times += 1
+            self.consecutive_failures += 1
         else:
-            self.times = 0
+            self.consecutive_failures = 0
         return self.is_broker_down
 
     @property
     def is_broker_down(self) -> bool:
         """Whether the broker is considered permanently down."""
-        return self.times >= self.maximum
+        return self.consecutive_failures >= self.maximum
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -336,9 +336,8 @@ class ProcessSupervisor:
             log.write(b"")  # Hints name the file, so it exists even if the program prints nothing.
             while data := await stream.read(_READ_BYTES):
                 log.write(data)
-                self._tails[program.name] = (self._tails.get(program.name, b"") + data)[
-                    -_TAIL_BYTES:
-                ]
+                output = self._tails.get(program.name, b"") + data
+                self._tails[program.name] = output[-_TAIL_BYTES:]
 
     async def _read_lines(self, name: str, stream: asyncio.StreamReader, is_stderr: bool) -> None:
         rest = b""

@@ -36,7 +36,7 @@ from reknit.config.home import Home, stored_secret
 from reknit.config.torchrun_flags import Rendezvous
 
 from .control_plane import ControlPlane
-from .embedded_broker import Credentials, PortInUseError
+from .embedded_broker import BrokerCredentials, PortInUseError
 from .local_addresses import external_address, is_local, is_loopback, node_name, route_to
 
 _RETRY_INTERVAL = 0.2
@@ -152,9 +152,9 @@ def derive(secret: str, job: str, purpose: str) -> str:
 
 def derive_credentials(
     secret: str, job: str, job_id: str = "", *, resumes: bool = False
-) -> Credentials:
+) -> BrokerCredentials:
     """Derive the broker's credentials from the shared secret."""
-    return Credentials(
+    return BrokerCredentials(
         # The random part lets a launcher tell its own broker from one that another launcher started
         # at the same time.
         server_name=f"rendezvous-{secrets.token_hex(6)}-{_hash_id(job_id)}-{resumes:d}-{job}",

@@ -119,7 +119,7 @@ def _serve(reader: JobReader, directory: Path) -> subprocess.Popen[bytes]:
     if reader.live:
         command.append("--live")
     else:
-        # The server cannot tell from the event log which of the local launchers have exited.
+        # The event log does not show which of the local launchers have exited.
         command += [node for node, running in reader.directory.launchers().items() if not running]
     return subprocess.Popen(
         with_parent_death_signal(command),

@@ -71,44 +71,45 @@ def check_machine(read_settings: Callable[[], Settings]) -> list[CheckResult]:
         nats = None
         settings = CheckResult("settings", "fail", str(error), error.hint)
 
-    checks = (
-        _python,
-        _torch,
-        _nats_server,
-        _ports,
-        _temporary,
-        _shared_memory,
-        _descriptors,
-        _cores,
-        _clock,
-    )
+    checks = {
+        "python": _check_python,
+        "torch": _check_torch,
+        "nats server": _check_nats_server,
+        "ports": _check_ports,
+        "temporary": _check_temporary,
+        "shared memory": _check_shared_memory,
+        "descriptors": _check_descriptors,
+        "cores": _check_cores,
+        "clock": _check_clock,
+    }
     results = [settings]
-    results += [_run_check(check) for check in checks]
-    results += _torch_features()
+    results += [_run_check(name, check) for name, check in checks.items()]
+    results += _check_torch_features()
     if home is not None:
-        results += [_home(home), _disk(home)]
+        results += [_check_home(home), _check_disk(home)]
     if nats:
-        results.append(_run_check(functools.partial(_broker, nats)))
+        results.append(_run_check("broker", functools.partial(_check_broker, nats)))
     for variable, suggestion in unknown_env(os.environ):
         fix = f"did you mean {suggestion}?" if suggestion else "unset it"
         results.append(CheckResult("environment", "warn", f"unknown variable {variable}", fix))
     return results
 
 
-def _run_check(check: Callable[[], CheckResult]) -> CheckResult:
+def _run_check(name: str, check: Callable[[], CheckResult]) -> CheckResult:
     try:
         return check()
-    except (OSError, ReknitError, ValueError) as error:
-        name = getattr(check, "__name__", "broker").strip("_").replace("_", " ")
-        return CheckResult(name, "fail", str(error), getattr(error, "hint", ""))
+    except ReknitError as error:
+        return CheckResult(name, "fail", str(error), error.hint)
+    except (OSError, ValueError) as error:
+        return CheckResult(name, "fail", str(error))
 
 
-def _python() -> CheckResult:
+def _check_python() -> CheckResult:
     # The package cannot be installed on unsupported Python versions, so this check always passes.
     return CheckResult("python", "ok", f"{platform.python_version()} ({sys.executable})")
 
 
-def _torch() -> CheckResult:
+def _check_torch() -> CheckResult:
     # Read the package metadata, because importing torch takes seconds.
     try:
         version = importlib.metadata.version("torch")
@@ -131,7 +132,7 @@ def _torch() -> CheckResult:
     )
 
 
-def _torch_features() -> list[CheckResult]:
+def _check_torch_features() -> list[CheckResult]:
     """Probe torch's private APIs in a subprocess, because a changed API could cause a crash."""
     command = [sys.executable, "-P", "-m", torch_features.__name__]
     environment = os.environ | {"GLOO_SOCKET_IFNAME": "lo"}
@@ -153,7 +154,7 @@ def _torch_features() -> list[CheckResult]:
     return [CheckResult("torch features", "ok", "all are available, including hang detection")]
 
 
-def _nats_server() -> CheckResult:
+def _check_nats_server() -> CheckResult:
     from reknit.deploy.embedded_broker import binary
 
     path = binary()
@@ -167,7 +168,7 @@ def _nats_server() -> CheckResult:
     return CheckResult("nats-server", "ok", f"{result.stdout.strip().rpartition(' ')[2]} ({path})")
 
 
-def _ports() -> CheckResult:
+def _check_ports() -> CheckResult:
     host = loopback()
     family = family_of(host)
     with socket.socket(family) as server, socket.socket(family) as client:
@@ -188,7 +189,7 @@ def _ports() -> CheckResult:
     return CheckResult("ports", "ok", f"loopback works ({host}), ports {low} to {high}")
 
 
-def _temporary() -> CheckResult:
+def _check_temporary() -> CheckResult:
     default = Path(tempfile.gettempdir()).absolute()
     used = socket_directory.check()
     if str(default) == used:
@@ -200,20 +201,20 @@ def _temporary() -> CheckResult:
     )
 
 
-def _broker(nats: str) -> CheckResult:
+def _check_broker(nats: str) -> CheckResult:
     """Check that the broker of the `nats` setting is reachable and can store events."""
     from reknit.bus.bus import Bus
-    from reknit.deploy.broker_lookup import given
+    from reknit.deploy.broker_lookup import parse_endpoint
 
     async def try_connect() -> str:
-        bus = await Bus.connect(given(nats), source="doctor", timeout=4.0)
+        bus = await Bus.connect(parse_endpoint(nats), source="doctor", timeout=4.0)
         await bus.close()
         return "reachable and able to store events"
 
     return CheckResult("broker", "ok", asyncio.run(try_connect()))
 
 
-def _shared_memory() -> CheckResult:
+def _check_shared_memory() -> CheckResult:
     usage = shutil.disk_usage(_SHM)
     free = usage.free / _GIB
     capacity = usage.total / _GIB
@@ -228,7 +229,7 @@ def _shared_memory() -> CheckResult:
     return CheckResult("shared memory", "ok", description)
 
 
-def _descriptors() -> CheckResult:
+def _check_descriptors() -> CheckResult:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft < _MIN_DESCRIPTORS:
         return CheckResult(
@@ -237,11 +238,11 @@ def _descriptors() -> CheckResult:
     return CheckResult("file descriptors", "ok", f"limit {soft}")
 
 
-def _cores() -> CheckResult:
+def _check_cores() -> CheckResult:
     return CheckResult("cores", "ok", f"{usable_cores()} usable of {os.cpu_count()}")
 
 
-def _clock() -> CheckResult:
+def _check_clock() -> CheckResult:
     resolution = time.get_clock_info("monotonic").resolution
     if time.time() < _EARLIEST_PLAUSIBLE_TIME:
         return CheckResult(
@@ -260,7 +261,7 @@ def _clock() -> CheckResult:
     return CheckResult("clock", "ok", time.strftime("%F %T %Z"))
 
 
-def _home(home: Home) -> CheckResult:
+def _check_home(home: Home) -> CheckResult:
     root = home.root
     try:
         root.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -280,7 +281,7 @@ def _home(home: Home) -> CheckResult:
     return CheckResult("home", "ok", f"{root}, {len(home.jobs())} jobs")
 
 
-def _disk(home: Home) -> CheckResult:
+def _check_disk(home: Home) -> CheckResult:
     path = home.root if home.root.exists() else Path("/")
     free = shutil.disk_usage(path).free / _GIB
     if free < _MIN_DISK_GIB:

@@ -115,8 +115,9 @@ class Launcher:
         self._directory = directory
         self._location = location
         self._screen = screen
-        self._node = launch.node
-        self._spec = launch.spec
+        self._started = time.monotonic()
+        self._started_unix_time = time.time()
+
         self._supervisor = process_supervisor.ProcessSupervisor(
             self._on_process_change, self._on_agent_output
         )
@@ -130,27 +131,30 @@ class Launcher:
         self._host_reporter: HostListReporter | None = None
         if launch.hosts is not None:
             self._host_reporter = HostListReporter(launch.hosts, notify=self._notify)
-        self._bus: Bus | None = None
         self._observer = RunObserver(launch.job, screen, self._plane, launch.node_settings.grace)
-        self._submitted = False
-        self._lease: TermLease | None = None
-        # Set when the current event log has opened any run of the job.
-        self._log_has_run = asyncio.Event()
         self._preemption = PreemptionWatcher(
             launch.node_settings.preempt_file, launch.node_settings.preempt_url, self._notify
         )
-        self._stop = StopCauses()
+        self._bus: Bus | None = None
         self._main_task: asyncio.Task[str] | None = None
         self._background = Tasks()
-        self._claims = contextlib.ExitStack()
+
+        # This node's place in the run. Joining an existing run replaces the name and the spec.
+        self._node = launch.node
+        self._spec = launch.spec
+        self.has_joined_run = False  # Whether this launcher has submitted or joined a run.
+        self._lease: TermLease | None = None
+        self._claims = contextlib.ExitStack()  # Holds the file lock that reserves the node's name.
+        self._log_has_run = asyncio.Event()  # Set when the current event log has opened any run.
+
+        # Why and how this node exits.
+        self._stop = StopCauses()
+        self._agent_code = 0
         # The agent's exit code if the job or the broker has rejected it permanently.
         self._rejection_code: int | None = None
-        self._agent_code = 0
+        self._broker_failures = process_supervisor.BrokerFailureCounter()
         self._has_lost_broker = False  # Whether this node gave up waiting for the broker.
         self._ended = ""  # The outcome as `reknit status --all` shows it.
-        self._broker_failures = process_supervisor.BrokerFailureCounter()
-        self._started = time.monotonic()
-        self._started_unix_time = time.time()
 
     async def run(self) -> int:
         """Take part in the job until this node's processes exit, and return the exit code."""
@@ -175,11 +179,6 @@ class Launcher:
         finally:
             await self._shut_down()
         return self._exit_code(outcome)
-
-    @property
-    def has_joined_run(self) -> bool:
-        """Whether this launcher has submitted or joined a run."""
-        return self._submitted
 
     async def _participate(self) -> str:
         self._preemption.check()
@@ -247,27 +246,18 @@ class Launcher:
     async def _join_run(self, bus: Bus, entry: JoinedRun) -> bool:
         """Run this node's agent.
 
-        Return False if the run never started, because another one had precedence.
+        Return False if the run never started, because a competing run had precedence.
         """
         # A joining node uses the run's transport.
         if self._spec.transport != self._launch.spec.transport:
             await check_transport(self._spec.transport, self._node)
-        is_first_run = not self._submitted
-        self._submitted = True
+        is_first_run = not self.has_joined_run
+        self.has_joined_run = True
         self._record_processes()
         await bus.serve(run_service(self._launch.job), self._node, self._reply_with_run)
         await bus.serve(run_service(self._launch.job), ACTIVE_RUN, self._reply_with_run)
 
-        lease = TermLease(
-            self._launch,
-            self._node,
-            self._broker_key,
-            observe=lambda: RunView(
-                self._observer.spec, self._observer.event_log, self._lease_state(bus)
-            ),
-            on_superseded=lambda: self._request_end(bus),
-            notify=self._notify,
-        )
+        lease = self._start_lease(bus)
         self._lease = lease
         register = functools.partial(self._on_new_log, bus)
         bus.on_new_log.append(register)
@@ -303,6 +293,19 @@ class Launcher:
         await subscription.stop()
         await lease.release()
         return False
+
+    def _start_lease(self, bus: Bus) -> TermLease:
+        def observe() -> RunView:
+            return RunView(self._observer.spec, self._observer.event_log, self._lease_state(bus))
+
+        return TermLease(
+            self._launch,
+            self._node,
+            self._broker_key,
+            observe=observe,
+            on_superseded=lambda: self._request_end(bus),
+            notify=self._notify,
+        )
 
     async def _start_helpers(self, bus: Bus) -> None:
         """Start the processes and tasks that accompany the agent."""
@@ -683,7 +686,7 @@ class Launcher:
         self._plane.stop()
 
         state_files.writer.submit(self._claims.close)
-        if self._submitted:
+        if self.has_joined_run:
             state_files.writer.submit(lambda: self._write_run_file(None, ended=self._ended))
         state_files.writer.flush(state_files.FLUSH_TIMEOUT)
         for pid in process_supervisor.sweep():
@@ -722,7 +725,7 @@ class Launcher:
         if self._stop.is_forced:
             self._notify("killing all processes on this node", warning=True)
             self._supervisor.kill()
-        if not self._submitted or self._stop.is_forced:
+        if not self.has_joined_run or self._stop.is_forced:
             assert self._main_task is not None
             self._main_task.cancel()
 
@@ -745,14 +748,13 @@ class Launcher:
 
     def _record_processes(self) -> None:
         """Record this node's processes in the job's run.json."""
-        if not self._submitted:
+        if not self.has_joined_run:
             return
-        marks = (*self._plane.process_ids, *self._supervisor.process_ids)
         run = NodeRun(
             node=self._node,
             run=self._spec.run,
             launcher=ProcessId.of(os.getpid(), LAUNCHER),
-            children=marks,
+            children=(*self._plane.process_ids, *self._supervisor.process_ids),
             script=self._launch.spec.script,
             since=self._started_unix_time,
         )

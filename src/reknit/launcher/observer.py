@@ -46,7 +46,7 @@ from .progress import (
     is_in_progress,
     line_of,
     live_line,
-    missing,
+    pause_reason,
     progress_bar,
     progress_key,
     restart_mode_line,
@@ -63,46 +63,60 @@ _SMALL_JOB = 64  # In jobs with up to this many workers, each launcher subscribe
 
 
 class RunObserver:
-    """Maintains a job's status from events and heartbeats, and displays it for `reknit run`."""
+    """Maintains a job's status from events and heartbeats, and displays it for `reknit run`.
+
+    Attributes:
+        node: The name of this node, which `take_part_in` sets.
+        event_log: The incarnation of the latest event log that has opened this node's run.
+        memory: What a new event log would need to continue the run.
+        live: False while past events are replayed, which are not displayed.
+        is_abridged: Whether `timeline` lacks periodic events from before this launcher started.
+        over: Set when this node's run has finished.
+        has_joined: Whether this node's agent has joined the job.
+        agent_left: The event with which this node's agent left.
+        was_removed: Whether an operator made the latest request to drain a part of this node.
+        is_leaving: Whether this node has received a signal, and therefore waits for no other node.
+    """
 
     def __init__(self, job: str, screen: Screen, plane: ControlPlane, grace: float) -> None:
         self.status = Status(job)
         self.failures = Failures()
         self.timeline = Timeline()
-        # Whether `timeline` lacks periodic events from before this launcher started.
-        self.is_abridged = False
-        self.agent_left: AgentLeft | None = None  # The event with which this node's agent left.
-        self.has_joined = False  # Whether this node's agent has joined the job.
-        # Whether an operator made the latest request to drain a part of this node.
-        self.was_removed = False
-        # Whether this node has received a signal, and therefore waits for no other node.
-        self.is_leaving = False
-        self.over = asyncio.Event()
-        self.live = False  # False while past events are replayed, which are not displayed.
-        self.memory = RunRemembered(spec=JobSubmitted(run="", script=""))
-        # The incarnation of the latest event log that has opened this node's run.
-        self.event_log = ""
         self.node = ""
+        self.event_log = ""
+        self.memory = RunRemembered(spec=JobSubmitted(run="", script=""))
+        self.live = False
+        self.is_abridged = False
+        self.over = asyncio.Event()
+        self.has_joined = False
+        self.agent_left: AgentLeft | None = None
+        self.was_removed = False
+        self.is_leaving = False
 
-        self._has_next_run = False
         self._screen = screen
         self._plane = plane
         self._grace = grace
-        # Whether the latest checkpoint took longer than the grace period.
-        self._exceeds_grace = False
-        self._heartbeats_of: set[str] = set()
-        self._has_seen_step = False  # Whether a step was committed after this launcher started.
+        self._has_next_run = False  # Whether a later run has started, whose events are ignored.
+
+        # These values keep notices from being repeated.
+        self._exceeds_grace = False  # Whether the latest checkpoint took longer than `grace`.
         self._dashboard: str | None = None
         self._next_dashboard_check = 0.0
         self._mode_shown = False
         self._has_started = False  # Whether this launcher has seen the workers start.
+        self._waiting_notices = WaitingNotices()
+
+        # The progress line of ring mode.
+        self._heartbeats_of: set[str] = set()
+        self._has_seen_step = False  # Whether a step was committed after this launcher started.
         self._next_line_at = time.monotonic() + _STARTUP_NOTICE_DELAY
         self._logged_progress: tuple[object, ...] = ()
         self._logged_throughput = False
+
+        # The progress line of restart mode.
         self._next_sample_at = time.monotonic() + _RESTART_MODE_LOG_INTERVAL
         self._sampled_line: str | None = None
         self._sampling: Subscriber | None = None
-        self._waiting_notices = WaitingNotices()
 
     @property
     def spec(self) -> JobSubmitted:
@@ -315,7 +329,7 @@ class RunObserver:
         if now < self._next_line_at and not just_started:
             return
 
-        awaiting = missing(self.status)
+        awaiting = pause_reason(self.status)
         progress = progress_key(self.status, started=started)
         if awaiting:
             should_print = self._waiting_notices.should_print(awaiting, now)

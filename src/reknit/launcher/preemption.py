@@ -162,9 +162,11 @@ def _notice_in(file: Path) -> str | None:
 
 def _first_line(file: Path) -> str:
     try:
-        return file.read_text(errors="replace").strip().partition("\n")[0][:_MAX_NOTICE_LENGTH]
+        text = file.read_text(errors="replace")
     except OSError:
         return ""
+    line, _, _ = text.strip().partition("\n")
+    return line[:_MAX_NOTICE_LENGTH]
 
 
 def _token_header(url: str) -> Mapping[str, str]:

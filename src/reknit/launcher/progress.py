@@ -123,7 +123,8 @@ def _training_line(status: Status, world: WorldChanged, *, compact: bool) -> str
         parts.append(f"{leader.rate:,.0f} samples/s")
 
     workers = describe_group_size(world.members, status.slots)
-    if syncing := sum(worker.state == "syncing" for worker in status.workers.values()):
+    syncing = sum(worker.state == "syncing" for worker in status.workers.values())
+    if syncing:
         workers += f", {syncing} syncing"
     parts.append(workers)
 
@@ -257,7 +258,7 @@ def _starting_line(status: Status) -> str:
     return line
 
 
-def missing(status: Status) -> str | None:
+def pause_reason(status: Status) -> str | None:
     """Return what a paused run is waiting for, or None if the run is not paused."""
     if status.finished is not None or status.ringless:
         return None

@@ -19,25 +19,13 @@ from reknit.deploy import rendezvous
 from . import accelerate_config
 from .job_name import JobNamer
 from .launcher import Launcher
-from .run_spec import (
-    build_launch_spec,
-    key_for,
-    locate_control_plane,
-    take_secret,
-)
+from .run_spec import build_launch_spec, key_for, locate_control_plane, take_secret
 from .user_script import find
 
 
 def run_node(settings: Settings, script_name: str, args: tuple[str, ...]) -> int:
     """Run this node's part of a job, and return the exit code of `reknit run`."""
-    settings, warnings = restrict_to_mode(settings)
-    for warning in warnings:
-        output.warn(warning)
-    settings = accelerate_config.apply(settings)
-    flags = torchrun_flags.interpret(settings, unique_id=str(uuid.uuid4()))
-    for note in flags.notes:
-        output.note(note)
-
+    settings, flags = _interpret_settings(settings)
     script = find(script_name, args, module=flags.module, no_python=flags.ranks.no_python)
     socket_directory.check()
     home = Home.at(settings.control.home)
@@ -86,3 +74,15 @@ def run_node(settings: Settings, script_name: str, args: tuple[str, ...]) -> int
             has_joined_run = launcher is not None and launcher.has_joined_run
             if is_new_job and not has_joined_run and not directory.controlled:
                 shutil.rmtree(directory.path, ignore_errors=True)
+
+
+def _interpret_settings(settings: Settings) -> tuple[Settings, torchrun_flags.TorchrunConfig]:
+    """Apply the mode, Accelerate's configuration and torchrun's flags, and print their notices."""
+    settings, warnings = restrict_to_mode(settings)
+    for warning in warnings:
+        output.warn(warning)
+    settings = accelerate_config.apply(settings)
+    flags = torchrun_flags.interpret(settings, unique_id=str(uuid.uuid4()))
+    for note in flags.notes:
+        output.note(note)
+    return settings, flags

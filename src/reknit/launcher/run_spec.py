@@ -405,8 +405,10 @@ def locate_control_plane(
             raise UsageError(
                 "--standalone cannot be combined with --nats", hint="remove one of the two flags"
             )
-        given = broker_lookup.given(settings.control.nats, settings.control.nats_replicas)
-        return ControlPlaneLocation(given)
+        endpoint = broker_lookup.parse_endpoint(
+            settings.control.nats, settings.control.nats_replicas
+        )
+        return ControlPlaneLocation(endpoint)
 
     embedded = ControlPlaneLocation(
         directory=directory, host=settings.node.host, port=settings.control.port

@@ -6,10 +6,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from reknit._utils.errors import (
-    CheckpointError,
-    UsageError,
-)
+from reknit._utils.errors import CheckpointError, UsageError
 from reknit._utils.formatting import format_count
 from reknit.checkpoint.deadline import call_with_retries
 from reknit.checkpoint.formats.weight_files import weight_files

@@ -196,7 +196,7 @@ class Submission:
                 has_launcher = await has_live_launcher(bus, launch.job, launch.node, run_state)
             alive = await responding_nodes(bus, launch.job, run_state.nodes)
 
-        decision = await _decide(
+        decision = await _decide_with_record(
             launch,
             run_state,
             self._joining,
@@ -209,7 +209,9 @@ class Submission:
                 bus, launch.job, run_state.nodes, timeout=_LIVENESS_TIMEOUT
             )
             if alive:
-                return await _decide(launch, run_state, self._joining, alive, has_launcher=True)
+                return await _decide_with_record(
+                    launch, run_state, self._joining, alive, has_launcher=True
+                )
         return decision
 
     async def _have_leases_ended(self) -> bool:
@@ -292,7 +294,7 @@ class Submission:
         return msgspec.structs.replace(spec, term=term), notice
 
 
-async def _decide(
+async def _decide_with_record(
     launch: LaunchSpec,
     run_state: lifecycle.RunState,
     joining: JoiningNode,
@@ -329,8 +331,8 @@ async def has_live_launcher(bus: Bus, job: str, node: str, run_state: lifecycle.
     shows that all other nodes have left. Another node may replace the run in the meantime, so
     launchers of other runs do not count.
     """
-    others_left = bool(run_state.parts) and set(run_state.nodes) <= {node}
-    timeout = 0.0 if others_left else _LIVENESS_TIMEOUT
+    have_peers_left = bool(run_state.parts) and set(run_state.nodes) <= {node}
+    timeout = 0.0 if have_peers_left else _LIVENESS_TIMEOUT
     deadline = time.monotonic() + timeout
     while not await _has_active_run(bus, job, run_state.run):
         if time.monotonic() >= deadline:

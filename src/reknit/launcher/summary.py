@@ -9,10 +9,7 @@ from collections.abc import Callable, Mapping
 from reknit._utils.formatting import format_count, format_duration, format_names
 from reknit._utils.output import Color
 from reknit.checkpoint.manifest import run_of
-from reknit.events import (
-    HistoryRequest,
-    StepRanges,
-)
+from reknit.events import HistoryRequest, StepRanges
 from reknit.job.leases.progress import progress_of, summary_lines
 from reknit.job.ledger.report import Proof
 from reknit.job.report.summary import summarize
@@ -97,7 +94,7 @@ def _ring_mode_lines(ending: RunSummary) -> list[tuple[str, Color]]:
         lines.append(_with_resume_checks(ending, message, color))
 
     lines += [(f"  {line}", "") for line in leases]
-    if warning := unsaved(status, ending.outcome):
+    if warning := checkpoint_warning(status, ending.outcome):
         lines.append((f"  {warning}", "yellow"))
     return lines + _verification_lines(ending)
 
@@ -400,7 +397,7 @@ def _describe_worker(failure: WorkerFailure) -> str:
     return text
 
 
-def unsaved(status: Status, outcome: str) -> str | None:
+def checkpoint_warning(status: Status, outcome: str) -> str | None:
     """Return a warning if the run's checkpoints have failed or are missing."""
     saving = status.saving
     if saving.failures:

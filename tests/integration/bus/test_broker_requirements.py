@@ -10,8 +10,8 @@ import pytest
 from reknit._utils.errors import UsageError
 from reknit.bus.bus import Bus
 from reknit.bus.connection import Connection
-from reknit.deploy.broker_lookup import given
-from reknit.deploy.embedded_broker import BrokerStore, Credentials
+from reknit.deploy.broker_lookup import parse_endpoint
+from reknit.deploy.embedded_broker import BrokerCredentials, BrokerStore
 from support.buses import Broker, PlainServer, joined, numbered
 
 
@@ -50,14 +50,14 @@ async def test_outdated_broker_is_rejected(tmp_path: Path, monkeypatch: pytest.M
 async def test_non_ascii_credentials_are_supported(tmp_path: Path) -> None:
     store = BrokerStore(tmp_path / "größe")
     store.path.mkdir()
-    unusual = Credentials(
+    unusual = BrokerCredentials(
         server_name="s", user="jürg", password='pä"ß$ 1', system_user="sys", system_password="ü"
     )
     store.credentials(unusual)
     broker = Broker(store.path)
     try:
         url = broker.start().url.removeprefix("nats://")
-        async with joined(given(f"nats://j%C3%BCrg:p%C3%A4%22%C3%9F%24%201@{url}")) as bus:
+        async with joined(parse_endpoint(f"nats://j%C3%BCrg:p%C3%A4%22%C3%9F%24%201@{url}")) as bus:
             assert await bus.publish("j", numbered(1)) == 1
     finally:
         broker.stop()

@@ -10,7 +10,7 @@ import pytest
 from reknit._utils.errors import UsageError
 from reknit.config.child_process_env import Endpoint
 from reknit.deploy import local_addresses
-from reknit.deploy.broker_lookup import given
+from reknit.deploy.broker_lookup import parse_endpoint
 from reknit.events import JobSubmitted
 from reknit.launcher.job_name import random_name
 from reknit.launcher.run_spec import count_node_workers
@@ -32,7 +32,7 @@ from reknit.launcher.user_script import find
     ],
 )
 def test_broker_address_is_parsed(text: str, url: str, user: str, password: str) -> None:
-    assert given(text) == Endpoint(url=url, user=user, password=password)
+    assert parse_endpoint(text) == Endpoint(url=url, user=user, password=password)
 
 
 @pytest.mark.parametrize(
@@ -41,22 +41,22 @@ def test_broker_address_is_parsed(text: str, url: str, user: str, password: str)
 )
 def test_invalid_broker_address_is_rejected(text: str) -> None:
     with pytest.raises(UsageError):
-        given(text)
+        parse_endpoint(text)
 
 
 def test_cluster_addresses_must_have_same_credentials() -> None:
     with pytest.raises(UsageError, match="different credentials") as refused:
-        given("u:secret1@a,u:secret2@b")
+        parse_endpoint("u:secret1@a,u:secret2@b")
     assert "secret" not in str(refused.value)
-    assert given("a,b", 5).replicas == 5
+    assert parse_endpoint("a,b", 5).replicas == 5
 
 
 def test_endpoint_is_read_from_file(tmp_path: Path) -> None:
     file = tmp_path / "endpoint.json"
     file.write_text(json.dumps({"url": "nats://h:1", "user": "u", "system_user": "s"}))
     assert (
-        given(str(file))
-        == given(f"@{file}")
+        parse_endpoint(str(file))
+        == parse_endpoint(f"@{file}")
         == Endpoint(url="nats://h:1", user="u", system_user="s")
     )
 

@@ -325,12 +325,12 @@ def test_doctor_recommends_matching_torch_build(
         device.touch()
     monkeypatch.setattr("reknit.launcher.doctor._GPUS", str(device).lstrip("/"))
     monkeypatch.setattr("importlib.metadata.version", lambda _: build)
-    found = doctor._torch()
+    found = doctor._check_torch()
     assert (found.state, found.found) == (state, build + note)
 
 
 def test_doctor_reports_unwritable_state_directory(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(doctor, "_torch_features", list)  # Its subprocess imports torch.
+    monkeypatch.setattr(doctor, "_check_torch_features", list)  # Its subprocess imports torch.
     monkeypatch.setenv("REKNIT_HOME", "/proc/none")
     result = call("doctor")
     assert result.exit_code == 1

@@ -369,7 +369,7 @@ def test_compose_reduction_server_receives_its_job_broker_and_secret(tmp_path: P
         for name, text in load("compose.yaml")["services"]["reduction"]["environment"].items()
     }
     settings = resolve({}, env, tmp_path)
-    endpoint = broker_lookup.given(settings.control.nats)
+    endpoint = broker_lookup.parse_endpoint(settings.control.nats)
     assert (endpoint.url, endpoint.user, endpoint.password) == (
         "nats://control:4222",
         "reknit",

@@ -33,7 +33,7 @@ def test_launcher_only_warns_when_run_file_cannot_be_written(
     screen = Screen()
     try:
         launcher = Launcher(spec, directory, ControlPlaneLocation(), screen)
-        launcher._submitted = True
+        launcher.has_joined_run = True
         launcher._record_processes()
         state_files.writer.flush()
     finally:

@@ -21,7 +21,7 @@ from reknit.job.status.reducer import apply_event
 from reknit.job.status.status import Status
 from reknit.launcher.outcome import Failures
 from reknit.launcher.progress import grace_warning, line_of
-from reknit.launcher.summary import RunSummary, final_summary, unsaved
+from reknit.launcher.summary import RunSummary, checkpoint_warning, final_summary
 
 FULL = "w0 cannot write to /ck: No space left on device"
 
@@ -89,7 +89,7 @@ def restored(step: int) -> CheckpointRestored:
 def test_final_warning_describes_resumable_state(
     events: tuple[Event, ...], outcome: str, expected: str | None
 ) -> None:
-    assert unsaved(status(*events), outcome) == expected
+    assert checkpoint_warning(status(*events), outcome) == expected
 
 
 def test_failure_reported_by_several_writers_counts_once() -> None:

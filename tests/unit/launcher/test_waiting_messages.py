@@ -5,7 +5,7 @@ from __future__ import annotations
 from reknit.events import WorldChanged
 from reknit.job.status.reducer import apply_event
 from reknit.job.status.status import Status
-from reknit.launcher.progress import REPEAT_INTERVAL, WaitingNotices, missing
+from reknit.launcher.progress import REPEAT_INTERVAL, WaitingNotices, pause_reason
 
 
 def test_unchanged_message_is_repeated_only_after_a_minute() -> None:
@@ -23,7 +23,7 @@ def test_unchanged_message_is_repeated_only_after_a_minute() -> None:
 
 def test_only_a_paused_run_waits() -> None:
     status = Status("j")
-    assert missing(status) is None
+    assert pause_reason(status) is None
     for state, waits in (("paused", "1 more node"), ("running", None), ("finished", None)):
         world = WorldChanged(generation=1, run="", status=state, members=(), awaiting="1 more node")  # type: ignore[arg-type]
-        assert missing(apply_event(status, world, 0.0)) == waits
+        assert pause_reason(apply_event(status, world, 0.0)) == waits

@@ -179,7 +179,7 @@ class AgentState:
     submitted: bool = False  # Whether the run's submission has been read from the event log.
     host: str = ""  # Address of this agent, used to detect a second agent with the same node name.
     pid: int = 0  # PID of this agent.
-    training: bool = False  # Whether the latest membership has the status `running`.
+    training: bool = False  # Ring mode: whether the latest membership has the status `running`.
     quarantined_until: float | None = None  # When the node's quarantine ends.
     target: int | None = None  # The latest worker count that was set for this node.
     target_reason: str | None = None  # Why that count was set.
@@ -193,17 +193,18 @@ class AgentState:
     linger_until: float | None = None
     stop_signal: int = signal.SIGTERM  # The signal with which ranks are asked to stop.
     training_mode: events.Mode = "ring"
-    # Ring mode: seconds without a broker and without a step; 0 means no limit.
-    join_timeout: float = 0.0
-    # Ring mode: the number of committed steps at the latest tick without a broker.
-    ring_step: int = 0
-    # Ring mode: since when there has been neither a broker nor a step.
-    stalled_since: float | None = None
+    saving: Saving = Saving()
+
+    # These fields limit how long a ring waits for the broker. See `shutdown.leave_if_stalled`.
+    join_timeout: float = 0.0  # Seconds without a broker and without a step; 0 means no limit.
+    ring_step: int = 0  # The number of committed steps at the latest tick without a broker.
+    stalled_since: float | None = None  # Since when there has been neither a broker nor a step.
+
     # The remaining fields are only used in restart mode. See `ranks.py`.
-    node_rank: int = -1
+    node_rank: int = -1  # The value of `NodeReady.node_rank`.
     allow_remote: bool = True  # torch's unauthenticated connections may span hosts.
     announced: tuple[events.Member, ...] = ()  # The processes in the latest `node.ready`.
-    announcements: int = 0
+    announcements: int = 0  # The number of those events, which makes their message IDs unique.
     attempt: int = NO_ATTEMPT  # Generation of the attempt that this node takes part in.
     stopping: bool = False  # The ranks of that attempt have been asked to stop.
     attempt_failed: bool = False  # A rank or a node of that attempt has failed.
@@ -212,7 +213,6 @@ class AgentState:
     # Whether the standbys may have read their rank or the world size.
     depends_on_rank: bool = False
     resize: Resize = Resize()
-    saving: Saving = Saving()
     unresponsive_timeout: float = 60.0  # Seconds for which a rank may be suspended.
     failure_grace: float = 5.0  # Replaces `grace` after a failure.
     health: Health | None = None  # None without `--health-check`.
@@ -493,7 +493,11 @@ class StandbysChecked:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotsChanged:
-    """Reducer input: the ranks now take snapshots, or a save that others started has advanced."""
+    """Reducer input: a snapshot may need to be saved.
+
+    Either the ranks have started to take snapshots, or a save that the reducer did not start has
+    advanced.
+    """
 
     now: float
     ranks_are_saving: bool = False  # Whether the ranks are writing a final checkpoint themselves.

@@ -73,9 +73,8 @@ def stand_by(
         os._exit(1)
 
     has_new_packages = _packages() != packages
-    may_have_read_plan = has_new_packages or any(
-        entry.has_custom_settings for entry in plan.imports
-    )
+    has_custom_settings = any(entry.has_custom_settings for entry in plan.imports)
+    may_have_read_plan = has_new_packages or has_custom_settings
     return activation, may_have_read_plan
 
 

@@ -6,7 +6,7 @@ import asyncio
 import functools
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
@@ -269,30 +269,36 @@ def show(
 
     reader = CheckpointReader(find_listed(checkpoint, locate_job).path)
     manifest = reader.manifest
-    index = reader.index
-    objects: dict[str, list[Entry]] = {}
-    for entry in index.layout.entries:
-        objects.setdefault(_object_name(entry.path), []).append(entry)
-    rows: list[dict[str, Any]] = [
-        {
-            "object": name,
-            # The shards of a tensor share its path.
-            "tensors": len({entry.path for entry in entries}),
-            "elements": sum(math.prod(entry.shape) for entry in entries),
-            "types": sorted({entry.dtype for entry in entries}),
-            "bytes": sum(entry.size for entry in entries),
-        }
-        for name, entries in objects.items()
-    ]
-
+    entries = reader.index.layout.entries
+    rows = _summarize_objects(entries)
     if as_json:
         tensors = [
-            {"name": entry.path, "type": entry.dtype, "shape": entry.shape}
-            for entry in index.layout.entries
+            {"name": entry.path, "type": entry.dtype, "shape": entry.shape} for entry in entries
         ]
         output.document({**_manifest_fields(manifest), "objects": rows, "tensors": tensors})
-        return
+    else:
+        _print_checkpoint(manifest, rows)
 
+
+def _summarize_objects(entries: Iterable[Entry]) -> list[dict[str, Any]]:
+    """Return one row for each saved object, such as the model or the optimizer."""
+    objects: dict[str, list[Entry]] = {}
+    for entry in entries:
+        objects.setdefault(_object_name(entry.path), []).append(entry)
+    return [_object_row(name, tensors) for name, tensors in objects.items()]
+
+
+def _object_row(name: str, entries: list[Entry]) -> dict[str, Any]:
+    return {
+        "object": name,
+        "tensors": len({entry.path for entry in entries}),  # The shards of a tensor share its path.
+        "elements": sum(math.prod(entry.shape) for entry in entries),
+        "types": sorted({entry.dtype for entry in entries}),
+        "bytes": sum(entry.size for entry in entries),
+    }
+
+
+def _print_checkpoint(manifest: Manifest, rows: list[dict[str, Any]]) -> None:
     saved_at = time.strftime("%F %T", time.localtime(manifest.created))
     output.data(
         f"checkpoint {manifest.checkpoint} of job {manifest.job}, run {manifest.run}, saved "
@@ -438,9 +444,8 @@ def diff(
     """
     from reknit.checkpoint.formats.compare import compare, select_comparable
 
-    locate_job = functools.cache(
-        locate_job
-    )  # Each lookup prints the job's name, so look it up only once.
+    # Each lookup prints the job's name, so look it up only once.
+    locate_job = functools.cache(locate_job)
     states = [_load_state(reference, locate_job) for reference in (a, b)]
     differences, total = compare(*select_comparable(*states))
     if as_json:
@@ -543,7 +548,7 @@ def rm(
     parsed = parse_directory(listed.path.name)
     if not listed.is_visible or parsed is None:
         raise UsageError(f"cannot delete {listed.path}: it is not a reknit checkpoint of a job")
-    name = parsed[1]
+    _, name = parsed
     if listed.pinned:
         raise UsageError(
             f"cannot delete {name}: the checkpoint is pinned (protected from deletion)",

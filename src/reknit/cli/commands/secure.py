@@ -96,7 +96,7 @@ def node(
         )
 
     with authority.editing(home.secure) as keys:
-        broker = broker_lookup.given(nats) if nats else _local_broker(home, job)
+        broker = broker_lookup.parse_endpoint(nats) if nats else _local_broker(home, job)
         if broker is None:
             raise UsageError(
                 "a credentials file needs the broker's address, but no broker is running on this "

@@ -108,7 +108,7 @@ def _reduction_server(settings: Settings, name: str | None) -> Program:
 def _endpoint(settings: Settings, *directories: ControlDirectory) -> Endpoint:
     """Return the broker of `--nats`, or else the first one that runs in one of the directories."""
     if settings.control.nats:
-        return broker_lookup.given(settings.control.nats, settings.control.nats_replicas)
+        return broker_lookup.parse_endpoint(settings.control.nats, settings.control.nats_replicas)
     for directory in directories:
         endpoint = directory.endpoint() if directory.controlled else None
         if endpoint is not None:

@@ -350,8 +350,11 @@ def _show_services(settings: Settings, *, as_json: bool) -> None:
     elif not rows:
         output.note("no service replied; check that the job is running")
     else:
-        cells = [[row[column] or "-" for column in _SERVICE_COLUMNS] for row in rows]
-        output.table(_SERVICE_COLUMNS, cells)
+        output.table(_SERVICE_COLUMNS, map(_service_cells, rows))
+
+
+def _service_cells(row: dict[str, Any]) -> list[object]:
+    return [row[column] or "-" for column in _SERVICE_COLUMNS]
 
 
 async def _follow_services(settings: Settings, *, as_json: bool) -> None:
