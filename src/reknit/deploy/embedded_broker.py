@@ -490,7 +490,7 @@ class Broker:
                     hint=f"see {self._files.log}",
                 )
             problem = _probe(_reachable(self.host), port, credentials, self._key)
-            if not problem:
+            if problem is None:
                 return
             time.sleep(0.005)
         self.kill()
@@ -595,6 +595,8 @@ def _probe(host: str, port: int, credentials: BrokerCredentials, key: str | None
 
             probe.sendall(f"CONNECT {login}\r\nPING\r\n".encode())
             reply = lines.readline().strip()
+            if not reply:
+                return "the server closed the connection during the login"
             return None if reply == b"PONG" else reply.decode(errors="replace")
     except (OSError, ValueError) as error:
         return str(error)

@@ -314,3 +314,22 @@ def test_stop_terminates_suspended_server(broker: Broker) -> None:
     os.kill(broker.pid, signal.SIGSTOP)
     broker.stop()
     assert not broker.alive
+
+
+def test_probe_fails_when_server_disconnects_during_login() -> None:
+    credentials = embedded_broker.BrokerCredentials(
+        server_name="ours", user="u", password="p", system_user="s", system_password="q"
+    )
+
+    def greet_and_disconnect(listener: socket.socket) -> None:
+        connection, _ = listener.accept()
+        with connection:
+            connection.sendall(b'INFO {"server_name": "ours"}\r\n')
+            connection.recv(4096)
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        server = threading.Thread(target=greet_and_disconnect, args=(listener,))
+        server.start()
+        problem = embedded_broker._probe(*listener.getsockname(), credentials, key=None)
+        server.join()
+    assert problem
