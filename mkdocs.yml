@@ -37,6 +37,7 @@ markdown_extensions:
   - admonition
   - attr_list
   - def_list
+  - footnotes
   - pymdownx.highlight
   - pymdownx.superfences
   - toc: { permalink: true, toc_depth: 4 }
@@ -70,6 +71,7 @@ nav:
   - Get started:
       - Overview: index.md
       - quickstart.md
+      - what-happens-when.md
       - troubleshooting.md
       - comparison.md
       - benchmarks.md

@@ -135,3 +135,24 @@ def test_pages_mentioned_in_the_code_exist() -> None:
         if not (ROOT / page).is_file()
     }
     assert sorted(missing) == []
+
+
+def is_test_defined(path: str, name: str) -> bool:
+    file = ROOT / path
+    return file.is_file() and f"def {name}(" in file.read_text()
+
+
+def test_tests_mentioned_in_the_pages_exist() -> None:
+    pages = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("infra/**/*.md")]
+    mentions = [
+        (page, path, name)
+        for page in pages
+        for path, name in re.findall(r"\b(tests/[\w/]+\.py)::(\w+)", page.read_text())
+    ]
+    assert mentions
+    missing = [
+        f"{page.relative_to(ROOT)}: {path}::{name}"
+        for page, path, name in mentions
+        if not is_test_defined(path, name)
+    ]
+    assert missing == []
