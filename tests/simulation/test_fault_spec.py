@@ -97,7 +97,7 @@ def test_invariants_hold_when_node_reboots_with_different_wall_clock(jump: str, 
 
 
 @pytest.mark.slow
-def test_standby_service_takes_over_during_eviction() -> None:
+def test_second_service_takes_over_during_eviction() -> None:
     for moment in (1.0, 1.2, 1.35, 1.45, 1.5):
         outcome = run_scenario(
             f"nodes 30\nhubs 2\nat 3 crash 5 power\nat {3 + moment} hub-kill 0 for 3"

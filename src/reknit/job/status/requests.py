@@ -93,7 +93,7 @@ def scale(status: Status, workers: int) -> JobScaled:
             "slots (micro-batches), and each worker needs at least one",
             hint=(
                 f"scale to at most {status.slots}; for more workers, start a run with more slots, "
-                "or add standby workers with --spares"
+                "or add spare workers with --spares"
             ),
         )
     return JobScaled(workers=workers)

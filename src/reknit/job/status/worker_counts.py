@@ -14,7 +14,7 @@ ADD_WORKERS_HINT = (
 
 
 def count_spares(members: Sequence[Member], slots: int) -> int:
-    """Return the number of standby workers: designated spares, or workers in excess of the micro-batches per step."""
+    """Return the number of spares: designated ones, or workers beyond the slots of a step."""
     spares = sum(member.role == "spare" for member in members)
     return max(spares, len(members) - slots) if slots else spares
 

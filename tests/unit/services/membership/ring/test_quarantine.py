@@ -308,7 +308,7 @@ def test_repeated_hangs_quarantine_node() -> None:
     assert cluster.members == ["a-0"]
 
 
-def test_restarted_and_standby_services_agree_on_quarantine() -> None:
+def test_restarted_and_redundant_services_agree_on_quarantine() -> None:
     cluster = two_node_cluster()
     cluster.services.append(FakeService(cluster.services[0].view.__class__("job", "m1")))
     cluster.services[1] = FakeService(cluster.replay())
