@@ -1,4 +1,8 @@
-"""Takes snapshots and checkpoints at step boundaries, and continues from a saved state."""
+"""Takes snapshots and checkpoints at step boundaries, and continues from a saved state.
+
+The ranks communicate only at a *coordination point*, which follows a step about once per second.
+There they all-reduce their ``Measurements``, from which each rank derives the same ``SavePlan``.
+"""
 
 from __future__ import annotations
 
@@ -85,27 +89,42 @@ class Coordinator:
         self.bucket_orders = BucketOrders(self._items, self.group.report)
         self.keep_best = KeepBest(self._context.keep_best, self.group)
 
-        counter = self._steps.counter
-        attached = agent_channel.attach(agent, counter.descriptor)
-        reporter = agent if self.group.rank == 0 else None
-        self.milestones = Milestones(reporter, attached, self._context.run, counter.descriptor)
-        history = HistoryRequests(self.group, agent, attached, self._context, is_trainer=is_trainer)
-        attached = history.apply()
-        self._attached = attached
-        self.milestones.reached = attached.reached_step
+        self._attached = self._attach(is_trainer=is_trainer)
+        self._init_storage()
+        self._init_checks()
+        self._init_stopping()
+        agent_channel.exit_handlers.append(self._before_exit)
 
-        # Storing and finding the state.
-        self._memory = ReplicatedSnapshots(self.group, agent, attached, self._context)
-        agent_channel.send(agent, agent_channel.Peers(attached.generation, self._memory.addresses))
+    def _attach(self, *, is_trainer: bool) -> agent_channel.Attached:
+        """Register with the agent, and apply the pending rollbacks and skipped steps."""
+        descriptor = self._steps.counter.descriptor
+        attached = agent_channel.attach(self._agent, descriptor)
+        reporter = self._agent if self.group.rank == 0 else None
+        self.milestones = Milestones(reporter, attached, self._context.run, descriptor)
+
+        requests = HistoryRequests(
+            self.group, self._agent, attached, self._context, is_trainer=is_trainer
+        )
+        attached = requests.apply()
+        self.milestones.reached = attached.reached_step
+        return attached
+
+    def _init_storage(self) -> None:
+        """Create the components that write and find snapshots and checkpoints."""
+        attached = self._attached
+        self._memory = ReplicatedSnapshots(self.group, self._agent, attached, self._context)
+        peers = agent_channel.Peers(attached.generation, self._memory.addresses)
+        agent_channel.send(self._agent, peers)
+
         self._checkpoints = Checkpoints(
             self.group,
-            agent,
+            self._agent,
             self._context,
             attached.event_log,
             announced=attached.latest_checkpoint,
         )
         self._snapshotter = RankSnapshotter(
-            self.group, attached, self._memory, self._checkpoints, counter
+            self.group, attached, self._memory, self._checkpoints, self._steps.counter
         )
         self._search = StateSearch(
             self.group,
@@ -117,21 +136,25 @@ class Coordinator:
         )
         self.batch_planner = BatchPlanner(self.group, self._search.find_header)
 
-        # Checking the state.
+    def _init_checks(self) -> None:
+        """Create the components that detect loss spikes, inexact resumes and numerical faults."""
+        attached = self._attached
         self._losses = LossWatcher(
-            agent,
+            self._agent,
             self._context.run,
             rank=self.group.rank,
             size=self.group.size,
             find_checkpoint=self._checkpoints.latest_step_up_to,
         )
-        self._check = ResumeCheck(self._items, self.group, agent, attached, self._context)
+        self._resume_check = ResumeCheck(
+            self._items, self.group, self._agent, attached, self._context
+        )
         self._digests = StepRecorder(
-            self._check, self._memory, self._steps.queue, rank=self.group.rank
+            self._resume_check, self._memory, self._steps.queue, rank=self.group.rank
         )
         self.guard = NumericalGuard(
             self.group,
-            agent,
+            self._agent,
             attached,
             confirm_reads=self._steps.check_collectives,
             before_rollback=self._prepare_rollback,
@@ -145,20 +168,20 @@ class Coordinator:
             is_new_run=attached.reached_step == 0,
         )
 
-        # Stopping.
-        self._inbox = AgentInbox(agent, self._checkpoints)
-        self.epoch_restriction = EpochRestriction(self.group, agent, self._inbox)
-        self._stop = StopHandshake(agent, self._inbox, grace=self._context.grace)
+    def _init_stopping(self) -> None:
+        """Create the components that save the state before a stop or a resize."""
+        self._inbox = AgentInbox(self._agent, self._checkpoints)
+        self.epoch_restriction = EpochRestriction(self.group, self._agent, self._inbox)
+        self._stop = StopHandshake(self._agent, self._inbox, grace=self._context.grace)
         self.sigterm = self._stop.sigterm
         self._final_save = FinalSave(
             self.group,
-            agent,
+            self._agent,
             inbox=self._inbox,
             memory=self._memory,
             checkpoints=self._checkpoints,
-            counter=counter,
+            counter=self._steps.counter,
         )
-        agent_channel.exit_handlers.append(self._before_exit)
 
     def start_training(self, items: Items, options: Options) -> SavedState | None:
         """Start the next training, and return its saved state, which is final if it is skipped."""
@@ -210,7 +233,7 @@ class Coordinator:
         self._items = items
         self.optimizer_steps.search_again()
         self.batches = BatchWatcher(items, self.optimizer_steps, self.group)
-        self._check.use(items)
+        self._resume_check.use(items)
         self._live.use(items)
         self.bucket_orders.use(items)
 
@@ -249,12 +272,12 @@ class Coordinator:
             case FromCheckpoint(saved, directory):
                 self._resume(saved)
                 trace = {} if saved.resized else read_trace(self._context, directory, self.group)
-                self._check.start(saved, trace)
+                self._resume_check.start(saved, trace)
                 self.group.report(f"resuming after step {saved.step} from checkpoint {directory}")
         return result.saved
 
     def _start_from_beginning(self) -> None:
-        self._check.start(None, {})
+        self._resume_check.start(None, {})
         if self._memory.copies:
             self.group.report(
                 "warning: no complete snapshot or checkpoint exists, so training starts again"
@@ -300,19 +323,19 @@ class Coordinator:
             reason: A clause without a final period that describes the difference and its likely
                 cause.
         """
-        self._check.report_difference(reason)
+        self._resume_check.report_difference(reason)
 
     def note_change(self, condition: Condition) -> None:
         """Record for the verdict that the user has changed a condition that affects the steps."""
-        self._check.accepted_changes.add(condition)
+        self._resume_check.accepted_changes.add(condition)
 
     def note_caveat(self, caveat: str) -> None:
         """Record for the verdict a possible effect of this resume that the digests cannot show."""
-        self._check.caveat = caveat
+        self._resume_check.caveat = caveat
 
     def note_data_order_checked(self) -> None:
         """Record for the verdict that this rank has skipped the samples that it had consumed."""
-        self._check.is_data_order_checked = True
+        self._resume_check.is_data_order_checked = True
 
     def set_looping(self, *, looping: bool) -> None:
         """Notify the agent whether the script is in ``state.loop()``, where it can save."""
@@ -363,14 +386,14 @@ class Coordinator:
             self._digests.record_batch(step + 1, item)
 
     def step_completed(
-        self, locate: Locate, *, first: bool, resumable: bool, is_later_epoch: bool
+        self, locate: Locate, *, irregular: bool, resumable: bool, is_later_epoch: bool
     ) -> None:
         """Record a step that the host has launched, and save the state if that is due.
 
         Args:
             locate: Returns the current position of the loops.
-            first: Whether the step is the first of its loop. Its duration may differ from that of
-                earlier steps.
+            irregular: Whether earlier steps do not predict the duration of this one, as at the
+                start of a loop. A coordination point then follows immediately.
             resumable: Whether the script can resume from this position. If not, a snapshot is
                 postponed.
             is_later_epoch: Whether the step's loop has run before, as far as the loops show that.
@@ -379,23 +402,23 @@ class Coordinator:
             return
 
         self._final_save.is_needed = True
-        if first:
+        if irregular:
             self._steps.queue.use(self._items.accelerator())
         self._steps.advance()
         step = self.step
         self.guard.step_completed(step)
-        if first:
+        if irregular:
             self._steps.queue.wait()
 
         digests = self._digests.record_step(step)
-        self._check.step_completed(step, is_later_epoch=is_later_epoch)
-        if step == self._check.last_step:
-            self._conclude_check()
+        self._resume_check.step_completed(step, is_later_epoch=is_later_epoch)
+        if step == self._resume_check.last_step:
+            self._conclude_resume_check()
 
         evaluated = resumable and self.keep_best.is_pending
         confirms_digests = self._digests.needs_confirmation(step)
-        is_scheduled = step >= self._next_coordination or self._check.is_test_due(step)
-        if not (first or evaluated or confirms_digests or is_scheduled):
+        is_scheduled = step >= self._next_coordination or self._resume_check.is_test_due(step)
+        if not (irregular or evaluated or confirms_digests or is_scheduled):
             return
 
         delay_warning = self.keep_best.explaining_delay() if evaluated else nullcontext()
@@ -440,8 +463,8 @@ class Coordinator:
         self._steps.queue.wait_for_current_stream()
         self._checkpoints.continue_training()
         measured = self._measure(postpone=True)
-        if measured.mismatch or self._check.ends_with_loop(self.step):
-            self._conclude_check()
+        if measured.mismatch or self._resume_check.ends_with_loop(self.step):
+            self._conclude_resume_check()
         return measured
 
     def _save_result(
@@ -452,6 +475,7 @@ class Coordinator:
         evaluation: dict[str, float],
         planned: bool,
     ) -> None:
+        """Save the final state of a training. The options are those of :meth:`_snapshot`."""
         self._final_save.start(measured, checkpoint_step=self._snapshotter.last_checkpoint.step)
         with self._steps.counter.saving():
             self._snapshot(
@@ -466,8 +490,8 @@ class Coordinator:
         """Complete the saves that are in progress, because the script is leaving its loop."""
         if self._stop.has_stopped:
             return
-        if self._check.awaits_verdict:
-            self._conclude_check()
+        if self._resume_check.awaits_verdict:
+            self._conclude_resume_check()
         self._final_save.wait()
 
     def _before_exit(self, exit_code: int) -> None:
@@ -507,7 +531,7 @@ class Coordinator:
         self.group.report(f"resuming after step {saved.step} from memory, repeating {repeated}")
 
         trace = {} if saved.resized else self._memory.read_digests(copies[self.group.rank])
-        self._check.start(saved, trace)
+        self._resume_check.start(saved, trace)
 
     def _resume(self, saved: SavedState) -> None:
         self._losses.restore(saved.losses)
@@ -536,10 +560,11 @@ class Coordinator:
         self._final_save.end(is_saved=False)
         self.group.barrier()
 
-    def _conclude_check(self) -> None:
-        if self._check.conclude():
+    def _conclude_resume_check(self) -> None:
+        needs_restart = self._resume_check.conclude()
+        if needs_restart:
             self._final_save.wait()
-            self._check.restart()
+            self._resume_check.restart()
 
     def _measure(
         self, *, postpone: bool, has_unreduced_gradients: bool = False
@@ -587,8 +612,8 @@ class Coordinator:
             servers_changed=self._servers is not None and self._servers.is_outdated,
             requested_step=self._inbox.requested_step,
             signaled=self.sigterm.is_pending,
-            mismatch=self._check.has_mismatch(),
-            keeps_snapshot=self._check.is_testing or self.guard.is_replaying(self.step),
+            mismatch=self._resume_check.has_mismatch(),
+            keeps_snapshot=self._resume_check.is_testing or self.guard.is_replaying(self.step),
             non_finite_loss=self.guard.needs_early_check(),
             loss_priority=self._losses.priority,
             evaluated=self.keep_best.is_pending,
@@ -607,6 +632,7 @@ class Coordinator:
         )
 
     def _measure_at_boundary(self, *, resumable: bool) -> schedule.Measurements:
+        """Measure at a point inside a loop, where the ranks may take a snapshot."""
         self._checkpoints.continue_training()
         # This is collective, so it must not be skipped.
         postpone = self.bucket_orders.postpones_snapshot()
@@ -617,11 +643,12 @@ class Coordinator:
 
     def _postpone_in_accumulation(self, measured: schedule.Measurements) -> schedule.Measurements:
         unrestricted = self._snapshotter.plan(dataclasses.replace(measured, postpone=False))
-        is_due = unrestricted.snapshot or self._check.is_test_due(self.step)
+        is_due = unrestricted.snapshot or self._resume_check.is_test_due(self.step)
         postpone = self._accumulation_wait.postpones(measured, is_due=is_due)
         return dataclasses.replace(measured, postpone=postpone)
 
     def _plan_with_checks(self, measured: schedule.Measurements) -> schedule.SavePlan:
+        """Return what is due, without a snapshot if its gradients are suspect or incomplete."""
         if measured.non_finite_loss:
             self.guard.check(self.step)
         if self._accumulation_wait.abandons_accumulation(measured):
@@ -639,7 +666,7 @@ class Coordinator:
     def _coordinate(self, locate: Locate, measured: schedule.Measurements) -> None:
         """Decide whether to save or stop at a coordination point, and do so."""
         if measured.mismatch:
-            self._conclude_check()
+            self._conclude_resume_check()
         if measured.servers_changed and self._servers is not None:
             self._servers.agree()
         measured = self.epoch_restriction.advance(measured)
@@ -650,7 +677,7 @@ class Coordinator:
         plan = self._plan_with_checks(measured)
         self._digests.interval = plan.digest_interval
         self._digests.has_accelerator = bool(measured.has_accelerator)
-        starts_test = measured.is_resumable and self._check.is_test_due(self.step)
+        starts_test = measured.is_resumable and self._resume_check.is_test_due(self.step)
         takes_snapshot = plan.snapshot or starts_test
         if takes_snapshot:
             # This wait is training time. If it hangs, the agent must remain free to save the
@@ -683,12 +710,12 @@ class Coordinator:
             )
         # A snapshot within the tested steps ends the test. If the script continues after the
         # signal, it starts again.
-        if starts_test or self._check.is_testing:
-            self._check.start_test(self.step)
+        if starts_test or self._resume_check.is_testing:
+            self._resume_check.start_test(self.step)
 
     def _prepare_stop(self, plan: schedule.SavePlan, measured: schedule.Measurements) -> None:
-        if self._check.awaits_verdict:
-            self._conclude_check()
+        if self._resume_check.awaits_verdict:
+            self._conclude_resume_check()
         if not plan.snapshot:
             self.group.report(
                 f"warning: step {self.step} is not saved before stopping, because its "
@@ -717,6 +744,15 @@ class Coordinator:
         planned: bool,
         is_result: bool = False,
     ) -> None:
+        """Take a snapshot on all ranks.
+
+        Args:
+            read: Returns this rank's state.
+            checkpoint: Whether to also write the snapshot to storage.
+            evaluation: The value of the metric of ``--keep-best`` for this state, by name.
+            planned: Whether a restart must prefer this snapshot to the previous one.
+            is_result: Whether this is the final state of a training.
+        """
         if evaluation or is_result:
             self._checkpoints.wait(schedule.Wait.UNTIL_STALLED)
         self._checkpoints.drop_superseded()
@@ -772,5 +808,7 @@ class Coordinator:
     def _annotate(self, state: RankState) -> RankState:
         """Add the information that the checks need after a resume from this state."""
         description = self.guard.annotate(state.captured.description)
-        description = msgspec.structs.replace(description, conditions=self._check.conditions())
+        description = msgspec.structs.replace(
+            description, conditions=self._resume_check.conditions()
+        )
         return state._replace(captured=dataclasses.replace(state.captured, description=description))

@@ -16,7 +16,7 @@ from reknit.worker.process.metrics import recorder
 
 from .group import Group, report
 
-_PATIENCE = 60.0  # Seconds for which a rank waits in a collective before it prints a warning.
+_WARNING_DELAY = 60.0  # Seconds for which a rank waits in a collective before it prints a warning.
 _HINT = "log it on all ranks, or after the inner state.loop() has ended, where one rank is enough"
 
 
@@ -87,7 +87,7 @@ class KeepBest:
             f"warning: rank {self._group.rank} waits for the other ranks to log {self.metric}; "
             f"{_HINT}"
         )
-        timer = threading.Timer(_PATIENCE, report, [message])
+        timer = threading.Timer(_WARNING_DELAY, report, [message])
         timer.daemon = True
         timer.start()
         try:

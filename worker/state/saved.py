@@ -21,7 +21,7 @@ from reknit._utils.large_buffers import Buffer
 from reknit.checkpoint.description import Description, StoredTensor
 from reknit.checkpoint.formats.non_tensor_codec import parse_dtype
 
-from .snapshots.parts import Part, is_reshardable, locate, loss_history_of
+from .snapshots.parts import Part, is_reshardable, loss_history_of, slices_by_segment
 from .tensors import dtensors, shard_table
 from .tensors.blocks import Block, expected_holders
 from .tensors.checksums import RunningChecksum
@@ -71,12 +71,12 @@ class SavedState:
     def __init__(self, source: PartSource, rank: int, world_size: int | None) -> None:
         self._source = source
         self._new_world_size = world_size
-        self._segments = locate(source.parts)
+        self._segments = slices_by_segment(source.parts)
         self._cache: dict[StoredTensor, dict[Block, torch.Tensor]] = {}
         self._shard_tables: dict[int, dict[str, StoredTensor]] = {}
         self.header = source.parts[0]
         self.losses = loss_history_of(source.parts)
-        self.step = source.parts[0].step
+        self.step = self.header.step
         self.world_size = len(source.parts)
         self.resized = world_size != self.world_size
         self.rank_is_new = rank >= self.world_size
@@ -141,18 +141,13 @@ class SavedState:
             return dtensors.own_block(dtensors.placeholder(stored, template))
 
         needed = self.needed_tensors(own_block)
-        # Keeping the smallest tensors saves the most requests.
-        by_size = sorted(needed, key=lambda stored: stored.size)
-        totals = list(itertools.accumulate(stored.size for stored in by_size))
-        cached = set(by_size[: bisect.bisect_right(totals, _CACHE_BYTES)])
+        cached = _select_for_cache(needed)
 
         def check(stored: StoredTensor) -> None:
-            if stored not in cached:
-                self._stream(stored, lambda *_: None)
-                return
-            pieces: dict[Block, torch.Tensor] = {}
-            self._stream(stored, lambda piece, block: pieces.update({block: piece}))
-            self._cache[stored] = pieces
+            if stored in cached:
+                self._add_to_cache(stored)
+            else:
+                self._stream(stored, consume=lambda _piece, _block: None)
 
         pool = ThreadPoolExecutor(_READ_THREADS, "reknit-read")
         try:
@@ -183,7 +178,8 @@ class SavedState:
         """
         wanted = dtensors.own_block(target)
         shards = self._find_shards(stored, wanted)
-        if sum(Block.of(shard).intersect(wanted).numel for shard in shards) != wanted.numel:
+        covered = sum(Block.of(shard).intersect(wanted).numel for shard in shards)
+        if covered != wanted.numel:
             raise StateError(f"the saved shards of {stored.path} do not cover this rank's shard")
         copy_piece = functools.partial(dtensors.copy_overlap, dtensors.local(target), wanted)
         for shard in shards:
@@ -194,6 +190,15 @@ class SavedState:
         self._cache.clear()
         self._shard_tables.clear()
         self._source.close()
+
+    def _add_to_cache(self, stored: StoredTensor) -> None:
+        pieces: dict[Block, torch.Tensor] = {}
+
+        def keep(piece: torch.Tensor, block: Block) -> None:
+            pieces[block] = piece
+
+        self._stream(stored, keep)
+        self._cache[stored] = pieces
 
     def _needs_resharding(self, stored: StoredTensor) -> bool:
         return self.resized and bool(stored.sharded_like)
@@ -262,8 +267,9 @@ class SavedState:
             )
 
     def _read_segment(self, segment: int, offset: int, size: int, copy: int) -> Buffer:
+        """Read a byte range of a segment, which may span the parts of several ranks."""
         slices = self._segments[segment]
-        first = bisect.bisect_right(slices, offset, key=lambda entry: entry[1].start) - 1
+        first = bisect.bisect_right(slices, offset, key=lambda entry: entry.slice.start) - 1
         pieces = []
         for rank, stored_slice in slices[first:]:
             start = max(offset, stored_slice.start)
@@ -275,6 +281,14 @@ class SavedState:
         if len(pieces) == 1:
             return pieces[0]
         return np.concatenate(pieces)
+
+
+def _select_for_cache(tensors: Sequence[StoredTensor]) -> set[StoredTensor]:
+    """Return the smallest tensors that fit into the cache, which saves the most requests."""
+    by_size = sorted(tensors, key=lambda stored: stored.size)
+    totals = list(itertools.accumulate(stored.size for stored in by_size))
+    count = bisect.bisect_right(totals, _CACHE_BYTES)
+    return set(by_size[:count])
 
 
 def _close_if_alive(reference: weakref.ref[SavedState]) -> None:

@@ -35,6 +35,7 @@ from .snapshots.parts import Part, assign_writers, complete_snapshots
 from .snapshots.replicated import ReplicatedSnapshots
 from .snapshots.staging import pieces_of
 from .verification.checkpoint_record import gather_traces
+from .verification.verdict import Trace
 
 # With `--preload off`, a node may have to import torch first.
 _RENDEZVOUS_TIMEOUT = datetime.timedelta(seconds=60)
@@ -43,24 +44,31 @@ _ATTEMPT_ID_BITS = 20  # The ID distinguishes several attempts to save the same 
 
 def save_with_group(request: GroupSave, agent: socket.socket) -> None:
     """Join the other savers, and write this node's share of the checkpoint."""
-    group = request.group
-    size = len(group.nodes)
-    os.environ.update(WORLD_SIZE=str(size), LOCAL_RANK="0", LOCAL_WORLD_SIZE="1")
-    if size > 1:
-        listen_fd = None if request.listener is None else request.listener.detach()
-        store = dist.TCPStore(  # type: ignore[attr-defined]
-            *split(group.store),
-            is_master=request.listener is not None,
-            timeout=_RENDEZVOUS_TIMEOUT,
-            wait_for_workers=False,
-            master_listen_fd=listen_fd,
-        )
-        rank = group.nodes.index(request.context.node)
-        dist.init_process_group(
-            "gloo", store=store, rank=rank, world_size=size, timeout=_RENDEZVOUS_TIMEOUT
-        )
+    _init_process_group(request)
     _save_latest_snapshot(
-        request.context, agent, request.attached, after_failure=group.after_failure
+        request.context, agent, request.attached, after_failure=request.group.after_failure
+    )
+
+
+def _init_process_group(request: GroupSave) -> None:
+    nodes = request.group.nodes
+    os.environ.update(WORLD_SIZE=str(len(nodes)), LOCAL_RANK="0", LOCAL_WORLD_SIZE="1")
+    if len(nodes) == 1:
+        return
+
+    host, port = split(request.group.store)
+    listen_fd = None if request.listener is None else request.listener.detach()
+    store = dist.TCPStore(  # type: ignore[attr-defined]
+        host,
+        port,
+        is_master=request.listener is not None,
+        timeout=_RENDEZVOUS_TIMEOUT,
+        wait_for_workers=False,
+        master_listen_fd=listen_fd,
+    )
+    rank = nodes.index(request.context.node)
+    dist.init_process_group(
+        "gloo", store=store, rank=rank, world_size=len(nodes), timeout=_RENDEZVOUS_TIMEOUT
     )
 
 
@@ -107,19 +115,14 @@ def _save_latest_snapshot(
     # that iteration.
     headers.sort(key=lambda part: (not part.loop_ended, part.snapshot), reverse=True)
     part, written = _read_first_intact(headers, memory, group, context.node)
-    local_digests = {
-        copy.part.rank: memory.read_digests(copy)
-        for copy in complete_snapshots(memory.copies)[part.snapshot]
-        if copy.node == context.node
-    }
-    traces = gather_traces(group, local_digests, part.world_size)
+    traces = _gather_snapshot_traces(part, memory, group, context.node)
 
     attempt = group.broadcast(secrets.randbits(_ATTEMPT_ID_BITS), int, source=0)
     evaluation = None
     if part.evaluation is not None:
         evaluation = {metric_of(context.keep_best): part.evaluation}
     checkpoints.start(written, saver=attempt, after_failure=after_failure, evaluation=evaluation)
-    if not checkpoints.is_written_within(None):
+    if not checkpoints.is_written_within(seconds=None):
         raise CheckpointError(f"{context.checkpoint_dir} is unresponsive")
 
     is_unchanged = group.is_true_on_all(memory.is_unchanged(part.snapshot))
@@ -137,8 +140,18 @@ def _save_latest_snapshot(
         f"{reached}"
     )
     if any(traces):
-        wait([checkpoints.create_record().copy_from(traces)], LISTING_TIMEOUT)
+        record_written = checkpoints.create_record().copy_from(traces)
+        wait([record_written], timeout=LISTING_TIMEOUT)
     group.barrier()
+
+
+def _gather_snapshot_traces(
+    part: Part, memory: ReplicatedSnapshots, group: Group, node: str
+) -> list[Trace]:
+    """Collect the digests of the steps that followed a snapshot, to verify a later resume."""
+    copies = complete_snapshots(memory.copies)[part.snapshot]
+    local = {copy.part.rank: memory.read_digests(copy) for copy in copies if copy.node == node}
+    return gather_traces(group, local, part.world_size)
 
 
 def _rollback_generation(history: History) -> int:

@@ -43,7 +43,7 @@ from reknit.worker.state.snapshots.parts import (
     StepDigests,
     assign_writers,
     complete_snapshots,
-    locate,
+    slices_by_segment,
 )
 from reknit.worker.state.snapshots.placement import NodeDemand, place_replicas
 from reknit.worker.state.snapshots.replicated import ReplicatedSnapshots
@@ -213,7 +213,7 @@ def _decisions(size: int) -> dict[str, Callable[[], object]]:
         "select and locate a snapshot": lambda: (
             complete_snapshots(copies),
             assign_writers(copies),
-            locate(parts),
+            slices_by_segment(parts),
         ),
     }
 

@@ -53,7 +53,7 @@ class _Phase(enum.Enum):
 class Fit:
     """Wraps methods of one ``Trainer`` for one call of ``fit``.
 
-    Each wrapper first receives the original method.
+    Each wrapper receives the original method as its first argument.
 
     Args:
         trainer: The ``Trainer``.
@@ -77,20 +77,20 @@ class Fit:
     ) -> None:
         self._trainer = trainer
         self._handle = handle
-        self._check = check
+        self._check_settings = check
         self._replay = replay
         self._declared_world_size = declared_world_size
         self._files = CheckpointFiles(trainer)
         self._logs = CsvLogs(trainer, lambda: self._phase is _Phase.RESUMING)
         self._has_saved_state = False
         self._sampler_epoch: int | None = None
-        # Lightning's own checkpoint from which the run began.
+        # Lightning's own checkpoint from which the run started.
         self._initial_path: str | None = None
         self._requested = RequestedCheckpoint("ckpt_path", None, is_withheld=False)
         self._state = TrainerState(trainer, self._files, self._logs, self._position, self._warn)
         self._metrics = MetricReporter(trainer)
         self._stack = ExitStack()
-        self._started: TrainerLoops | None = None
+        self._started_loops: TrainerLoops | None = None
         self._phase = _Phase.STARTING
         self._optimizers: list[Any] = []
         self._fetcher: Any = None  # `None` before the first epoch and after the last.
@@ -106,33 +106,45 @@ class Fit:
             "setup_optimizers": self._setup_optimizers,
             "training_step": self._metrics.training_step,
         }
+        # By the keys of `_compat.METHODS`.
+        loop_wrappers: dict[str, Callable[..., Any]] = {
+            "load_checkpoint": self._load_checkpoint,
+            "register_signal_handlers": self._register_signal_handlers,
+            "setup_data": self._setup_data,
+            "start_training": self._start_training,
+            "start_epoch": self._start_epoch,
+            "start_batches": self._start_batches,
+            "run_batch": self._run_batch,
+            "end_training": self._end_training,
+        }
         with self._stack as stack:
             for method, wrapper in strategy_wrappers.items():
                 stack.enter_context(wrapped(self._trainer.strategy, method, wrapper))
             for name, path in _compat.METHODS.items():
                 owner, method = _compat.owner_and_name(self._trainer, path)
-                stack.enter_context(wrapped(owner, method, getattr(self, f"_{name}")))
+                stack.enter_context(wrapped(owner, method, loop_wrappers[name]))
 
             yield
-            if self._started is not None:
+            if self._started_loops is not None:
                 # Lightning skips its loop if the limits leave nothing to train.
-                self._started.stop_early()
+                self._started_loops.stop_early()
 
     def _loops(self) -> TrainerLoops:
-        """Look for a saved state on the first call.
+        """Return the loops of this ``fit``. The first call searches for a saved state.
 
         A script can make Lightning open the loader during the setup.
         """
-        if self._started is None:
+        if self._started_loops is None:
             # Lightning's hooks need not load everything that they save.
             self._handle.skip_restore_check("trainer")
-            self._started = self._handle.start(
+            self._started_loops = self._handle.start(
                 model=self._trainer.strategy.model, trainer=self._state
             )
-            self._stack.callback(self._started.close)
-            if self._started.restore_counters(()):
+            self._stack.callback(self._started_loops.close)
+            resumes = self._started_loops.restore_counters(names=())
+            if resumes:
                 self._phase = _Phase.RESUMING
-        return self._started
+        return self._started_loops
 
     def _setup_environment(self, original: Callable[[], None]) -> None:
         original()
@@ -204,7 +216,8 @@ class Fit:
         self._handle.skip_restore_check("held_modules")  # It reports differences itself.
 
     def _setup(self, original: Callable[[Any], None], trainer: Any) -> None:
-        self._check()
+        """Declare the model and the optimizers, once the strategy has created them."""
+        self._check_settings()
         original(trainer)
         self._optimizers = list(trainer.optimizers)
         optimizers = {}
@@ -243,6 +256,7 @@ class Fit:
             signal.signal(signal.SIGTERM, previous)
 
     def _setup_data(self, original: Callable[[], None]) -> None:
+        """Adapt the batch settings to the training loader, and intercept its first iterator."""
         loaders: list[Any] = []
 
         def intercept(process: Callable[[Any], Any], loader: Any) -> Any:
@@ -267,6 +281,7 @@ class Fit:
             _compat.set_training_loader(self._trainer, loaders[0])
 
     def _start_training(self, original: Callable[[], None]) -> None:
+        """On a resume, set Lightning's counters to the start of the saved epoch."""
         self._check_requested_checkpoint()
         self._settings.start_training()
         if self._phase is not _Phase.RESUMING:
@@ -281,7 +296,7 @@ class Fit:
         _compat.load_counters(self._trainer, counters)
         original()
         self._declare_held_modules()
-        self._loops().start(())
+        self._loops().start(counters=())
         if has_ended:
             self._finish_resume(counters)
             if self._trainer.should_stop and not self._loops().is_skipped:
@@ -298,11 +313,12 @@ class Fit:
             loops.end_epoch()
             loops.start_epoch()
         if self._phase is _Phase.RESUMING:
-            with random_state.preserved(None):
+            with random_state.preserved(device=None):
                 self._state.load_objects()
         original()
 
     def _start_batches(self, original: Callable[[Any], None], fetcher: Any) -> None:
+        """Open the loader for an epoch. On a resume, continue at the saved batch."""
         if _compat.prefetched_batches(fetcher) is None:
             raise UsageError(
                 "reknit.lightning.attach does not support a training_step that takes "
@@ -323,31 +339,32 @@ class Fit:
             self._loops().mark_first_batch()
 
     def _run_batch(self, original: Callable[[Any], None], fetcher: Any) -> None:
-        # A step is counted only here, when its validation and its saves are complete, and another
-        # batch follows.
+        """Count the previous step, whose validation and saves are now complete, and run a batch."""
         trainer = self._trainer
         self._metrics.report_new()
         self._settings.check_accumulation()
         self._settings.schedule_validation()
 
         started = _compat.started_batches(trainer)
-        if self._has_uncounted_batch and started % trainer.accumulate_grad_batches == 0:
-            if trainer.optimizers != self._optimizers:
-                raise UsageError(
-                    "reknit.lightning.attach does not support replacing the optimizers during "
-                    "training",
-                    hint=(
-                        "create all optimizers in configure_optimizers, or call fit once for "
-                        "each stage"
-                    ),
-                )
+        starts_step = started % trainer.accumulate_grad_batches == 0
+        if starts_step and self._has_uncounted_batch:
+            self._reject_replaced_optimizers()
             self._loops().step_completed(
-                irregular=not started, remaining_steps=self._remaining_steps(started)
+                irregular=started == 0, remaining_steps=self._remaining_steps(started)
             )
 
         self._has_uncounted_batch = True
         self._loops().start_step()
         original(fetcher)
+
+    def _reject_replaced_optimizers(self) -> None:
+        if self._trainer.optimizers != self._optimizers:
+            raise UsageError(
+                "reknit.lightning.attach does not support replacing the optimizers during training",
+                hint=(
+                    "create all optimizers in configure_optimizers, or call fit once for each stage"
+                ),
+            )
 
     def _remaining_steps(self, started_batches: int) -> int | None:
         """Return the number of steps until ``max_steps`` or ``max_epochs``, if it is known."""
@@ -359,8 +376,8 @@ class Fit:
         limits_epochs = trainer.max_epochs is not None and trainer.max_epochs >= 0
         if limits_epochs and isinstance(trainer.num_training_batches, int):
             epochs = trainer.max_epochs - trainer.current_epoch
-            batches = epochs * trainer.num_training_batches - started_batches
-            limits.append(int(batches // trainer.accumulate_grad_batches))
+            remaining_batches = epochs * trainer.num_training_batches - started_batches
+            limits.append(int(remaining_batches // trainer.accumulate_grad_batches))
         return min(limits, default=None)
 
     def _end_training(self, original: Callable[[], None]) -> None:
@@ -396,7 +413,7 @@ class Fit:
             return iter(empty)
 
         if self._phase is _Phase.STARTING:
-            loops.start(())
+            loops.start(counters=())
             loops.start_epoch()
             self._phase = _Phase.BEFORE_FIRST_EPOCH
         loops.end_epoch()  # Lightning opens a loader twice after it has reloaded it.
@@ -469,7 +486,7 @@ class Fit:
                     "--init-from; no state was lost"
                 ),
             )
-        return _compat.scale_batches(counters, before, now)
+        return _compat.scale_batches(counters, numerator=before, denominator=now)
 
     def _finish_resume(self, counters: dict[str, Any]) -> None:
         device = self._trainer.strategy.root_device

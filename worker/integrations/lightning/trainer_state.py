@@ -5,13 +5,20 @@ from __future__ import annotations
 import copy
 import importlib
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from reknit.worker.state.declared.held_modules import name_by_class
 
 from . import _compat
 from .checkpoint_files import CheckpointFiles
 from .csv_logs import CsvLogs
+
+
+class _CheckpointHooks(NamedTuple):
+    """A callback or module that overrides ``on_load_checkpoint``."""
+
+    owner: Any
+    arguments: tuple[Any, ...]  # The arguments of its hooks that precede the checkpoint.
 
 
 class TrainerState:
@@ -148,25 +155,25 @@ class TrainerState:
             if isinstance(module, torchmetrics.Metric)
         }
 
-    def _objects_with_hooks(self) -> list[tuple[Any, tuple[Any, ...]]]:
-        """Return the objects that load from a checkpoint, with their hooks' first arguments.
+    def _objects_with_hooks(self) -> list[_CheckpointHooks]:
+        """Return the callbacks and the module, if they load from a checkpoint.
 
         An object that only overrides ``on_save_checkpoint`` has nothing to restore, and its hook
         may write files.
         """
         trainer = self._trainer
         module = trainer.lightning_module
-        objects: list[tuple[Any, tuple[Any, ...]]] = [
-            (callback, (trainer, module))
+        objects = [
+            _CheckpointHooks(callback, arguments=(trainer, module))
             for callback in trainer.callbacks
             if _overrides_load_hook(callback, self._package.Callback)
         ]
         if _overrides_load_hook(module, self._package.LightningModule):
-            objects.append((module, ()))
+            objects.append(_CheckpointHooks(module, arguments=()))
         return objects
 
     def _checkpoint(self, state: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the usual entries of a checkpoint.
+        """Return the standard entries of a checkpoint.
 
         Unlike in ``Trainer.save_checkpoint``, no tensor is copied.
         """
@@ -188,13 +195,13 @@ class TrainerState:
         if not objects:
             return {}
 
-        usual = self._checkpoint(state)
-        weights = dict(usual["state_dict"])
-        checkpoint = dict(usual)
+        standard = self._checkpoint(state)
+        weights = dict(standard["state_dict"])
+        checkpoint = dict(standard)
         for owner, arguments in objects:
             owner.on_save_checkpoint(*arguments, checkpoint)
 
-        added = {key: value for key, value in checkpoint.items() if key not in usual}
+        added = {key: value for key, value in checkpoint.items() if key not in standard}
         added["state_dict"] = {
             key: tensor
             for key, tensor in checkpoint.get("state_dict", {}).items()
@@ -207,9 +214,9 @@ class TrainerState:
         if not added:
             return
 
-        usual = self._checkpoint(self.saved)
-        checkpoint = usual | added
-        checkpoint["state_dict"] = usual["state_dict"] | added["state_dict"]
+        standard = self._checkpoint(self.saved)
+        checkpoint = standard | added
+        checkpoint["state_dict"] = standard["state_dict"] | added["state_dict"]
         for owner, arguments in self._objects_with_hooks():
             owner.on_load_checkpoint(*arguments, checkpoint)
 

@@ -61,6 +61,7 @@ _UPLOAD_TIMEOUT = 3600.0
 _PROGRESS_INTERVAL = 30.0  # Seconds between two listings of the other writers' files.
 _REPORT_READERS = 16  # Hundreds of consecutive requests to an object store would take many seconds.
 _LISTED_WRITERS = 4
+_MIB = 2**20
 _log = log.get("checkpoint")
 
 
@@ -98,12 +99,13 @@ class Committer:
         local_writers: int = 1,
         threads: int = MAX_THREADS,
     ) -> None:
-        upload_limit = context.upload_limit * 2**20 / local_writers
+        upload_limit = context.upload_limit * _MIB / local_writers
         self.name = name
         self.unfinished: tuple[PendingCheckpoint, ...] = ()
         self.parent: Manifest | None = None
         self.resumed_from: str | None = None
         self.progress_at = time.monotonic()
+        # The seconds for which the rate limit can delay one upload.
         self._upload_pause = MAX_OBJECT_BYTES / upload_limit if upload_limit else 0.0
         self.writer = Writer(
             name,
@@ -150,7 +152,7 @@ class Committer:
             self._changed.notify_all()
 
     def cancel(self, pending: PendingCheckpoint) -> None:
-        """Give up a checkpoint, so that its memory can be reused.
+        """Cancel a checkpoint, so that its memory can be reused.
 
         A commit in progress continues, without retries.
         """
@@ -247,6 +249,7 @@ class Committer:
                 return
 
     def _stays_busy(self, pending: PendingCheckpoint, since: float | None) -> bool:
+        """Wait for the timeout, and return whether the operation from ``since`` still runs."""
         if self.wait_for(lambda: pending.has_ended, _BLOCKED_TIMEOUT):
             return False
         return since is not None and pending.busy_since == since
@@ -259,6 +262,7 @@ class Committer:
         self.record_error(pending, reason)
 
     def _run(self, pending: PendingCheckpoint, earlier: Sequence[PendingCheckpoint]) -> None:
+        """Save a checkpoint. Only a final one survives an error, and is then retried."""
         while pending in self.unfinished:
             try:
                 self._save(pending, earlier)
@@ -286,6 +290,7 @@ class Committer:
         self._end(pending)
 
     def _save(self, pending: PendingCheckpoint, earlier: Sequence[PendingCheckpoint]) -> None:
+        """Store this process's share. The first writer then commits the checkpoint."""
         self._wait(pending, lambda: all(older.stage >= Stage.REPORTED for older in earlier))
         if self.name in pending.writers:
             self._store(pending)
@@ -327,6 +332,8 @@ class Committer:
         self._record_progress(pending, "reported")
 
     def _write(self, pending: PendingCheckpoint) -> Report:
+        """Write the files that are not on the disk yet, and return a report of all files."""
+
         def on_piece(piece: str) -> None:
             # The memory may change after a cancellation, so such a file must never get its final
             # name.

@@ -14,7 +14,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from reknit._utils import msgpack_codec
 from reknit._utils.errors import CheckpointError, StoreUnreachable
@@ -30,7 +30,7 @@ from reknit.events import CheckpointCommitted, CheckpointFailed
 from reknit.worker.process import agent_channel
 from reknit.worker.state import schedule
 from reknit.worker.state.group import Group
-from reknit.worker.state.restore_order import RunPosition
+from reknit.worker.state.restore_order import RunPosition, position_in
 from reknit.worker.state.saved import PartSource
 from reknit.worker.state.schedule import Wait
 from reknit.worker.state.snapshots.contents import WrittenPart
@@ -50,6 +50,14 @@ _POLL_INTERVAL = 0.25
 _COMMIT_TIMEOUT = 30.0
 # Seconds by which a commit may delay the exit of a script that has failed.
 _FAILED_EXIT_TIMEOUT = 1.0
+
+
+class _WriteProgress(NamedTuple):
+    """The progress of all ranks with the pending checkpoints."""
+
+    is_writing: bool
+    age: float  # Seconds since the latest checkpoint was started or concluded.
+    idle: float  # Seconds since the storage last completed an operation for any rank.
 
 
 class Checkpoints:
@@ -94,14 +102,14 @@ class Checkpoints:
         # The checkpoint after a loop, until the script trains again.
         self._result: PendingCheckpoint | None = None
         # The checkpoints at the ends of trainings. Later checkpoints require them, so they are
-        # never given up.
+        # never cancelled.
         self._final: dict[PendingCheckpoint, SnapshotId] = {}
         self._result_lock = threading.Lock()
         self._started_at = time.monotonic()  # When the latest checkpoint was started or concluded.
         self._has_stalled = False
         self._has_exceeded_grace = False
         self._warnings: set[str] = set()  # The warnings since the latest commit.
-        self._listed: Manifest | None = None
+        self._listed: Manifest | None = None  # The latest checkpoint that rank 0 has listed.
 
     @property
     def has_pending(self) -> bool:
@@ -184,21 +192,24 @@ class Checkpoints:
 
         If the storage is unavailable, the event log decides.
         """
-        context = self._context
-        position = None
-        if self._group.rank == 0:
-            try:
-                manifests = self._list_resumable()
-            except StoreUnreachable as error:
-                self._warn(f"the checkpoints are unavailable: {error}")
-                position = self._announced
-            else:
-                self._listed = manifests[0] if manifests else None
-                self._committer.parent = self._listed
-            if self._listed is not None and self._listed.run == context.run:
-                position = self._listed.generation, self._listed.step
+        position = self._find_latest_position() if self._group.rank == 0 else None
         agreed: RunPosition | None = self._group.broadcast(position, RunPosition | None, source=0)
         return agreed
+
+    def _find_latest_position(self) -> RunPosition | None:
+        fallback = None
+        try:
+            manifests = self._list_resumable()
+        except StoreUnreachable as error:
+            self._warn(f"the checkpoints are unavailable: {error}")
+            if self._announced is not None:
+                fallback = RunPosition(*self._announced)
+        else:
+            self._listed = manifests[0] if manifests else None
+            self._committer.parent = self._listed
+
+        position = position_in(self._context.run, self._listed)
+        return fallback if position is None else position
 
     def open_latest(self, read: Callable[[PartSource], T]) -> tuple[Manifest, T] | None:
         """Return the latest checkpoint that all ranks can read, or ``None`` if none exists.
@@ -338,7 +349,7 @@ class Checkpoints:
             del self._queue[pending]
 
     def cancel(self) -> None:
-        """Give up the checkpoints that are neither final nor being committed.
+        """Cancel the checkpoints that are neither final nor being committed.
 
         All ranks must call this method.
         """
@@ -428,16 +439,17 @@ class Checkpoints:
         if pending not in self._final:
             self._committer.cancel(pending)
 
-    def wait(self, wait: Wait) -> bool:
+    def wait(self, policy: Wait) -> bool:
         """Wait until all checkpoints have ended, and return False if that takes too long."""
         while self._newest is not None:
-            is_writing, age, idle = self._compare_progress(wait)
-            if is_writing:
+            progress = self._reduce_progress(policy)
+            if progress.is_writing:
                 self.warn_if_slow()
-                if not schedule.keeps_waiting(
-                    wait, age=age, idle=idle, has_stalled=self._has_stalled
-                ):
-                    self._abandon_wait(wait)
+                keeps_waiting = schedule.keeps_waiting(
+                    policy, age=progress.age, idle=progress.idle, has_stalled=self._has_stalled
+                )
+                if not keeps_waiting:
+                    self._abandon_wait(policy)
                     return False
             elif self._queue:
                 self.conclude_oldest()
@@ -447,18 +459,19 @@ class Checkpoints:
         self._has_stalled = False
         return True
 
-    def _compare_progress(self, wait: Wait) -> tuple[bool, float, float]:
-        """Return whether any rank is writing, and the age and idle time for ``keeps_waiting``."""
+    def _reduce_progress(self, policy: Wait) -> _WriteProgress:
         now = time.monotonic()
         idle = now - self._committer.progress_at
-        if wait is Wait.THROUGH_OUTAGE:
+        if policy is Wait.THROUGH_OUTAGE:
             idle -= self._committer.upload_allowance()
+
+        # The negation lets the same all-reduce compute the minimum of the idle times.
         local = [self.is_writing(), now - self._started_at, -idle]
         is_writing, age, negated_idle = self._group.maximum(local)
-        return bool(is_writing), age, -negated_idle
+        return _WriteProgress(bool(is_writing), age, -negated_idle)
 
-    def _abandon_wait(self, wait: Wait) -> None:
-        if wait is not Wait.BRIEFLY:
+    def _abandon_wait(self, policy: Wait) -> None:
+        if policy is not Wait.BRIEFLY:
             self._has_stalled = True
         directory = self._context.checkpoint_dir
         self._warn(f"checkpoints are delayed, because {directory} is slow or unresponsive")

@@ -57,7 +57,9 @@ class BucketOrders:
     def __init__(self, items: Items, report: Callable[[str], None]) -> None:
         self._items = items
         self._report = report
+        # The orders of the models that have rebuilt their buckets, which never change again.
         self._final: weakref.WeakKeyDictionary[nn.Module, str] = weakref.WeakKeyDictionary()
+        # The models for which a snapshot has already been postponed.
         self._awaited: weakref.WeakSet[nn.Module] = weakref.WeakSet()
         self._is_available = True
 
@@ -97,7 +99,9 @@ class BucketOrders:
         for path, (model, order) in self._orders(rebuild=False).items():
             if early and not model.gradient_as_bucket_view:
                 continue
-            configuration, wanted = saved.get(path, (None, _INITIAL))
+            if path not in saved:
+                continue
+            configuration, wanted = saved[path]
             if wanted in (_INITIAL, order):
                 continue
             if configuration != torch_internals.bucket_configuration(model):
@@ -112,6 +116,7 @@ class BucketOrders:
                 )
 
     def _orders(self, *, rebuild: bool = True) -> dict[str, tuple[DistributedDataParallel, str]]:
+        """Return each model and its order by path, or nothing if torch lacks the private API."""
         if not self._is_available:
             return {}
         try:

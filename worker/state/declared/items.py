@@ -219,11 +219,11 @@ class Items:
 
     def lacks_accelerator(self) -> bool:
         """Return whether a prepared optimizer is declared without its ``Accelerator``."""
-        if self.has_accelerator():
+        if self.declares_accelerator():
             return False
         return any(map(accelerate_items.is_prepared_optimizer, self.values.values()))
 
-    def has_accelerator(self) -> bool:
+    def declares_accelerator(self) -> bool:
         """Return whether the ``State`` has an ``Accelerator``."""
         return any(map(accelerate_items.is_accelerator, self.values.values()))
 

@@ -17,12 +17,7 @@ import torch
 
 from reknit._utils.errors import StateError
 from reknit._utils.formatting import format_names
-from reknit.checkpoint.formats.non_tensor_codec import (
-    Encoder,
-    decode,
-    has_plain_data,
-    leaves,
-)
+from reknit.checkpoint.formats.non_tensor_codec import Encoder, decode, has_plain_data, leaves
 from reknit.worker.process.failure import is_communication_error
 from reknit.worker.state.adapters import _torchdata_compat, accelerate_items, deepspeed_items
 from reknit.worker.state.group import report
@@ -44,9 +39,8 @@ from .tensor_reader import (
 )
 
 _LOAD_ERRORS = (ValueError, RuntimeError, LookupError, TypeError, AssertionError)
-"""The exceptions with which ``load_state_dict()`` rejects a state that does not match its
-object.
-"""
+"""The exceptions with which ``load_state_dict()`` rejects a mismatched state."""
+_LISTED_KEYS = 5
 
 
 class Restorer:
@@ -74,6 +68,8 @@ class Restorer:
         self._unchecked = unchecked
         self._items = items
         self._saved = saved
+        # Each item is encoded as its kind and its state. A module's extras or a parameter's
+        # gradient may follow. In these values, tensors are replaced by indices into `_stored`.
         self._coded = saved.description.items
         self._stored = saved.description.tensors
         self._accelerator = items.accelerator()
@@ -158,6 +154,7 @@ class Restorer:
 
     @contextmanager
     def _loading(self, name: str) -> Iterator[None]:
+        """Convert the errors of loading an item to ``StateError``, unless errors are ignored."""
         try:
             yield
         except StateError:
@@ -238,14 +235,32 @@ class Restorer:
     def _load_module(self, name: str) -> dict[str, Any]:
         """Load a module except for its gradients, and return the extras that contain them."""
         module = self._object(name)
-        _, coded_state, coded_extras = self._coded[name]
-        gradients = _gradient_indices(coded_extras)
+        coded_state = self._coded_state(name)
         targets = {}
         if self._is_loaded_in_place(name, module):
             targets = self._module_targets(coded_state, module)
         else:
             self._reader.current = self._loaded_earlier(name, module.state_dict)
         read = self._reader.weight_reader(coded_state, targets)
+        extras = self._load_buffers(name, module, read)
+
+        if targets:
+            self._load_in_place(module, decode(coded_state, read), targets)
+        else:
+            _load_weights(module, decode(coded_state, self._reader.weight_reader(coded_state, {})))
+        module_extras.load_flags(module, extras)
+        del extras["buffers"]
+        return extras
+
+    def _load_buffers(
+        self, name: str, module: torch.nn.Module, read: Callable[[int], torch.Tensor]
+    ) -> dict[str, Any]:
+        """Release a module's gradients, load its buffers, and return its extras.
+
+        The gradients in the extras are placeholders, which :meth:`_load_gradients` fills.
+        """
+        _, _, coded_extras = self._coded[name]
+        gradients = _gradient_indices(coded_extras)
         saved_devices: dict[int, torch.device] = {}
 
         def read_extra(index: int) -> torch.Tensor:
@@ -255,25 +270,19 @@ class Restorer:
             saved_devices[id(tensor)] = self._reader.device(index)
             return tensor
 
+        def to_saved_device(tensor: torch.Tensor) -> torch.Tensor:
+            return tensor.to(saved_devices.get(id(tensor), tensor.device))
+
         extras: dict[str, Any] = decode(coded_extras, read_extra)
         if "grad" in extras:
             if name in self._history.names:
                 self._reader.released |= self._reader.match(coded_extras, _gradients(module))
             self._bucket_views |= module_extras.clear_gradients(module)
-        module_extras.load_buffers(
-            module,
-            extras,
-            # A non-persistent buffer may depend on the rank or on the world size.
-            transient=not self._saved.resized,
-            to_saved_device=lambda tensor: tensor.to(saved_devices.get(id(tensor), tensor.device)),
-        )
 
-        if targets:
-            self._load_in_place(module, decode(coded_state, read), targets)
-        else:
-            _load_weights(module, decode(coded_state, self._reader.weight_reader(coded_state, {})))
-        module_extras.load_flags(module, extras)
-        del extras["buffers"]
+        # A non-persistent buffer may depend on the rank or on the world size.
+        module_extras.load_buffers(
+            module, extras, transient=not self._saved.resized, to_saved_device=to_saved_device
+        )
         return extras
 
     def _is_loaded_in_place(self, name: str, module: torch.nn.Module) -> bool:
@@ -287,12 +296,12 @@ class Restorer:
         A hook may overwrite a tensor, and rely on ``load_state_dict()`` to copy the saved values
         into it afterward.
         """
-        own = {self._stored[index]: tensor for index, tensor in targets.items()}
-        self._history.record(own)
+        weights = {self._stored[index]: tensor for index, tensor in targets.items()}
+        self._history.record(weights)
         _load_weights(module, state)
-        for entry in own.keys() - self._history.intact(own):
+        for entry in weights.keys() - self._history.intact(weights):
             self._hook_changed_weights = True
-            self._saved.read_into(entry, own[entry])
+            self._saved.read_into(entry, weights[entry])
 
     def _reload_modules(self, extras: Mapping[str, Any]) -> None:
         """Load the modules again, from a copy.
@@ -338,14 +347,14 @@ class Restorer:
         # it.
         untied_buffers = {key for key, count in buffers.items() if count == 1}
         registered = untied_buffers.union(map(shard_identity, module.parameters()))
-        own = {
+        candidates = {
             path: tensor for path, tensor in current.items() if shard_identity(tensor) in registered
         }
 
         # The readers put these tensors elsewhere, so a target would not receive the saved values.
         kept = kept_indices(coded)
         targets = {}
-        for index, tensor in self._reader.match(coded, own).items():
+        for index, tensor in self._reader.match(coded, candidates).items():
             destination = self._reader.contained.get(index, tensor)
             if index not in kept and shard_identity(destination) == shard_identity(tensor):
                 targets[index] = tensor
@@ -466,19 +475,12 @@ class Restorer:
             for path, index in tensor_indices(coded).items()
             if self._stored[index].sharded_like
         }
-        parameters = set(self._saved.description.parameters)
-        prefixes = optimizers.state_prefixes(path for path, _ in leaves(coded, ""))
-        owned = {
-            path: index
-            for path, index in indices.items()
-            if index in parameters or path.startswith(prefixes)
-        }
-        is_sharded = any(self._stored[index].sharded_like for index in owned.values())
-        targets = self._find_targets(item, owned) if is_sharded else {}
+        targets = self._sharded_targets(item, coded, indices)
 
         with suppress(torch.OutOfMemoryError):
             return self._decode_into(coded, targets)
         if name in self._history.names:
+            # Free the tensors that were kept from the earlier restore, and try again.
             self._reader.current.clear()
             self._reader.released.clear()
             with suppress(torch.OutOfMemoryError):
@@ -490,6 +492,21 @@ class Restorer:
             "clone()"
         )
         return self._decode_into(coded, self._find_targets(item, indices))
+
+    def _sharded_targets(
+        self, item: Any, coded: Any, indices: Mapping[str, int]
+    ) -> dict[int, torch.Tensor]:
+        """Return an object's parameters and optimizer state, if any of them is sharded."""
+        parameters = set(self._saved.description.parameters)
+        prefixes = optimizers.state_prefixes(path for path, _ in leaves(coded, ""))
+        owned = {
+            path: index
+            for path, index in indices.items()
+            if index in parameters or path.startswith(prefixes)
+        }
+        if not any(self._stored[index].sharded_like for index in owned.values()):
+            return {}
+        return self._find_targets(item, owned)
 
     def _decode_into(self, coded: Any, targets: Mapping[int, torch.Tensor]) -> Any:
         @functools.cache
@@ -597,4 +614,4 @@ def _load_weights(module: torch.nn.Module, state: dict[str, Any]) -> None:
 
 
 def _quoted(keys: list[str]) -> str:
-    return format_names([f'"{key}"' for key in keys], 5)
+    return format_names([f'"{key}"' for key in keys], _LISTED_KEYS)

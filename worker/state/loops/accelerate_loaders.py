@@ -124,7 +124,7 @@ class AccelerateIterator:
     def __next__(self) -> Any:
         """Return the next batch."""
         if not self._loader.num_workers:
-            self._before_fetch = random_state.capture(None)
+            self._before_fetch = random_state.capture(device=None)
         if self._has_started:
             batch = next(self._batches)
         else:
@@ -173,7 +173,7 @@ class AccelerateIterator:
             self._before_fetch = msgspec.msgpack.decode(
                 self._saved["before_fetch"], type=RandomState
             )
-            random_state.restore(self._before_fetch, None)
+            random_state.restore(self._before_fetch, device=None)
 
     def _start(self, open_source: Callable[[], Iterator[Any]]) -> Any:
         """Return the first batch, and make the loader iterate over ``open_source()``."""

@@ -403,7 +403,7 @@ class DataOrder:
     def _shares_unsaved_variables(self) -> bool:
         """Return whether a loop at another site has changed a variable that no item saves."""
         context = self._context
-        if accelerate_loaders.is_prepared(self._iterable) and context.items.has_accelerator():
+        if accelerate_loaders.is_prepared(self._iterable) and context.items.declares_accelerator():
             return False
 
         own_histories = self._site.histories

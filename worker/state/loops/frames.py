@@ -17,9 +17,7 @@ from .resizability import Resizable
 from .wrapped_loaders import WrappedLoader
 
 Moment = tuple[bytes, dict[str, Any]]
-"""The serialized global RNG state, and the scalars and generators in ``State``, at one point of the
-script.
-"""
+"""The encoded global RNG state and ``Items.small_values()`` at one point of the script."""
 
 
 class Frame(msgspec.Struct, kw_only=True):

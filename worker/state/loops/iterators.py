@@ -147,9 +147,9 @@ class LoopIterators:
         if loop.fetched != item_to_check or not _is_replayed_in_this_process(loop.iterable):
             return next(loop.iterator, END)
 
-        before = random_state.capture(None)
+        before = random_state.capture(device=None)
         item = next(loop.iterator, END)
-        if random_state.capture(None) != before:
+        if random_state.capture(device=None) != before:
             self._warn(loop.iterable, _DRAWS_GLOBALLY)
         return item
 

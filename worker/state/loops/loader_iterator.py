@@ -24,6 +24,9 @@ from reknit.worker.state.declared.random_state import RandomState
 from . import skipping
 from .skipping import Observe, unobserved
 
+_PackedIndex = tuple[bool, Any]
+"""Whether an index is encoded with msgpack, and the index or its encoding."""
+
 
 class LoaderState(TypedDict):
     """The saved state of a :class:`LoaderIterator`."""
@@ -32,7 +35,7 @@ class LoaderState(TypedDict):
     # Each worker's generators before that round. Empty if it has not loaded a batch yet.
     workers: list[bytes]
     # What the sampler has yielded since then, including the prefetched batches.
-    indices: list[tuple[bool, Any]]
+    indices: list[_PackedIndex]
     # If an earlier epoch started the workers, the state of the generator that seeded them.
     seed_source: bytes
 
@@ -61,8 +64,10 @@ class LoaderIterator:
         if saved is None:
             saved = fresh_state(loader, 0)
         self.position = saved["start"]
-        self._start = saved["start"]
-        self._latest = list(saved["workers"])
+        self._round_start = saved["start"]
+        self._num_workers = len(saved["workers"])
+        # The generator states of each worker, after its latest batch and before this round.
+        self._worker_states = list(saved["workers"])
         self._before_round = list(saved["workers"])
         self._seed_source = saved["seed_source"]
         self._is_first_epoch = not saved["seed_source"]
@@ -79,7 +84,9 @@ class LoaderIterator:
 
         if not self._is_first_epoch:
             self._start_idle_workers(generator)
-        self._sampler.open(self._start, [_unpack(index) for index in saved["indices"]], observe)
+        self._sampler.open(
+            self._round_start, [_unpack(index) for index in saved["indices"]], observe
+        )
         self._batches: Iterator[Any] = iter(self._loader)
         if self._is_first_epoch:
             self._seed_source = self._sampler.seed_source
@@ -105,11 +112,12 @@ class LoaderIterator:
     def __next__(self) -> Any:
         """Return the next batch."""
         batch, worker, generators = next(self._batches)
-        if self.position - self._start == len(self._latest):
-            self._start = self.position
-            self._before_round = list(self._latest)
-            del self._sampler.recent[: len(self._latest)]
-        self._latest[worker] = generators
+        starts_round = self.position - self._round_start == self._num_workers
+        if starts_round:
+            self._round_start = self.position
+            self._before_round = list(self._worker_states)
+            del self._sampler.recent[: self._num_workers]
+        self._worker_states[worker] = generators
         self.position += 1
         return batch
 
@@ -117,10 +125,10 @@ class LoaderIterator:
         """Start another epoch with the same persistent workers."""
         self.finish_epoch()
         self.position = 0
-        self._start = 0
-        self._before_round = list(self._latest)
+        self._round_start = 0
+        self._before_round = list(self._worker_states)
         self._is_first_epoch = False
-        self._sampler.open(0, [], observe)
+        self._sampler.open(skip=0, saved=[], observe=observe)
         self._batches = iter(self._loader)
 
     def finish_epoch(self) -> None:
@@ -129,24 +137,27 @@ class LoaderIterator:
         Loading them advances the generators of the workers.
         """
         self._sampler.close()
-        prefetched = self._start + len(self._sampler.recent) - self.position
+        prefetched = self._round_start + len(self._sampler.recent) - self.position
         for _ in range(prefetched):
             with suppress(Exception):  # A DataLoader also discards the errors of these batches.
                 next(self)
-        del self._sampler.recent[self.position - self._start :]
+        del self._sampler.recent[self.position - self._round_start :]
 
     def state_dict(self) -> LoaderState:
         """Return a state from which the latest batch, or the one after it, can be loaded."""
         indices = []
         for index in self._sampler.recent:
-            is_encoded, value = _pack(index)
-            if value is None:
+            packed = _pack(index)
+            if packed is None:
                 break
-            indices.append((is_encoded, value))
+            indices.append(packed)
 
         seed_source = b"" if self._is_first_epoch else self._seed_source
         return LoaderState(
-            start=self._start, workers=self._before_round, indices=indices, seed_source=seed_source
+            start=self._round_start,
+            workers=self._before_round,
+            indices=indices,
+            seed_source=seed_source,
         )
 
     def next_epoch_state(self) -> LoaderState:
@@ -155,7 +166,7 @@ class LoaderIterator:
         Call :meth:`finish_epoch` first.
         """
         return LoaderState(
-            start=0, workers=list(self._latest), indices=[], seed_source=self._seed_source
+            start=0, workers=list(self._worker_states), indices=[], seed_source=self._seed_source
         )
 
     def _start_idle_workers(self, generator: torch.Generator) -> None:
@@ -246,7 +257,7 @@ class _CollateWithGenerators:
         batch = self._collate(samples)
         worker = get_worker_info()
         assert worker is not None
-        return batch, worker.id, msgspec.msgpack.encode(random_state.capture(None))
+        return batch, worker.id, msgspec.msgpack.encode(random_state.capture(device=None))
 
 
 class _RestoreGenerators:
@@ -264,21 +275,18 @@ class _RestoreGenerators:
             random_state.restore(state, device=None)
 
 
-def _pack(index: Any) -> tuple[bool, Any]:
-    """Return whether an index was encoded as bytes, and the value to save.
-
-    The value is ``None`` if the index cannot be saved.
-    """
+def _pack(index: Any) -> _PackedIndex | None:
+    """Return the value to save for an index, or ``None`` if it cannot be saved."""
     # The usual case must not cost time for each sample.
     if type(index) is list and set(map(type, index)) == {int}:
         with suppress(OverflowError):
             return True, msgspec.msgpack.encode(index)
     if _is_plain(index):
         return False, index
-    return False, None
+    return None
 
 
-def _unpack(packed: tuple[bool, Any]) -> Any:
+def _unpack(packed: _PackedIndex) -> Any:
     is_encoded, value = packed
     return msgspec.msgpack.decode(value) if is_encoded else value
 

@@ -35,10 +35,9 @@ from .resume import LoopResume
 from .skipped_steps import Iterations, SkippedSteps
 from .wrapped_loaders import WrappedLoader
 
+# After this many consecutive steps, a loop is assumed to have no inner loops. It then stops
+# recording the RNG state in each iteration, to keep short steps fast.
 _STEPS_UNTIL_INNERMOST = 100
-"""Consecutive steps after which a loop stops recording the RNG state in each iteration, to keep
-short steps fast.
-"""
 
 _CONSECUTIVE_INNER_LOOPS = (
     "an iteration contains several state.loop() calls; after a restart in a later one, the code "
@@ -66,6 +65,7 @@ class Loops:
         self._coordinator = coordinator
         self._items = Items({})
         self._options = Options()
+        self._device: torch.device | None = None
         self._resume: LoopResume | None = None  # `None` once the saved position is reached.
         self._open: list[OpenLoop] = []
         # Whether a loop has raised an exception since the latest iteration started.
@@ -113,22 +113,25 @@ class Loops:
         self._items = items
         self._options = options
         self._device = items.accelerator()
-        if items.lacks_optimizer():
-            coordinator.group.report(
-                "warning: State has a trainable model but no optimizer, whose state would be lost"
-            )
-        if items.lacks_accelerator():
-            coordinator.group.report(
-                "warning: State has an optimizer of Accelerate but not the Accelerator, so the "
-                "accumulation counter, the gradient scaler and the epochs of the loaders would "
-                "be lost; add accelerator=accelerator"
-            )
+        self._warn_about_missing_items()
 
         self.skipped_steps = SkippedSteps(coordinator)
         self._resume = None
         saved = coordinator.start_training(items, options)
         if saved is not None:
             self._start_resume(saved)
+
+    def _warn_about_missing_items(self) -> None:
+        if self._items.lacks_optimizer():
+            self.report(
+                "warning: State has a trainable model but no optimizer, whose state would be lost"
+            )
+        if self._items.lacks_accelerator():
+            self.report(
+                "warning: State has an optimizer of Accelerate but not the Accelerator, so the "
+                "accumulation counter, the gradient scaler and the epochs of the loaders would "
+                "be lost; add accelerator=accelerator"
+            )
 
     def end_training(self) -> None:
         """Release the objects of the training, so that the script can free their memory."""
@@ -142,9 +145,10 @@ class Loops:
     ) -> Iterator[Any]:
         """Iterate over ``iterable``, from the saved position if there is one."""
         depth = len(self._open)
+        is_outermost = depth == 0
         siblings = self._siblings(depth)
         ordinal = len(siblings)
-        if ordinal:
+        if ordinal > 0:
             self.group.report_once(_CONSECUTIVE_INNER_LOOPS)
         if self._resume is not None and ordinal < self._resume.frames[depth].ordinal:
             siblings.append(self._resume.skip_finished_loop(depth, ordinal))
@@ -156,12 +160,12 @@ class Loops:
         try:
             if not self.is_skipped and not loop.frame.was_left:
                 yield from self._iterate(loop, depth)
-            if not depth:
+            if is_outermost:
                 self.save_end(loop, resumable=loop.frame.was_left)
         except GeneratorExit:
             # The copy would wait for the prefetched batches of a loader that has failed or timed
             # out.
-            if not depth and not self._has_raised:
+            if is_outermost and not self._has_raised:
                 self.hold_end(loop, on_all_ranks=False)
             raise
         except Exception:
@@ -183,14 +187,15 @@ class Loops:
         If the saved state was taken in this loop, restore it.
         """
         depth = len(self._open)
+        is_outermost = depth == 0
         siblings = self._siblings(depth)
         context = OrderContext(self._items, self._coordinator, self._warn, self._histories)
-        enclosing_order = self._open[-1].order if depth else None
+        enclosing_order = None if is_outermost else self._open[-1].order
         order = DataOrder(context, iterable, enclosing_order, ordinal=len(siblings))
         frame = self._create_frame(iterable, order, depth, ordinal=len(siblings))
         loop = OpenLoop(iterable, frame, order, replay=replay, resizable=resizable)
 
-        if depth:
+        if not is_outermost:
             self._open[-1].frame.encloses_loops = True
         if wrapped is not None:
             loop.wrapped = wrapped
@@ -198,10 +203,10 @@ class Loops:
         if self.guard.replay is not None:
             order.digest.keep_indices()
 
-        siblings.append(None)
+        siblings.append(None)  # `leave` records the moment at which this loop ends.
         self._open.append(loop)
         try:
-            if not depth:
+            if is_outermost:
                 self._coordinator.set_looping(looping=True)
             self._iterators.check_iterable(loop)
             with self._coordinator.sigterm.protecting_workers(iterable), order.protecting_workers():
@@ -249,7 +254,7 @@ class Loops:
         """Record the generators with which the first item is about to be produced."""
         loop.frame.at_first_item = random_state.capture(self._device)
 
-    def complete_step(self, *, first: bool, resumable: bool) -> None:
+    def complete_step(self, *, irregular: bool, resumable: bool) -> None:
         """Count a step, and save the state if that is due.
 
         See :meth:`Coordinator.step_completed`.
@@ -266,7 +271,7 @@ class Loops:
             earlier_epochs = len(self._coordinator.trainings.earlier)
         self._coordinator.step_completed(
             self._locate,
-            first=first,
+            irregular=irregular,
             resumable=resumable and self._can_save(),
             is_later_epoch=earlier_epochs > 0,
         )
@@ -313,18 +318,22 @@ class Loops:
 
     def leave(self, loop: OpenLoop) -> None:
         """Close a loop, and the loops inside it."""
-        if loop in self._open:
-            depth = self._open.index(loop)
-            if depth:
-                # If a device error is ending the loop, reading the device's generator raises that
-                # error again.
-                with suppress(torch.AcceleratorError):
-                    self._siblings(depth)[loop.frame.ordinal] = self._moment()
-                    loop.order.end(loop.frame.started, loop.total)
-            self._transfer.loop_left(loop)
-            del self._open[depth:]
-            if not depth:
-                self._coordinator.set_looping(looping=False)
+        if loop not in self._open:
+            return
+
+        depth = self._open.index(loop)
+        is_outermost = depth == 0
+        if not is_outermost:
+            # If a device error is ending the loop, reading the device's generator raises that error
+            # again.
+            with suppress(torch.AcceleratorError):
+                self._siblings(depth)[loop.frame.ordinal] = self._moment()
+                loop.order.end(loop.frame.started, loop.total)
+
+        self._transfer.loop_left(loop)
+        del self._open[depth:]
+        if is_outermost:
+            self._coordinator.set_looping(looping=False)
 
     def restore_ahead(self, names: Collection[str]) -> bool:
         """Restore the named items before the first loop, and return whether the run resumes."""
@@ -358,7 +367,10 @@ class Loops:
         return self._can_return() and self._transfer.can_save(self._open[-1])
 
     def _siblings(self, depth: int) -> list[Moment | None]:
-        return self._open[depth - 1].inner_loops if depth else []
+        """Return the end of each loop that has started at a depth in the enclosing iteration."""
+        if depth == 0:
+            return []
+        return self._open[depth - 1].inner_loops
 
     def _iterate(self, loop: OpenLoop, depth: int) -> Iterator[Any]:
         iterations = self._report_loop_start(loop)
@@ -445,7 +457,7 @@ class Loops:
         # remain after a resume.
         is_last_to_run = loop.is_last_iteration or self.skipped_steps.covers_rest(loop.remaining)
         resumable = not is_last_to_run or loop.total == 1
-        self.complete_step(first=is_irregular or is_skipped, resumable=resumable)
+        self.complete_step(irregular=is_irregular or is_skipped, resumable=resumable)
 
     def _create_frame(self, iterable: Any, order: DataOrder, depth: int, ordinal: int) -> Frame:
         if self._resume is None:

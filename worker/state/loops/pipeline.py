@@ -49,7 +49,7 @@ class Variable:
     kind: VariableKind
     owner: Any  # A generator is its own owner, because it may outlive its loader.
     name: str
-    indices: Any = None
+    indices: Any = None  # The list, array or tensor of a variable of the kind `INDICES`.
     paths: list[str] = dataclasses.field(default_factory=list)
 
     def read(self) -> Any:
@@ -62,7 +62,8 @@ class Variable:
         if not _is_index_list(self.indices):
             return None
         # A snapshot stores an array only once for all ranks, and does not visit its elements.
-        return np.frombuffer(bytearray(msgspec.json.encode(self._index_list())), np.uint8)
+        encoded = msgspec.json.encode(self._index_list())
+        return np.frombuffer(bytearray(encoded), np.uint8)
 
     def write(self, value: Any) -> None:
         """Restore a result of :meth:`read`."""
@@ -85,9 +86,11 @@ class Variable:
 
 
 class _Node(NamedTuple):
+    """An object that the search has yet to visit."""
+
     value: Any
     path: str
-    ancestors: tuple[int, ...]
+    ancestors: tuple[int, ...]  # Their IDs, to detect cycles.
     owner: Any  # The nearest ancestor that is not a container.
     name: str  # The path from the owner.
 
@@ -129,12 +132,12 @@ class Pipeline:
         Some paths exist only after the first epoch.
         """
         wanted = set(paths)
-        candidates = [
-            variable for variable in self.variables if not wanted.isdisjoint(variable.paths)
-        ]
-        return max(
-            candidates, key=lambda variable: len(wanted.intersection(variable.paths)), default=None
-        )
+
+        def overlap(variable: Variable) -> int:
+            return len(wanted.intersection(variable.paths))
+
+        candidates = [variable for variable in self.variables if overlap(variable) > 0]
+        return max(candidates, key=overlap, default=None)
 
     def _visit(self, node: _Node) -> Iterator[_Node]:
         """Record the variables that an object holds directly, and yield the members to search."""
@@ -170,6 +173,7 @@ class Pipeline:
                 yield _Node(value, path, ancestors, owner, name)
 
     def _note_roles(self, value: Any) -> None:
+        """Record which objects are samplers or map-style datasets."""
         if _has_type(value, Sampler):
             self._samplers.add(id(value))
         elif _is_loader(value):
@@ -184,6 +188,7 @@ class Pipeline:
     def _variable(
         self, owner: Any, name: str, value: Any, *, is_attribute: bool
     ) -> Variable | None:
+        """Return the variable for a member of ``owner``, if it can determine the data order."""
         if is_generator(value) and not isinstance(value, random.SystemRandom):
             return Variable(VariableKind.GENERATOR, value, "")
         if type(value) is int and is_attribute:

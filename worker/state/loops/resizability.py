@@ -72,11 +72,11 @@ def choose_transfer(
         return TransferMethod.STATE_DICT
     if is_redistributable:
         return TransferMethod.SAMPLES
+
     reads_data = has_dataset or skipping.saves_position(iterable)
-    if not reads_data:
-        counts_iterations = encloses_loops or is_enumeration(iterable)
-        if counts_iterations:
-            return TransferMethod.COUNT
+    counts_iterations = encloses_loops or is_enumeration(iterable)
+    if counts_iterations and not reads_data:
+        return TransferMethod.COUNT
     if resizable == "approximate":
         return TransferMethod.ESTIMATE
     return TransferMethod.NONE

@@ -142,7 +142,7 @@ class TrainerLoops:
         assert self._batches is not None
         # A step has the same global batch at every world size.
         self._loops.milestones.workload = Workload(1.0, remaining_steps)
-        self._loops.complete_step(first=irregular, resumable=True)
+        self._loops.complete_step(irregular=irregular, resumable=True)
 
     def start_step(self) -> None:
         """Record that the framework is about to train on a batch."""
@@ -166,7 +166,7 @@ class TrainerLoops:
         assert self._epochs is not None
         self.end_epoch()
         if step_completed:
-            self._loops.complete_step(first=False, resumable=False)
+            self._loops.complete_step(irregular=False, resumable=False)
         self._loops.save_end(self._epochs, resumable=True)
         self.close()
 

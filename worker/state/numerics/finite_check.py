@@ -133,7 +133,7 @@ def _optimizer_tensors(name: str, item: Any) -> Iterator[tuple[str, torch.Tensor
         state = item.optimizer_state()
         parameters = list(state)
     elif isinstance(item, torch.optim.Optimizer):
-        parameters = [parameter for group in item.param_groups for parameter in group["params"]]
+        parameters = list(optimizers.parameters_of(item))
         owner = getattr(item, "optim", None) if optimizers.is_zero_redundancy(item) else item
         state = getattr(owner, "state", {})
     else:

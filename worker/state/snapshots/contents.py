@@ -35,8 +35,8 @@ class _PieceKey(NamedTuple):
     offset: int
 
 
-Stored = frozenset[_PieceKey]
-"""The contents of a buffer."""
+BufferContents = frozenset[_PieceKey]
+"""The pieces that a buffer holds, so that the next snapshot can skip the unchanged ones."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -126,7 +126,7 @@ class PartContents:
 
     def write(
         self, buffer: Buffer, present: Collection[_PieceKey] = ()
-    ) -> tuple[WrittenPart, Stored]:
+    ) -> tuple[WrittenPart, BufferContents]:
         """Copy the part into a buffer of ``part.size`` bytes, and return it with its contents.
 
         Args:

@@ -111,12 +111,19 @@ class PartCopy(msgspec.Struct, frozen=True, kw_only=True):
     has_digests: bool = False
 
 
-def locate(parts: Sequence[Part]) -> dict[int, list[tuple[int, Slice]]]:
-    """Return the slices of each segment in ascending order, each with the rank that stores it."""
-    segments: dict[int, list[tuple[int, Slice]]] = collections.defaultdict(list)
+class RankSlice(NamedTuple):
+    """A slice of a segment, and the rank whose part contains it."""
+
+    rank: int
+    slice: Slice
+
+
+def slices_by_segment(parts: Sequence[Part]) -> dict[int, list[RankSlice]]:
+    """Return the slices of each segment in ascending order."""
+    segments: dict[int, list[RankSlice]] = collections.defaultdict(list)
     for part in parts:
         for stored_slice in part.slices:
-            segments[stored_slice.segment].append((part.rank, stored_slice))
+            segments[stored_slice.segment].append(RankSlice(part.rank, stored_slice))
     return dict(segments)
 
 

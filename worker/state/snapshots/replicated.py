@@ -20,7 +20,7 @@ from reknit.worker.process import agent_channel
 from reknit.worker.state.group import Group, report
 
 from . import header, transfer
-from .contents import PartContents, Stored, WrittenPart
+from .contents import BufferContents, PartContents, WrittenPart
 from .file import DATA, JOURNAL, SnapshotFile, parse_journal, read_journal
 from .memory_source import MemorySource
 from .parts import PartCopy, SnapshotId, StepDigests
@@ -83,7 +83,7 @@ class ReplicatedSnapshots:
 
         self.latest: SnapshotId | None = None
         self._pair = FilePair()
-        self._stored: dict[int, Stored] = {}  # The contents of each file, by number.
+        self._stored: dict[int, BufferContents] = {}  # The contents of each file, by number.
         self._latest_file: SnapshotFile | None = None
         self._budget: int | None = None
         self._demand: Demand | None = None  # The one for which `_peer` was chosen.

@@ -95,6 +95,16 @@ def load_buffers(
     # By the ID of the saved tensor, so that tied buffers remain tied.
     targets: dict[int, torch.Tensor] = {}
     written: set[int] = set()
+
+    def restore(saved: torch.Tensor, live: torch.Tensor | None) -> torch.Tensor:
+        if live is None or live.is_meta:
+            return to_saved_device(saved)
+        if id(live) in written or not _can_hold(live, saved):
+            return saved.to(live.device)
+        written.add(id(live))
+        live.detach().copy_(saved)
+        return live
+
     for name, saved in extras["buffers"].items():
         path, _, attribute = name.rpartition(".")
         owner = submodules.get(path)
@@ -105,15 +115,7 @@ def load_buffers(
 
         buffers = torch_internals.own_buffers(owner)
         if saved is not None and id(saved) not in targets:
-            live = buffers.get(attribute)
-            if live is not None and id(live) not in written and _can_hold(live, saved):
-                written.add(id(live))
-                live.detach().copy_(saved)
-                targets[id(saved)] = live
-            elif live is None or live.is_meta:
-                targets[id(saved)] = to_saved_device(saved)
-            else:
-                targets[id(saved)] = saved.to(live.device)
+            targets[id(saved)] = restore(saved, buffers.get(attribute))
 
         target = targets.get(id(saved))
         if attribute in buffers:
