@@ -183,9 +183,12 @@ def test_membership_changes_leak_no_threads_or_descriptors(rings):
     assert not any(w.error for w in rings.workers.values())
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("REKNIT_STORMS", "2"))))
+@pytest.mark.parametrize("seed", range(int(os.environ.get("REKNIT_STORMS", "6"))))
 def test_result_is_identical_under_random_kills_joins_and_evictions(rings, seed):
-    """Apply seeded random membership changes. Set REKNIT_STORMS to run more seeds."""
+    """Apply seeded random membership changes. Set REKNIT_STORMS to run more seeds.
+
+    The default seeds guard against past bugs, such as a state copy that arrives during a handshake.
+    """
     rng = random.Random(seed)
     total = 60
     alone = Rings()

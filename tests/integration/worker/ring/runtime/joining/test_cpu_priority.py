@@ -12,7 +12,9 @@ from pathlib import Path
 import pytest
 
 from reknit.worker.process import cpu_priority
-from reknit.worker.process.cpu_priority import BY, can_restore_priority, lower_thread_priority
+from reknit.worker.process.cpu_priority import can_restore_priority, lower_thread_priority
+
+INCREMENT = 10  # The niceness that background work is expected to add.
 
 
 def run(source: str) -> str:
@@ -37,7 +39,7 @@ def test_lowering_thread_priority_does_not_affect_other_threads() -> None:
     thread = threading.Thread(target=serve)
     thread.start()
     thread.join()
-    assert seen == [min(19, before + BY)]
+    assert seen == [min(19, before + INCREMENT)]
     assert os.getpriority(os.PRIO_PROCESS, 0) == before
 
 
@@ -70,8 +72,8 @@ def test_process_priority_is_lowered_and_restored_for_threads_and_children() -> 
         """
     )
     assert output.splitlines() == [
-        str([BY, BY, min(19, 2 * BY), BY]),
-        str([0, 0, min(19, 2 * BY), 0]),
+        str([INCREMENT, INCREMENT, min(19, 2 * INCREMENT), INCREMENT]),
+        str([0, 0, min(19, 2 * INCREMENT), 0]),
         "0",
     ]
 
@@ -82,9 +84,8 @@ def test_process_priority_is_restored_after_timeout() -> None:
         """
         import os, time
         from reknit.worker.process import cpu_priority
-        cpu_priority.MAX_LOW_PRIORITY_SECONDS = 0.2
         before = os.getpriority(os.PRIO_PROCESS, 0)
-        assert cpu_priority.lower()
+        assert cpu_priority.lower(seconds=0.2)
         deadline = time.monotonic() + 60
         while os.getpriority(os.PRIO_PROCESS, 0) != before and time.monotonic() < deadline:
             time.sleep(0.01)
@@ -111,7 +112,7 @@ def test_autogroup_niceness_changes_by_fixed_amount() -> None:
         cpu_priority.restore(); print(group() - before)
         """
     )
-    assert output.split() == [str(BY), "0"]
+    assert output.split() == [str(INCREMENT), "0"]
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="requires root to switch to an unprivileged user")
