@@ -77,7 +77,7 @@ class LeaseClient:
                     self._on_event, job=self._context.job, areas=("lease",), from_seq=0
                 )
             except ControlPlaneUnreachable:
-                if self._session.leave_reason:
+                if self._session.leave_reason is not None:
                     raise Left(self._session.leave_reason) from None
                 if time.monotonic() > deadline:
                     raise
@@ -93,7 +93,7 @@ class LeaseClient:
         """
         requested_at = time.monotonic()
         with self._condition:
-            while not self._session.leave_reason:
+            while self._session.leave_reason is None:
                 number = self._queue.begin(time.monotonic())
                 if number is not None:
                     return number
@@ -247,7 +247,7 @@ class LeaseSession:
 
     def __init__(self, context: WorkerContext) -> None:
         self.context = context
-        self.leave_reason = ""
+        self.leave_reason: str | None = None
         self.open_leases = 0
         self.return_shards: Callable[[], None] | None = None
         self.bus = BusThread(context.endpoint, context.worker)

@@ -29,7 +29,7 @@ class ActiveSession(Protocol):
     """The interface that ``Session`` and ``LeaseSession`` share."""
 
     has_ring: bool  # Whether the script has called `reknit.join()`.
-    leave_reason: str  # Why this worker was asked to leave, or empty if it was not.
+    leave_reason: str | None  # Why this worker was asked to leave, or None if it was not.
     open_leases: int  # The number of running lease loops. They check `leave_reason` between shards.
     # Returns the unfinished shards of the last lease loop.
     return_shards: Callable[[], None] | None

@@ -9,6 +9,8 @@ from reknit._utils.errors import ControlPlaneUnreachable, RefusedByJob, StaleGen
 from reknit._utils.formatting import without_cuda_advice
 from reknit.events import WorkerFailed
 
+_NO_POSITION = -1  # How `WorkerFailed` encodes an absent step or slot.
+
 
 class Left(SystemExit):
     """Raised when this worker has left the run. The process skips the code after the loop.
@@ -51,11 +53,18 @@ def failure(
     *,
     worker: str,
     incarnation: int,
-    step: int = -1,  # The current step; -1 if there is none.
-    slot: int = -1,  # The micro-batch index that was being computed; -1 if there is none.
+    step: int | None = None,
+    slot: int | None = None,
     samples: tuple[int, ...] = (),
 ) -> WorkerFailed:
-    """Return the `WorkerFailed` event that reports an exception."""
+    """Return the `WorkerFailed` event that reports an exception.
+
+    `step` and `slot` identify the micro-batch that was being computed, if there was one.
+    """
+    if step is None:
+        step = _NO_POSITION
+    if slot is None:
+        slot = _NO_POSITION
     return WorkerFailed(
         worker=worker,
         incarnation=incarnation,

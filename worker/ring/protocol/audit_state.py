@@ -62,7 +62,7 @@ class AuditState:
         self.start_step = NEVER
         self.last_compared = NO_STEP  # The latest step in which slots were compared.
         # The latest error that the script has caught instead of producing a gradient.
-        self.caught = ""
+        self.caught: str | None = None
         # This worker has published that the run is not bitwise reproducible.
         self.reported_inexact = False
         self._view = view
@@ -133,9 +133,11 @@ class AuditState:
                 return slot
         return None
 
-    def record(self, step: int, slot: int, batch: int, gradient: int, caught: str = "") -> None:
+    def record(
+        self, step: int, slot: int, batch: int, gradient: int, caught: str | None = None
+    ) -> None:
         """Store the data and gradient digests of a micro-batch, for comparison with peers."""
-        skipped = bool(caught) and caught not in self._common_errors
+        skipped = caught is not None and caught not in self._common_errors
         if skipped:
             self.caught = caught
         if step == self._view.step:
@@ -208,9 +210,9 @@ class AuditState:
             epoch, _ = sample_order
             self._agreed_order = (self._view.generation, epoch)
 
-        if self.caught and verdict.checked:
+        if self.caught is not None and verdict.checked:
             self._common_errors.add(self.caught)
-        self.caught = ""
+        self.caught = None
 
     def follow(self, committed: Committed) -> None:
         """Update the redundant computation schedule after a committed step.

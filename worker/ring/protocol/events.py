@@ -189,7 +189,7 @@ class SlotAudited(Event, frozen=True):
     slot: int
     batch: int  # The digest of the micro-batch, or 0 if it has none.
     gradient: int  # The digest of the gradient, or `NO_GRADIENT`.
-    caught: str = ""  # The error that the script caught instead of producing a gradient.
+    caught: str | None = None  # The error that the script caught instead of producing a gradient.
 
 
 class DigestComputed(Event, frozen=True):
@@ -362,5 +362,6 @@ class LinkFailed(Event, frozen=True):
     unmade: bool = False  # The connection was never established.
     diverged: bool = False  # The workers' digests differ.
     # The reason if this worker broke the link to retract chunks of a partial slot.
-    invalidated: str = ""
-    send_error: str = ""  # The error of the outgoing link, which also interrupts the incoming link.
+    invalidated: str | None = None
+    # The error of the outgoing link, which also interrupts the incoming link.
+    send_error: str | None = None

@@ -27,10 +27,10 @@ class Leaving:
         joining: Joining,
         checkpoint: CheckpointRequests,
     ) -> None:
-        self.reason = ""  # Not empty once this worker is leaving.
+        self.reason: str | None = None  # Why this worker is leaving.
         self.drained = False  # It has handed over its slots, and has reported that it is idle.
         self.stopping = False  # The whole run was asked to stop.
-        self.exit_reason = ""  # Not empty once this worker is out of the run for good.
+        self.exit_reason: str | None = None  # Why it has permanently left the run.
         self.left_loop = False  # The script has left the training loop before the last step.
         self.loop_start = 0  # The step at which the script has entered the loop.
         self._output = output
@@ -41,15 +41,20 @@ class Leaving:
         self._leavers: frozenset[str] = frozenset()  # The members that are known to be leaving.
         self._announced: set[tuple[str, int]] = set()  # The incarnations from `PeerLeaving`.
 
+    @property
+    def is_leaving(self) -> bool:
+        """Whether this worker has started to leave the run."""
+        return self.reason is not None
+
     def requests(self) -> frozenset[str]:
         """Return the workers that should get no further slots, as far as this worker knows."""
-        if self.reason:
+        if self.is_leaving:
             return self._leavers | {self._log.worker}
         return self._leavers
 
     def may_exit(self, world: WorldChanged) -> bool:
         """Return whether this worker is leaving, and is needed neither to train nor to save."""
-        if not self.reason:
+        if not self.is_leaving:
             return False
         if self._membership.member_of(world) is None:
             return True
@@ -62,12 +67,12 @@ class Leaving:
 
     def on_run_ended(self, event: ev.RunEnded) -> None:
         """Exit, because the run has ended without completing."""
-        if not self.exit_reason:
+        if self.exit_reason is None:
             self.exit_reason = event.reason
 
     def on_leave_requested(self, event: ev.LeaveRequested) -> None:
         """Start the grace period, and announce that this worker is leaving."""
-        if self.reason:
+        if self.is_leaving:
             return
 
         self.reason = event.reason
@@ -131,7 +136,7 @@ class Leaving:
 
         if self.left_loop and self._is_idle_after(committed):
             self._report_drained()
-        if self.reason and self._is_released_by(committed):
+        if self.is_leaving and self._is_released_by(committed):
             self._report_drained()
 
     def _is_idle_after(self, committed: Committed) -> bool:
@@ -160,7 +165,7 @@ class Leaving:
             return
 
         self.drained = True
-        if not self.reason:
+        if self.reason is None:
             self.reason = "its script left the loop"
         self._output.emit(op.FlushLedger())
         worker = self._log.worker

@@ -135,7 +135,7 @@ class Recovery:
             digest=initial_digest,
             memory=joining.last_step,
             restorable=joining.restorable,
-            leaving=bool(self._leaving.reason),
+            leaving=self._leaving.is_leaving,
             finished=log.training_finished,
             weights=digest,
             sketch=sketch,

@@ -58,9 +58,7 @@ _QUIET_EVENTS = frozenset(
         ev.StepStarted,
     }
 )
-"""The events that cannot unblock a thread, or whose handlers decide whether to wake the waiting
-threads.
-"""
+"""The events that cannot unblock a thread, or whose handlers decide whether to wake one."""
 
 
 class RingProtocol:
@@ -193,7 +191,7 @@ class RingProtocol:
     @property
     def poll_interval(self) -> float | None:
         """Seconds after which the idle ring thread must recheck the deadline to leave, if any."""
-        if self.leaving.reason and self.stages.current is RingStage.IDLE:
+        if self.leaving.is_leaving and self.stages.current is RingStage.IDLE:
             return _LEAVE_POLL_INTERVAL
         return None
 
@@ -202,14 +200,14 @@ class RingProtocol:
     def _select_task(self) -> tasks.Task | None:
         joining = self.joining
         exit_reason = self.leaving.exit_reason
-        if self.membership.evicted and not exit_reason:
+        if self.membership.evicted and exit_reason is None:
             self.membership.start_incarnation()
             return tasks.Rejoin(joining.last_step, joining.has_state)
         if (task := joining.load_task()) is not None:
             return task
         if self.log.training_step is not None and not joining.syncing:
             return self.stepping.task(self.log.training_step, finished=self.finishing.finished)
-        if exit_reason:
+        if exit_reason is not None:
             return tasks.Leave(exit_reason)
         return joining.begin_task()
 

@@ -143,7 +143,7 @@ class ProtocolStatus:
     @property
     def must_resume(self) -> bool:
         """Whether the run was interrupted although this worker was not asked to leave."""
-        return self.run_interrupted and not self.leave_reason and not self.stopping
+        return self.run_interrupted and self.leave_reason is None and not self.stopping
 
     @property
     def data_exhausted(self) -> bool:
@@ -171,8 +171,8 @@ class ProtocolStatus:
         return self._protocol.weights.script_mismatches
 
     @property
-    def leave_reason(self) -> str:
-        """Why this worker is leaving, or an empty string."""
+    def leave_reason(self) -> str | None:
+        """Why this worker is leaving, or None."""
         return self._protocol.leaving.reason
 
     @property
@@ -181,8 +181,8 @@ class ProtocolStatus:
         return self._protocol.leaving.stopping
 
     @property
-    def exit_reason(self) -> str:
-        """Why this worker is out of the run for good, or an empty string."""
+    def exit_reason(self) -> str | None:
+        """Why this worker has permanently left the run, or None."""
         return self._protocol.leaving.exit_reason
 
     @property

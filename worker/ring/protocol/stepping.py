@@ -93,7 +93,7 @@ class Stepping:
             return tasks.Verify(step)
         if result is not None:
             return self._result_task(step, result)
-        if self._leaving.exit_reason:
+        if self._leaving.exit_reason is not None:
             return tasks.Leave(self._leaving.exit_reason)
         if step == log.total and finished:
             return tasks.Done()
@@ -215,7 +215,7 @@ class Stepping:
             runs_since = leaving.loop_start
         elif log.own_slots():  # The step lacks nothing if a worker without slots has left.
             left_loop = frozenset({log.worker})
-            if not leaving.reason:
+            if not leaving.is_leaving:
                 left_since = leaving.loop_start
 
         return StepRequests(

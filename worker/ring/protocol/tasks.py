@@ -72,7 +72,7 @@ class CopyRequest:
     min_step: int
     started: bool = False  # The training thread is making the copy.
     copy: StateCopy | None = None
-    error: str = ""  # The reason why this worker cannot provide a copy.
+    error: str | None = None  # Why this worker cannot provide a copy.
     # The state cannot be serialized, so no other worker can provide a copy either.
     permanent: bool = False
 

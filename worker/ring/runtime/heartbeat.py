@@ -25,11 +25,11 @@ class HeartbeatMeter:
     """Measures step and micro-batch times, and builds this worker's heartbeats.
 
     Args:
-        store_error: Returns the error that delays the restore of a checkpoint, or an empty string.
+        store_error: Returns the error that delays the restore of a checkpoint, or None.
     """
 
     def __init__(
-        self, driver: RingDriver, schedule: SampleSchedule, store_error: Callable[[], str]
+        self, driver: RingDriver, schedule: SampleSchedule, store_error: Callable[[], str | None]
     ) -> None:
         self._driver = driver
         self._schedule = schedule
@@ -94,7 +94,7 @@ class HeartbeatMeter:
             rss=self._process.memory_info().rss,
             current=driver.state.up_to_date,
             cpu_seconds=time.process_time(),
-            store_error=self._store_error(),
+            store_error=self._store_error() or "",
         )
 
     def _throughput(self, now: float) -> tuple[float, float]:

@@ -33,7 +33,7 @@ class PartialSlot:
     def __init__(
         self, protocol: RingProtocol, lock: threading.Condition, abort_links: Callable[[int], None]
     ) -> None:
-        self.invalidated = ""  # If not empty, the reason why the all-reduce in progress is wrong.
+        self.invalidated: str | None = None  # Why the all-reduce in progress is wrong.
         self._protocol = protocol
         self._lock = lock
         self._abort_links = abort_links
@@ -121,7 +121,7 @@ class PartialSlot:
     def start_all_reduce(self, generation: int) -> None:
         """Prepare for a new all-reduce, to which no gradient chunks have been passed yet."""
         with self._lock:
-            self.invalidated = ""
+            self.invalidated = None
             self._handed_out = False
             self._generation = generation
 
@@ -157,7 +157,7 @@ class PartialSlot:
         log = self._protocol.log
         if protocol.membership.interrupted:
             raise MembershipChangedError("the membership changed while slots were being computed")
-        if self.invalidated:
+        if self.invalidated is not None:
             raise LinkBroken("next", self.invalidated)
         if (buffers := protocol.stepping.computed_slots()) is not None:
             return buffers

@@ -224,7 +224,7 @@ class RingThread(Network):
         except LinkBroken as error:
             state = self._driver.state
             is_training_thread = threading.current_thread() is not self._thread
-            is_exiting = state.error is not None or bool(state.exit_reason)
+            is_exiting = state.error is not None or state.exit_reason is not None
             if is_training_thread and is_exiting:
                 return ev.OperationCancelled()
             return self._link_failed(error)
@@ -416,13 +416,13 @@ class RingThread(Network):
 
     def _ledger_timeout(self) -> float:
         driver = self._driver
-        if driver.state.leave_reason and driver.sink.offline:
+        if driver.state.leave_reason is not None and driver.sink.offline:
             return min(LEDGER_TIMEOUT, _OFFLINE_SHARE * driver.context.grace)
         return LEDGER_TIMEOUT
 
     def _link_failed(self, error: LinkBroken) -> ev.LinkFailed:
         following = self.links.following
-        send_error = "" if following is None else following.failure
+        send_error = None if following is None else following.failure
         return ev.LinkFailed(
             error.side,
             error.reason,

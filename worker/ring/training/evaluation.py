@@ -192,7 +192,7 @@ class _Evaluation:
     def run(self, count: int, score: Callable[[int], Sums]) -> dict[str, float]:
         """Score micro-batches until all of them are covered, and return each metric's mean."""
         limit = self._scores.hang_timeout
-        if not limit or not self._after_last_step:
+        if limit is None or not self._after_last_step:
             # The membership service detects a hang in the next step.
             return self._score_all(count, score)
 
@@ -215,10 +215,11 @@ class _Evaluation:
             f"{self._scores.hang_timeout:g} s, and the other workers have already finished it"
         )
         assert self._loop.job.bus is not None
+        assert self._loop.index is not None
         _exit_after_hang(self._loop.job.bus, self._loop.driver, self._loop.index, reason)
 
     def _is_scored(self, number: int) -> bool:
-        with self._scores.cv:
+        with self._scores.condition:
             return number in self._scores.table(self._key)
 
     def _score_all(self, count: int, score: Callable[[int], Sums]) -> dict[str, float]:
@@ -228,7 +229,7 @@ class _Evaluation:
         while True:
             generation = self._loop.job.generation
             members = _members(self._loop)
-            with scores.cv:
+            with scores.condition:
                 table = scores.table(self._key)
                 if len(table) >= count:
                     return table.means(count)
@@ -285,10 +286,10 @@ class _Evaluation:
     def _wait(self, num_known: int) -> None:
         """Wait for more scores, and queue this worker's unacknowledged ones for republishing."""
         scores = self._scores
-        with scores.cv:
+        with scores.condition:
             latest = scores.table(self._key)
             if len(latest) == num_known:
-                scores.cv.wait(_POLL_SECONDS)
+                scores.condition.wait(_POLL_SECONDS)
             self._measured = {
                 number: sums for number, sums in self._measured.items() if number not in latest
             }

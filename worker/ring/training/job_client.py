@@ -241,6 +241,11 @@ class JobClient:
         return self._events.members
 
     @property
+    def event_log(self) -> str:
+        """The ID of the event log in which this worker was last listed as a member."""
+        return self._events.event_log
+
+    @property
     def generation(self) -> int:
         """The generation of the latest running membership, which the ring may not use yet."""
         return self._events.generation

@@ -65,7 +65,7 @@ class ReplicaRestorer:
     Attributes:
         script: The serialized ``ScriptState`` that was saved with the restored state.
         store_error: The latest error of the object store while ``restore`` waits for a checkpoint,
-            and otherwise empty.
+            and otherwise None.
     """
 
     def __init__(
@@ -86,7 +86,7 @@ class ReplicaRestorer:
         self._flat = flat
         self._schedule = schedule
         self.script = b""
-        self.store_error = ""
+        self.store_error: str | None = None
         self._done = done
 
     def restorable_step(self) -> int:
@@ -165,7 +165,7 @@ class ReplicaRestorer:
         has_initial_weights = position == 0 and not driver.state.weights_corrupted
         done = self._done if has_initial_weights else 0
         saved = None
-        store_error = ""
+        store_error = None
         try:
             saved = self._latest_checkpoint()
         except StoreUnreachable as error:
@@ -269,10 +269,10 @@ class ReplicaRestorer:
                 _log.warning("failed to read the checkpoint; retrying", error=str(error))
                 self.store_error = str(error)
                 time.sleep(_RETRY_PAUSE)
-                self.store_error = ""
+                self.store_error = None
 
     def _wait_for_checkpoint(
-        self, earlier_error: str
+        self, earlier_error: str | None
     ) -> tuple[CheckpointReader | None, tuple[str, ...]]:
         """Call ``wait_for_latest_state``, and keep ``store_error`` up to date meanwhile.
 
@@ -283,7 +283,7 @@ class ReplicaRestorer:
             self.store_error = error
 
         context = self._driver.context
-        record(earlier_error)
+        self.store_error = earlier_error
         try:
             return wait_for_latest_state(
                 context.checkpoint_dir,
@@ -294,7 +294,7 @@ class ReplicaRestorer:
                 on_error=record,
             )
         finally:
-            record("")
+            self.store_error = None
 
     def _warn_if_schedule_is_outdated(self, manifest: Manifest, step: int) -> None:
         """Warn if LR schedulers were restored from a run with a different length or batch size."""

@@ -75,7 +75,7 @@ class ScoreExchange:
     """Exchanges per-micro-batch evaluation results (scores) between workers through the event log.
 
     Attributes:
-        cv: Guards the tables, and is notified when one of them changes.
+        condition: Guards the tables, and is notified when one of them changes.
         hang_timeout: The time in seconds that a micro-batch may take after the last step, or None
             for no limit.
     """
@@ -83,7 +83,7 @@ class ScoreExchange:
     def __init__(
         self, bus: BusThread, context: WorkerContext, step: int, raise_if_ended: Callable[[], None]
     ) -> None:
-        self.cv = threading.Condition()
+        self.condition = threading.Condition()
         self._bus = bus
         self._job = context.job
         self._run = context.run
@@ -112,7 +112,7 @@ class ScoreExchange:
     def table(self, evaluation: str) -> ScoreTable:
         """Return the table of per-micro-batch results of an evaluation.
 
-        Hold ``cv`` while reading it.
+        Hold ``condition`` while reading it.
         """
         return self._tables.setdefault(evaluation, ScoreTable())
 
@@ -129,7 +129,7 @@ class ScoreExchange:
 
         The broker deduplicates the events of several workers.
         """
-        with self.cv:
+        with self.condition:
             if event.evaluation in self._finished:
                 return
         # The ID is sent in a header, and the evaluation's name can contain any character.
@@ -138,7 +138,7 @@ class ScoreExchange:
 
     def discard_before(self, step: int) -> None:
         """Discard the stored results of evaluations that ran before training step ``step``."""
-        with self.cv:
+        with self.condition:
             self._min_step = max(self._min_step, step)
             expired = [key for key, at_step in self._steps.items() if at_step < self._min_step]
             for evaluation in expired:
@@ -156,11 +156,11 @@ class ScoreExchange:
         if isinstance(event, CheckpointRestored) and event.run == self._run:
             self._invalidate(event.generation, event.step)
         elif isinstance(event, EvaluationPart | EvaluationFinished) and event.run == self._run:
-            with self.cv:
+            with self.condition:
                 if event.step >= self._min_step:
                     self._steps[event.evaluation] = event.step
                     self._add(event)
-                    self.cv.notify_all()
+                    self.condition.notify_all()
 
     def _is_voided(self, part: EvaluationPart) -> bool:
         """Return whether the scores belong to a step that a restore has rolled back."""
@@ -214,9 +214,9 @@ class ScoreExchange:
         )
 
     def _invalidate(self, generation: int, step: int) -> None:
-        with self.cv:
+        with self.condition:
             self._restored.append((generation, step))
             for evaluation, at_step in self._steps.items():
                 if at_step >= step:
                     self.table(evaluation).invalidate_before(generation)
-            self.cv.notify_all()
+            self.condition.notify_all()

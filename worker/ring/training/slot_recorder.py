@@ -52,7 +52,7 @@ class SlotRecorder:
         self._zero_weight = False
         self.broken = False  # A backward pass raised, so nothing from this micro-batch may be used.
         self.skipped = False
-        self.error = ""  # The exception because of which the micro-batch has no gradient.
+        self.error: str | None = None  # The exception that has prevented a gradient.
 
     def skip(self) -> None:
         """Discard the losses that were recorded, and ignore further ones."""

@@ -23,7 +23,7 @@ from reknit.worker.ring.collective.step_agreement import SlotNote
 from reknit.worker.ring.collective.transport import TransportChoice
 from reknit.worker.ring.data.batches import Batches
 from reknit.worker.ring.gradients.accumulation import SQUARED_NORM, Accumulation, squared_norm
-from reknit.worker.ring.gradients.flat_buffer import FlatLayout
+from reknit.worker.ring.gradients.flat_buffer import FlatLayout, StepSummary
 from reknit.worker.ring.gradients.overlap import BackwardOverlap
 from reknit.worker.ring.gradients.slot_sums import GradientBuffer, SlotSums
 from reknit.worker.ring.protocol import events as ev
@@ -378,7 +378,7 @@ class SlotRunner:
         self.leave_slot()
 
     def _submit_digests(
-        self, index: int, slot: int, recorder: SlotRecorder, caught: str = ""
+        self, index: int, slot: int, recorder: SlotRecorder, caught: str | None = None
     ) -> None:
         """Report a micro-batch's data and gradient digests, and any error caught in it."""
         gradient = NO_GRADIENT
@@ -440,15 +440,9 @@ class SlotRunner:
             self._abandoned = self.current
             self.current = None
 
-        (total,) = self._sums.finish(self._blocks(index), self.driver.state.slot_shape)
-        notes = [self._notes.pop(slot) for slot in total.slots]
+        summary, notes = self._apply_local_sum(index, used)
         metrics = [note.metrics for note in notes]
         nonfinite = [(note.slot, note.nonfinite) for note in notes if note.nonfinite]
-        samples = self.batches.count(index)
-        summary = flat.apply(
-            total.buffer, total.on_device, samples=samples, micro_batch=self._micro_batch, used=used
-        )
-        self.driver.pool.give(total.buffer)
         if contributed:
             step.set_result(summary, ordered_means(metrics), tuple(nonfinite))
         else:
@@ -459,6 +453,17 @@ class SlotRunner:
         self.driver.enter("user")
         step.passes += 1
         self.batches.seed_after_micro_batches(index, step.passes)
+
+    def _apply_local_sum(self, index: int, used: int) -> tuple[StepSummary, list[SlotNote]]:
+        """Write the mean gradient of this worker's slots to ``.grad``, without an all-reduce."""
+        (total,) = self._sums.finish(self._blocks(index), self.driver.state.slot_shape)
+        notes = [self._notes.pop(slot) for slot in total.slots]
+        samples = self.batches.count(index)
+        summary = self._flat.apply(
+            total.buffer, total.on_device, samples=samples, micro_batch=self._micro_batch, used=used
+        )
+        self.driver.pool.give(total.buffer)
+        return summary, notes
 
 
 def _unprocessed_slot_error(index: int) -> UsageError:

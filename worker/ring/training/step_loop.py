@@ -99,7 +99,7 @@ class StepLoop:
     Attributes:
         current: The step that the script received last, or None before the first and after the last
             step.
-        index: The step that this worker is computing, or -1 before the first step.
+        index: The step that this worker is computing, or None before the first step.
         stage: Where the script is in the current step, or None before the first step.
         left_early: Whether the script has left the loop through ``break`` or an exception.
         ended: Whether this worker's part in the run is over, so that nothing remains to agree on.
@@ -130,7 +130,7 @@ class StepLoop:
 
         self.current: Step | None = None
         self.stage: Stage | None = None
-        self.index = -1
+        self.index: int | None = None
         self.left_early = False
         self.ended = False
         self._has_applied = False
@@ -172,6 +172,7 @@ class StepLoop:
             self.index = step.index + 1
 
         self.current = None
+        self._begin_finishing(self.index)
         self._finish_after_last_step()
 
     # The inner loop.
@@ -326,7 +327,6 @@ class StepLoop:
 
         Raise ``Interrupted`` if the run was stopped early.
         """
-        self._begin_finishing()
         while not isinstance(task := self._next_task(None), Done):
             # This worker was evicted and has rejoined in the meantime, so it has loaded the final
             # state.
@@ -343,11 +343,11 @@ class StepLoop:
         ended_by_itself = state.ended_by or state.data_exhausted
         return state.stopping or not ended_by_itself
 
-    def leave_loop(self, leave_reason: str) -> None:
+    def leave_loop(self, leave_reason: str | None) -> None:
         """After a ``break``, agree with the peers whether the run continues without this worker.
 
         Args:
-            leave_reason: Why this worker was asked to leave before the ``break``, or empty if it
+            leave_reason: Why this worker was asked to leave before the ``break``, or None if it
                 was not.
         """
         driver = self.driver
@@ -360,7 +360,7 @@ class StepLoop:
             self.ended = True
             return
 
-        if leave_reason:
+        if leave_reason is not None:
             self.job.request_leave(leave_reason)
         if self.slots.current is not None:
             driver.partial_slot.invalidate(
@@ -373,7 +373,7 @@ class StepLoop:
         if self.current.complete:
             self.index += 1
         driver.send(ev.LoopLeft())
-        self._begin_finishing()
+        self._begin_finishing(self.index)
         try:
             # A step with these empty slots is never committed. It only signals to the peers that
             # this script has left.
@@ -384,13 +384,13 @@ class StepLoop:
         if isinstance(task, Done):
             self._finish()
         else:
-            self._leave_running_job()
+            self._leave_running_job(last_step=self.index - 1)
 
-    def _leave_running_job(self) -> None:
+    def _leave_running_job(self, last_step: int) -> None:
         """Leave a run in which the peers have already committed further steps."""
-        if not self.driver.state.leave_reason:
+        if self.driver.state.leave_reason is None:
             reason = (
-                f"the script left its training loop after step {self.index - 1} on this worker, "
+                f"the script left its training loop after step {last_step} on this worker, "
                 "but continues on other workers"
             )
             print_notice(reason)
@@ -416,9 +416,9 @@ class StepLoop:
         print_notice(reason)
         return Left(reason)
 
-    def _begin_finishing(self) -> None:
-        self.replica.begin_step(self.index)
-        self.replica.before_micro_batches(self.index)
+    def _begin_finishing(self, index: int) -> None:
+        self.replica.begin_step(index)
+        self.replica.before_micro_batches(index)
         self.driver.enter("finish")
 
     def _finish(self) -> None:
@@ -522,7 +522,7 @@ class StepLoop:
             exit_reason = self.driver.state.exit_reason
         if error is not None:
             raise error
-        if exit_reason:
+        if exit_reason is not None:
             self.ended = True
             raise Left(exit_reason)
 

@@ -144,5 +144,5 @@ def test_change_before_any_chunk_is_taken_does_not_break_ring():
         harness.begin()
         assert harness.slot(clipped if step == WARMUP_SLOTS else plain).tobytes() == reference
     assert harness.broken == []
-    assert harness.shared.partial_slot.invalidated == ""
+    assert harness.shared.partial_slot.invalidated is None
     assert not harness.overlap.enabled

@@ -10,7 +10,7 @@ from support.ring.exchange import exchange
 
 def test_first_slot_is_excluded_from_compute_time() -> None:
     schedule = schedule_of(Terms(slots=4, micro_batch=2, samples=100, epochs=1, seed=0))
-    meter = HeartbeatMeter(exchange("w", slots=4), schedule, lambda: "")
+    meter = HeartbeatMeter(exchange("w", slots=4), schedule, lambda: None)
 
     def after(*slots: float) -> float:
         for seconds in slots:

@@ -1,0 +1,305 @@
+"""Creates the step loop of a ring worker, and connects the components that the loop uses."""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Callable
+
+from reknit._compat import stdlib_internals
+from reknit.bus.bus_thread import BusThread
+from reknit.config.child_process_env import WorkerContext
+from reknit.worker.process import sigterm
+from reknit.worker.process.accelerator import Downloads
+from reknit.worker.process.script_misuse import print_notice
+from reknit.worker.reduction.exchange import ServerExchange
+from reknit.worker.reduction.pool import ServerPool
+from reknit.worker.ring.collective.server_transport import ServerTransport
+from reknit.worker.ring.collective.shared_buffers import SharedBuffers
+from reknit.worker.ring.collective.sliced_transport import SlicedTransport
+from reknit.worker.ring.collective.transport import Transport, TransportChoice
+from reknit.worker.ring.data import random_generators
+from reknit.worker.ring.data.batches import Batches
+from reknit.worker.ring.gradients.accumulation import Accumulation
+from reknit.worker.ring.gradients.flat_buffer import FlatLayout, read_summary
+from reknit.worker.ring.gradients.overlap import BackwardOverlap
+from reknit.worker.ring.gradients.slot_sums import SlotSums
+from reknit.worker.ring.protocol import events as ev
+from reknit.worker.ring.protocol.audit_state import DataQueries
+from reknit.worker.ring.protocol.tasks import Result
+from reknit.worker.ring.replica import serialization
+from reknit.worker.ring.replica.background_snapshots import host_copies
+from reknit.worker.ring.replica.checkpointing import Checkpointer
+from reknit.worker.ring.replica.serializability_check import SerializabilityCheck
+from reknit.worker.ring.replica.snapshotter import Snapshotter
+from reknit.worker.ring.replica.tracked import ROUNDS, Tracked
+from reknit.worker.ring.runtime.driver import RingDriver
+from reknit.worker.ring.runtime.event_sink import EventSink
+from reknit.worker.ring.runtime.heartbeat import HeartbeatMeter
+from reknit.worker.ring.runtime.ring_thread import RingThread
+from reknit.worker.ring.runtime.step_timeline import StepTimeline
+from reknit.worker.state.snapshots.store import memory_budget
+
+from .fault_injection import FaultInjector
+from .hooks import NonFiniteReporter, SampleOrderReporter, StepHook
+from .job_client import JobClient, JobEventListener
+from .registration import Registration, has_deterministic_kernels
+from .replica_manager import ReplicaManager, ScriptState, StateDigests
+from .restore import ReplicaRestorer
+from .script_checks import ScriptChecks
+from .slot_runner import SlotRunner
+from .step_loop import StepLoop
+
+_SCRIPT_SIGNALS = (
+    signal.SIGINT,
+    signal.SIGHUP,
+    signal.SIGQUIT,
+    signal.SIGUSR1,
+    signal.SIGUSR2,
+    signal.SIGALRM,
+)
+
+
+class LoopBuilder:
+    """Builds one ``StepLoop``.
+
+    The constructor prepares the training state, and creates the ring driver on which the other
+    components depend. :meth:`build` creates those components.
+
+    Args:
+        bus: The connection to the broker, or None for a single worker without a launcher.
+        block_size: The number of consecutive slots whose gradients are summed first.
+    """
+
+    def __init__(
+        self,
+        *,
+        context: WorkerContext,
+        bus: BusThread | None,
+        sink: EventSink,
+        tracked: Tracked,
+        batches: Batches,
+        accumulation: Accumulation,
+        block_size: int,
+    ) -> None:
+        self._context = context
+        self._bus = bus
+        self._sink = sink
+        self._tracked = tracked
+        self._batches = batches
+        self._accumulation = accumulation
+
+        self._prepare_tracked()
+        self._script_state = ScriptState(batches)
+        self._flat = FlatLayout(
+            tracked, slots=batches.schedule.slots, gradient_dtype=context.gradient_dtype
+        )
+        self._digests = StateDigests(tracked, self._flat)
+        bytes_per_copy = memory_budget(context.snapshot_memory) // host_copies(context)
+        self._snapshotter = Snapshotter(tracked, warm_up_to=bytes_per_copy)
+        self._faults = FaultInjector(context.worker, tracked, allowed=context.chaos)
+
+        trained = [parameter for _, parameter in tracked.trained()]
+        self._transport = TransportChoice(context.transport, trained)
+        self._shared_buffers = self._build_shared_buffers()
+        self._driver = self._build_driver(block_size)
+        batches.owned = self._driver.state.slots_of
+
+    def build(self, done: int) -> StepLoop:
+        """Return the loop for a script whose own state has already completed ``done`` steps."""
+        # The checkpointer and the job client need each other, so `job` is looked up late.
+        checkpointer = self._build_checkpointer(done, event_log=lambda: job.event_log)
+        restorer = self._build_restorer(checkpointer, done)
+        self._driver.send(ev.Initialized(self._initial_digest(), restorer.restorable_step()))
+        if done:
+            self._driver.send(ev.ResumeStepDeclared(done))
+
+        meter = HeartbeatMeter(self._driver, self._batches.schedule, lambda: restorer.store_error)
+        job: JobClient = self._build_job_client(checkpointer, restorer, meter)
+        return StepLoop(
+            driver=self._driver,
+            job=job,
+            replica=self._build_replica(job, checkpointer, restorer),
+            slots=self._build_slot_runner(meter),
+            flat=self._flat,
+            accumulation=self._accumulation,
+            meter=meter,
+        )
+
+    def _prepare_tracked(self) -> None:
+        """Complete the tracked objects, and find the generators to reseed for each micro-batch."""
+        tracked = self._tracked
+        self._accumulation.register_hooks(list(tracked.optimizers().values()))
+        if self._accumulation.schedule:
+            tracked.items.values[ROUNDS] = self._accumulation
+            tracked.refresh()
+
+        tracked.initialize_scalers()
+        tracked.record_initial_setup()
+        self._batches.declared_generators = random_generators.find_declared(
+            tracked.generators, tracked.submodules(), tracked.others
+        )
+        tracked.reseeded = self._batches.generators()
+
+    def _initial_digest(self) -> int:
+        """Return a nonzero digest of the initial state, or 0 if ``--init-from`` replaces it."""
+        if self._context.init_from:
+            return 0
+        return serialization.digest(self._tracked) or 1
+
+    def _build_shared_buffers(self) -> SharedBuffers | None:
+        """Return gradient buffers that this node's workers share, if they can be used."""
+        if self._bus is None or not self._context.shared_memory:
+            return None
+        if self._context.overlap or not self._transport.reduces_in_place:
+            return None
+        try:
+            return SharedBuffers()
+        except OSError:
+            # For example, `ulimit -v` limits the address space. The ring's links still work.
+            return None
+
+    def _build_driver(self, block_size: int) -> RingDriver:
+        batches = self._batches
+        schedule = batches.schedule
+        parameters = [parameter for _, parameter in self._tracked.parameters()]
+        return RingDriver(
+            self._context,
+            self._sink,
+            schedule,
+            self._transport.buffer_shape(self._flat.shape),
+            data=DataQueries(schedule.used, batches.samples, batches.order_of, batches.auditable),
+            evaluate_loss=_loss_of,
+            block_size=block_size,
+            deterministic_kernels=has_deterministic_kernels(parameters),
+            rolling_hash=self._transport.rolling_hash,
+            shared=self._shared_buffers,
+        )
+
+    def _build_checkpointer(self, done: int, event_log: Callable[[], str]) -> Checkpointer:
+        verified_digests = None
+        if self._context.verify_weights:
+            verified_digests = (self._digests.weights, self._digests.optimizers)
+        return Checkpointer(
+            self._driver,
+            self._tracked,
+            self._snapshotter,
+            verified_digests,
+            export_script=self._script_state.export,
+            export_ledger=self._driver.ledger.export,
+            event_log=event_log,
+            done=done,
+        )
+
+    def _build_restorer(self, checkpointer: Checkpointer, done: int) -> ReplicaRestorer:
+        return ReplicaRestorer(
+            self._driver,
+            self._tracked,
+            self._flat,
+            self._batches.schedule,
+            memory_snapshots=checkpointer.memory,
+            bus=self._bus,
+            done=done,
+        )
+
+    def _build_job_client(
+        self, checkpointer: Checkpointer, restorer: ReplicaRestorer, meter: HeartbeatMeter
+    ) -> JobClient:
+        registration = Registration(
+            self._driver, self._tracked, self._batches, self._bus, self._accumulation.schedule
+        )
+        servers = self._build_server_pool()
+        ring_thread = RingThread(
+            self._driver,
+            transport=self._build_transport(servers),
+            prepare_copy=self._snapshotter.ready,
+            find_checkpoint=restorer.restorable_step,
+            script_handles_signals=_script_handles_signals,
+        )
+        return JobClient(
+            driver=self._driver,
+            ring_thread=ring_thread,
+            bus=self._bus,
+            registration=registration,
+            events=JobEventListener(self._driver, ring_thread, checkpointer, self._faults),
+            meter=meter,
+            servers=servers,
+        )
+
+    def _build_server_pool(self) -> ServerPool | None:
+        """Return the pool of reduction servers, if this run may use them."""
+        context = self._context
+        if self._bus is None or context.transport != "tcp" or context.reduction == "ring":
+            return None
+        return ServerPool(context)
+
+    def _build_transport(self, servers: ServerPool | None) -> Transport:
+        if self._context.transport != "tcp":
+            return self._transport.create(self._driver.interrupted)
+        ring = SlicedTransport(self._shared_buffers)
+        if servers is None:
+            return ring
+        exchange = ServerExchange(self._context, servers, self._sink.post)
+        return ServerTransport(exchange, self._driver.interrupted, ring)
+
+    def _build_replica(
+        self, job: JobClient, checkpointer: Checkpointer, restorer: ReplicaRestorer
+    ) -> ReplicaManager:
+        serializability = SerializabilityCheck(self._tracked, job.print_on_main_process)
+        serializability.listen()
+        return ReplicaManager(
+            driver=self._driver,
+            tracked=self._tracked,
+            batches=self._batches,
+            flat=self._flat,
+            ledger=self._driver.ledger,
+            digests=self._digests,
+            script_state=self._script_state,
+            serializability=serializability,
+            checkpointer=checkpointer,
+            restorer=restorer,
+        )
+
+    def _build_slot_runner(self, meter: HeartbeatMeter) -> SlotRunner:
+        driver = self._driver
+        transport = self._transport
+        is_standalone = self._bus is None
+        overlaps = self._context.overlap and transport.supports_overlap and not is_standalone
+
+        downloads = Downloads()
+        sums = SlotSums(self._flat, driver.pool, downloads, keep_on_device=transport.on_device)
+        return SlotRunner(
+            driver=driver,
+            tracked=self._tracked,
+            batches=self._batches,
+            flat=self._flat,
+            sums=sums,
+            downloads=downloads,
+            transport=transport,
+            overlap=BackwardOverlap(self._flat, sums, driver, print_notice, enabled=overlaps),
+            accumulation=self._accumulation,
+            meter=meter,
+            timeline=StepTimeline(self._sink.step, list(self._tracked.optimizers().values())),
+            hooks=self._build_hooks(),
+            is_standalone=is_standalone,
+        )
+
+    def _build_hooks(self) -> list[StepHook]:
+        hooks: list[StepHook] = [
+            ScriptChecks(self._tracked, self._flat),
+            SampleOrderReporter(self._driver, self._batches, self._driver.ledger),
+            NonFiniteReporter(self._driver),
+        ]
+        if self._context.chaos:
+            hooks.append(self._faults)
+        return hooks
+
+
+def _script_handles_signals() -> bool:
+    """Return whether a common signal runs Python code that is not reknit's, as Ctrl-C can."""
+    if sigterm.has_script_handler():
+        return True
+    return any(stdlib_internals.signal_handler(number) for number in _SCRIPT_SIGNALS)
+
+
+def _loss_of(result: Result) -> float | None:
+    return read_summary(result.shape, result.buffer).loss
