@@ -8,17 +8,15 @@ import time
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
+from harness.waiting import TIMEOUT
 from reknit.bus.bus import Bus, Received
 from reknit.config.child_process_env import Endpoint
 from reknit.deploy.embedded_broker import Broker, binary
 from reknit.events import JobScaled
 
-DEADLINE = 30.0
-"""Default timeout in seconds. It only detects hangs, so it is generous."""
-
 
 async def until(
-    condition: Callable[[], object], what: str = "it", timeout: float = DEADLINE
+    condition: Callable[[], object], what: str = "it", timeout: float = TIMEOUT
 ) -> None:
     """Wait until `condition()` is truthy, and fail after `timeout` seconds."""
     deadline = time.monotonic() + timeout
@@ -27,9 +25,7 @@ async def until(
         await asyncio.sleep(0.005)
 
 
-def wait_until(
-    condition: Callable[[], object], what: str = "it", timeout: float = DEADLINE
-) -> None:
+def wait_until(condition: Callable[[], object], what: str = "it", timeout: float = TIMEOUT) -> None:
     """Block until `condition()` is truthy, and fail after `timeout` seconds."""
     deadline = time.monotonic() + timeout
     while not condition():

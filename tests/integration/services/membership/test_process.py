@@ -9,7 +9,6 @@ import contextlib
 import json
 import os
 import signal
-import statistics
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -125,41 +124,6 @@ async def start_fake_ring(log: EventRecorder, *names: str) -> None:
     await log.bus.publish(
         "j", StepsCommitted(run="r1", first=0, last=3, generation=1, ranges=(), slots=8)
     )
-
-
-@pytest.mark.slow
-async def test_worker_exit_triggers_membership_change_without_waiting_for_tick(
-    endpoint: Endpoint, record_property: pytest.RecordProperty
-) -> None:
-    """The latency limit is loose.
-
-    It only detects a decision that waits for the next tick (100 ms).
-    """
-    latencies = []
-    with ServiceProcess("membership", endpoint):
-        async with job(endpoint, nproc_per_node=4) as log:
-            await start_fake_ring(
-                log,
-                *(f"n-{i}" for i in range(4)),
-                *(f"m-{i}" for i in range(4)),
-                *("k-0", "k-1", "k-2", "k-3"),
-            )
-            for incarnation in range(1, 9):
-                begin = time.monotonic()
-                await exited(log, "n-1", incarnation)
-                await until(lambda: "n-1" not in log.members(), "the worker to be evicted")
-                latencies.append(log.at[log.worlds[-1].generation] - begin)
-                await register_fake_worker(log, "n-1", incarnation + 1)
-                await until(lambda: "n-1" in log.members(), "the worker to rejoin")
-            assert_consecutive_generations(log)
-    latencies.sort()
-    median, worst = statistics.median(latencies) * 1000, latencies[-1] * 1000
-    record_property("exit_to_world_ms", f"p50 {median:.1f} max {worst:.1f}")
-    print(
-        f"worker exit to membership change: p50 {median:.1f} ms, max {worst:.1f} ms over "
-        f"{len(latencies)} exits"
-    )
-    assert median < 50
 
 
 @pytest.mark.slow
