@@ -84,18 +84,18 @@ def reconcile(
     evaluated: Collection[AlertType],
     now: float,
 ) -> tuple[PendingAlerts, tuple[Publication, ...]]:
-    """Compare the currently detected problems with the active alerts, and decide which alerts to raise or clear.
+    """Decide which alerts to raise or clear, given the problems that the rules now detect.
 
     Returns the updated timers and the alert events to publish. Only alert types in `evaluated` can
     be cleared, because the rules of the other types did not have enough data.
     """
-    found = {(finding.alert, finding.subject): finding for finding in findings}
+    detected = {(finding.alert, finding.subject): finding for finding in findings}
     found_since = {
         pair: since for pair, since in pending.found_since.items() if pair[0] not in evaluated
     }
-    found_since |= {pair: pending.found_since.get(pair, now) for pair in found}
+    found_since |= {pair: pending.found_since.get(pair, now) for pair in detected}
     due: dict[Key, Finding] = {}
-    for finding in sorted(found.values(), key=lambda finding: _PRECEDENCE[finding.alert]):
+    for finding in sorted(detected.values(), key=lambda finding: _PRECEDENCE[finding.alert]):
         if now - found_since[finding.alert, finding.subject] >= finding.hold:
             due[finding.alert.value.name, finding.subject] = finding
 
@@ -113,19 +113,13 @@ def reconcile(
             events.append(_cleared(alert, "superseded"))
             continue
         due.pop(key, None)
-        current = found.get((active, alert.subject))
+        current = detected.get((active, alert.subject))
         releases[key] = current.release if current is not None else pending.releases.get(key, 0.0)
         if current is None and active in evaluated:
             absent_since[key] = pending.absent_since.get(key, now)
             release = max(releases[key], clear_delay(raised_at.get(key, ())))
             observed_at = pending.found_since.get((active, alert.subject), absent_since[key])
-            # A remedy is applied once per incident, so the problem of a new process must be a new
-            # incident.
-            is_replaced = (
-                alert.remedy == "replace"
-                and status.mode == "restart"
-                and status.changed >= observed_at
-            )
+            is_replaced = _is_replaced(alert, status, observed_at)
             if status.finished is not None or is_replaced or now - absent_since[key] >= release:
                 events.append(_cleared(alert, "resolved"))
     events += [_raised(finding, status.numbers.get(key, 0) + 1) for key, finding in due.items()]
@@ -133,30 +127,42 @@ def reconcile(
     publications = (Publication(event, alert_id(status.job, event)) for event in events)
     new, in_flight = not_yet_requested(publications, pending.in_flight, now)
     for publication in new:
-        if isinstance(event := publication.event, Alert) and event.state == "raised":
-            raised_at[event.alert, event.subject] = (
-                *raised_at.get((event.alert, event.subject), ()),
-                now,
-            )
+        event = publication.event
+        if isinstance(event, Alert) and event.state == "raised":
+            key = (event.alert, event.subject)
+            raised_at[key] = (*raised_at.get(key, ()), now)
     return PendingAlerts(found_since, absent_since, releases, raised_at, in_flight), new
 
 
+def _is_replaced(alert: Alert, status: Status, observed_at: float) -> bool:
+    """Return whether a restart has replaced the process that an alert concerns.
+
+    A remedy is applied once per incident, so the problem of a new process must be a new incident.
+    """
+    if alert.remedy != "replace" or status.mode != "restart":
+        return False
+    return status.changed >= observed_at
+
+
 def clear_delay(raised_at: tuple[float, ...]) -> float:
-    """Return the seconds by which clearing an alert is delayed, given the times at which it was recently raised.
+    """Return the delay before an alert is cleared, given when it was recently raised.
 
     The delay grows exponentially, so that a flapping alert is reported as one incident.
     """
     extra = len(raised_at) - FREE_FLAPS
-    return min(FIRST_DAMPING * 2.0 ** (extra - 1), MAX_DAMPING) if extra > 0 else 0.0
+    if extra <= 0:
+        return 0.0
+    return min(FIRST_DAMPING * 2.0 ** (extra - 1), MAX_DAMPING)
 
 
 def _within_flap_window(
     raised_at: Mapping[Key, tuple[float, ...]], now: float
 ) -> dict[Key, tuple[float, ...]]:
-    recent = {
-        key: tuple(t for t in times if now - t < FLAP_WINDOW) for key, times in raised_at.items()
-    }
-    return {key: times for key, times in recent.items() if times}
+    recent = {}
+    for key, times in raised_at.items():
+        if recent_times := tuple(at for at in times if now - at < FLAP_WINDOW):
+            recent[key] = recent_times
+    return recent
 
 
 def _raised(finding: Finding, number: int) -> Alert:

@@ -1,4 +1,4 @@
-"""The monitor process, which evaluates alerts, sends notifications, and serves status requests and the dashboard."""
+"""The monitor process, which raises alerts and serves status requests and the dashboard."""
 
 from __future__ import annotations
 
@@ -116,9 +116,8 @@ def _status_handler(runner: Runner[View]) -> Any:
             )
         status = statuses(runner).get(job)
         if status is None:
-            return json.dumps(
-                {"job": job, "state": "unknown", "known": sorted(runner.states)}
-            ).encode()
+            reply = {"job": job, "state": "unknown", "known": sorted(runner.states)}
+            return json.dumps(reply).encode()
         return json.dumps(report(status, time.monotonic())).encode()
 
     return handle
@@ -132,8 +131,11 @@ def _record_trace(job: str, trace: RecoveryTrace) -> None:
         "kind": incident.kind,
         "cause": incident.cause,
     }
-    optional = {"node": incident.node or None, "repeated_steps": incident.repeated_steps}
-    attributes |= {name: value for name, value in optional.items() if value is not None}
+    if incident.node:
+        attributes["node"] = incident.node
+    if incident.repeated_steps is not None:
+        attributes["repeated_steps"] = incident.repeated_steps
+
     error = incident.cause if incident.kind in FAILURES else ""
     start = _nanoseconds(trace.spans[0].start)
     end = _nanoseconds(trace.spans[-1].end)
@@ -151,13 +153,13 @@ def _nanoseconds(seconds: float) -> int:
     return round(seconds * 1e9)
 
 
-# ------------------------------------------------------------------------------------------------------------ Dashboard
+# ---------------------------------------------------------------------------------------- Dashboard
 
 
 def _dashboard(
     bus: Bus, runner: Runner[View], collector: MetricsCollector, settings: MonitorSettings
 ) -> AbstractAsyncContextManager[None]:
-    """Return a context manager that serves the dashboard, the Prometheus metrics and the health probes."""
+    """Return a context manager that serves the dashboard, the metrics and the health probes."""
     jobs = Jobs(
         views=lambda: runner.states,
         clock=time.monotonic,

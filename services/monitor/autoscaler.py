@@ -1,8 +1,9 @@
-"""Recommends a number of workers for a job, and requests the nodes that they need from the provider."""
+"""Recommends a number of workers for a job, and requests their nodes from the provider."""
 
 from __future__ import annotations
 
 import dataclasses
+import math
 import statistics
 from collections.abc import Iterable
 
@@ -36,24 +37,18 @@ MEMORY_HEADROOM = 1.25
 
 
 def is_steady(view: View, now: float) -> bool:
-    """Return whether no worker has joined or left recently, so that measured step times are comparable."""
+    """Return whether no worker has joined or left recently, so that step times are comparable."""
     status = view.status
-    if (
-        status.world is None
-        or status.world.status != "running"
-        or now - status.changed < SETTLE_SECONDS
-    ):
+    if not status.has_running_world or now - status.changed < SETTLE_SECONDS:
         return False
     members = status.members
     if status.mode == "restart":
-        return _workload(view) is not None and all(w.state == "active" for w in members)
-    if any(w.state == "leaving" or not w.current for w in members):
+        return _workload(view) is not None and all(worker.state == "active" for worker in members)
+    if any(worker.state == "leaving" or not worker.current for worker in members):
         return False
-    inside = {w.worker for w in members}
-    return all(
-        name in inside or w.state in GONE or w.state == "refused"
-        for name, w in status.workers.items()
-    )
+    member_names = {worker.worker for worker in members}
+    non_members = (worker for name, worker in status.workers.items() if name not in member_names)
+    return all(worker.state in (*GONE, "refused") for worker in non_members)
 
 
 def _workload(view: View) -> Workload | None:
@@ -76,7 +71,7 @@ def measure(view: View, now: float) -> ScalingState:
 
 
 def _usable_sizes(view: View, now: float) -> list[int]:
-    """Return the world sizes of whole nodes at which a job in restart mode can run, at least after the epoch."""
+    """Return the usable world sizes of whole nodes, ignoring limits that end with the epoch."""
     spec = view.status.spec
     assert spec is not None
     limits = sizes.without_temporary(sizes.in_effect(view.status.size_limits, now + view.ahead))
@@ -103,19 +98,17 @@ def _choose(view: View, goal: Goal, bounds: Bounds, now: float) -> Choice | None
     if not allowed or bounds.now not in step_times:
         return None
     # The slowest rank waits only for communication.
-    waits = (
-        heartbeat.waits for heartbeat in view.recent_heartbeats(now) if heartbeat.waits is not None
-    )
-    waiting = min(
-        (statistics.fmean(window.waiting for window in one.windows) for one in waits), default=0.0
-    )
-    model = ThroughputModel(step_times, usable, waiting)
+    waiting = []
+    for heartbeat in view.recent_heartbeats(now):
+        if heartbeat.waits is not None:
+            waiting.append(statistics.fmean(window.waiting for window in heartbeat.waits.windows))
+    model = ThroughputModel(step_times, usable, min(waiting, default=0.0))
     bounds = dataclasses.replace(bounds, least=allowed[0], most=allowed[-1])
     return choose(goal, model, bounds, throughput.remaining_steps() or 0, now + view.ahead)
 
 
 def scale(view: View, now: float) -> Iterable[Finding] | None:
-    """Recommend a different number of workers if that would better meet the job's `--autoscale` goal."""
+    """Recommend a number of workers that would better meet the job's `--autoscale` goal."""
     goal = goal_of(view)
     status = view.status
     if goal is None:
@@ -134,31 +127,29 @@ def scale(view: View, now: float) -> Iterable[Finding] | None:
         return (
             Finding(AlertType.SCALING_UNAVAILABLE, view.job, reason, hint, hold=NO_STATE_DELAY),
         )
-    if (
-        not is_steady(view, now)
-        or now + view.ahead - view.scalings.manually_scaled_at < MANUAL_OVERRIDE_SECONDS
-    ):
+
+    since_manual_scaling = now + view.ahead - view.scalings.manually_scaled_at
+    if not is_steady(view, now) or since_manual_scaling < MANUAL_OVERRIDE_SECONDS:
         return None
     bounds = bounds_of(view, goal)
     choice = _choose(view, goal, bounds, now)
     if choice is None:
         return ()
-    nodes = nodes_for(choice.workers, bounds, view)
-    up = choice.workers > bounds.now
-    suggestion = (
-        f"scaling the job to {choice.workers} automatically"
-        if goal.act
-        else f"reknit scale {choice.workers}"
-    )
-    more = nodes - len(node_capacities(view))
-    if more > 0 and not goal.act:
-        suggestion += f", with {format_count(more, 'more node')}"
+
+    if goal.act:
+        suggestion = f"scaling the job to {choice.workers} automatically"
+    else:
+        suggestion = f"reknit scale {choice.workers}"
+        additional = nodes_for(choice.workers, bounds, view) - len(node_capacities(view))
+        if additional > 0:
+            suggestion += f", with {format_count(additional, 'more node')}"
+    delay = SCALE_UP_DELAY if choice.workers > bounds.now else SCALE_DOWN_DELAY
     finding = Finding(
         AlertType.SCALING_RECOMMENDED,
         f"{choice.workers}-workers",
         choice.reason,
         suggestion,
-        hold=SCALE_UP_DELAY if up else SCALE_DOWN_DELAY,
+        hold=delay,
         remedy="scale",
         target=str(choice.workers),
     )
@@ -168,43 +159,54 @@ def scale(view: View, now: float) -> Iterable[Finding] | None:
 def goal_of(view: View) -> Goal | None:
     """Return the job's autoscaling goal, or None if it has no goal."""
     spec = view.status.spec
-    return parse(spec.autoscale) if spec is not None and spec.autoscale else None
+    if spec is None or not spec.autoscale:
+        return None
+    return parse(spec.autoscale)
 
 
 def bounds_of(view: View, goal: Goal) -> Bounds:
-    """Return the possible range of worker counts, including the capacity of nodes that the provider can add."""
+    """Return the range of worker counts, including the nodes that the provider can add."""
     spec = view.status.spec
     capacities = node_capacities(view)
-    least = max(goal.least, spec.min_nodes if spec else 1)
+    least = max(goal.least, view.min_nodes)
     per_node = max(capacities.values(), default=1)
     most = sum(capacities.values())
     if view.has_provider and spec is not None:
         most += max(spec.max_nodes - len(capacities), 0) * per_node
-    active = sum(w.heartbeat is not None and w.heartbeat.slots > 0 for w in view.status.members)
+    if goal.most:
+        most = min(most, goal.most)
+
+    active = sum(
+        worker.heartbeat is not None and worker.heartbeat.slots > 0
+        for worker in view.status.members
+    )
     if view.status.mode == "restart":
         active = len(view.status.members)
-    return Bounds(active, least, min(most, goal.most or most), per_node)
+    return Bounds(active, least, most, per_node)
 
 
 def node_capacities(view: View) -> dict[str, int]:
-    """Return how many workers each node can run, limited by its CPUs or accelerators and by its free memory."""
+    """Return how many workers each node can run, given its processors and its free memory."""
     spec = view.status.spec
     # A script may depend on its number of ranks per node.
     if spec is not None and spec.mode == "restart":
         return {name: spec.nproc_per_node for name, node in view.status.nodes.items() if node.up}
-    found = {}
+    capacities = {}
     largest = max(
-        (w.heartbeat.rss for w in view.status.members if w.heartbeat is not None), default=0
+        (worker.heartbeat.rss for worker in view.status.members if worker.heartbeat is not None),
+        default=0,
     )
     for name, node in view.status.nodes.items():
         if not node.up:
             continue
-        inside = sum(w.node == name for w in view.status.members)
-        more = max(node.capacity - inside, 0)
+        running = sum(worker.node == name for worker in view.status.members)
+        additional = max(node.capacity - running, 0)
         if largest and node.heartbeat is not None and node.heartbeat.memory_free:
-            more = min(more, int(node.heartbeat.memory_free / (MEMORY_HEADROOM * largest)))
-        found[name] = inside + more
-    return found
+            additional = min(
+                additional, int(node.heartbeat.memory_free / (MEMORY_HEADROOM * largest))
+            )
+        capacities[name] = running + additional
+    return capacities
 
 
 def nodes_for(workers: int, bounds: Bounds, view: View) -> int:
@@ -218,29 +220,35 @@ def nodes_for(workers: int, bounds: Bounds, view: View) -> int:
     nodes = 0
     for name in sorted(capacities, key=lambda name: (view.status.nodes[name].arrival, name)):
         if left > 0:
-            left = left - capacities[name]
-            nodes = nodes + 1
-    nodes += -(-max(left, 0) // max(bounds.per_node, 1))
-    return max(nodes, view.status.spec.min_nodes if view.status.spec else 1)
+            left -= capacities[name]
+            nodes += 1
+    if left > 0:
+        nodes += math.ceil(left / max(bounds.per_node, 1))
+    return max(nodes, view.min_nodes)
+
+
+def _scales_nodes(view: View, goal: Goal) -> bool:
+    """Return whether the autoscaler currently controls the number of the job's nodes."""
+    status = view.status
+    # While the nodes shut down, an additional node would start a new run.
+    if status.finished is not None or status.stopping:
+        return False
+    if status.world is not None and status.world.status == "finished":
+        return False
+    return goal.act and view.has_provider and bool(view.scalings.wanted)
 
 
 def nodes_due(view: View, now: float) -> tuple[Publication, ...]:
-    """Return the event that requests nodes from the provider, if automatic scaling needs a different node count.
+    """Return the event that requests nodes, if autoscaling needs a different number of them.
 
     The event is published with compare-and-set, so only one of several monitors calls the provider.
     """
     goal = goal_of(view)
     scaling = view.scalings
     spec = view.status.spec
-    if goal is None or not goal.act or not view.has_provider or not scaling.wanted or spec is None:
+    if goal is None or spec is None or not _scales_nodes(view, goal):
         return ()
-    world = view.status.world
-    if (
-        view.status.finished is not None
-        or view.status.stopping
-        or (world is not None and world.status == "finished")
-    ):
-        return ()  # The nodes are shutting down, and a node that started now would begin a new run.
+
     node_count = len(node_capacities(view))
     before = scaling.asked.nodes if scaling.asked is not None else node_count
     # Without any node, the capacity of a node is unknown, so keep the previous request.
@@ -248,11 +256,16 @@ def nodes_due(view: View, now: float) -> tuple[Publication, ...]:
     nodes = before
     if node_count and workers is not None:
         nodes = min(nodes_for(workers, bounds_of(view, goal), view), spec.max_nodes)
-    overdue = now + view.ahead - scaling.asked_at > NODE_REQUEST_RETRY and nodes != node_count
-    # A node that has just joined may have no workers yet, and must not be released for that reason.
-    too_early = now + view.ahead - scaling.asked_at < NODE_RELEASE_DELAY or not is_steady(view, now)
-    if (nodes == before and not overdue) or (nodes < node_count and too_early):
+
+    request_age = now + view.ahead - scaling.asked_at
+    is_overdue = request_age > NODE_REQUEST_RETRY and nodes != node_count
+    if nodes == before and not is_overdue:
         return ()
+    # A node that has just joined may have no workers yet, and must not be released for that reason.
+    may_release = request_age >= NODE_RELEASE_DELAY and is_steady(view, now)
+    if nodes < node_count and not may_release:
+        return ()
+
     current = f"the job has {node_count}"
     reason = (
         f"{format_count(nodes, 'node')} needed for "
@@ -261,17 +274,12 @@ def nodes_due(view: View, now: float) -> tuple[Publication, ...]:
     event = NodesRequested(
         run=view.status.run, nodes=nodes, reason=reason, decided_by=view.instance_id
     )
-    return (
-        Publication(
-            event,
-            f"nodes/{view.job}/{scaling.asked_seq}/{nodes}/{view.instance_id}",
-            expect_last=scaling.asked_seq,
-        ),
-    )
+    message_id = f"nodes/{view.job}/{scaling.asked_seq}/{nodes}/{view.instance_id}"
+    return (Publication(event, message_id, expect_last=scaling.asked_seq),)
 
 
 def _workers_to_provide(view: View, now: float) -> int | None:
-    """Return the number of workers for which the job needs nodes, or None to keep the previous request."""
+    """Return the number of workers that need nodes, or None to keep the previous request."""
     wanted = view.scalings.wanted
     if view.status.mode == "ring":
         return wanted
@@ -283,14 +291,13 @@ def _workers_to_provide(view: View, now: float) -> int | None:
 
 
 def provider_requests(view: View, event: object) -> tuple[ProviderRequest, ...]:
-    """Return the request to start or stop nodes if `event` is a `NodesRequested` that this monitor published."""
+    """Return the request to the provider if this monitor published `event` to request nodes."""
     spec = view.status.spec
-    if (
-        not isinstance(event, NodesRequested)
-        or event.decided_by != view.instance_id
-        or spec is None
-    ):
+    if not isinstance(event, NodesRequested) or event.decided_by != view.instance_id:
         return ()
+    if spec is None:
+        return ()
+
     threads = view.status.terms.numerics.get("threads", "") if view.status.terms else ""
     number = int(threads) if threads.isdecimal() else 0
     return (

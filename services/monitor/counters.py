@@ -26,7 +26,7 @@ from reknit.job.status.status import Status
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Histogram:
-    """A histogram of durations: the count in each bucket, and the sum of all durations in seconds."""
+    """A histogram of durations: the count in each bucket, and their sum in seconds."""
 
     counts: tuple[int, ...] = (0,) * (LAST_BUCKET + 1)
     seconds: float = 0.0
@@ -36,20 +36,19 @@ class Histogram:
         return self.merge({bucket_index(seconds): 1}, seconds)
 
     def merge(self, counts: Mapping[int, int], seconds: float) -> Histogram:
-        """Return the histogram with more observations, given as counts by bucket index and their total seconds."""
-        more = {min(max(number, 0), LAST_BUCKET): count for number, count in counts.items()}
-        return Histogram(
-            tuple(n + more.get(k, 0) for k, n in enumerate(self.counts)), self.seconds + seconds
-        )
+        """Return the histogram with further counts by bucket index, and their total seconds."""
+        added = {min(max(index, 0), LAST_BUCKET): count for index, count in counts.items()}
+        merged = tuple(count + added.get(index, 0) for index, count in enumerate(self.counts))
+        return Histogram(merged, self.seconds + seconds)
 
     def buckets(self) -> list[tuple[str, float]]:
-        """Return the buckets in Prometheus format, as pairs of an upper bound in seconds and a cumulative count."""
+        """Return Prometheus buckets: pairs of an upper bound and a cumulative count."""
         total = 0
-        found = []
+        buckets = []
         for number, count in enumerate(self.counts[:-1]):
             total += count
-            found.append((repr(bound(number)), float(total)))
-        return [*found, ("+Inf", float(total + self.counts[-1]))]
+            buckets.append((repr(bound(number)), float(total)))
+        return [*buckets, ("+Inf", float(total + self.counts[-1]))]
 
 
 K = TypeVar("K")
@@ -57,7 +56,7 @@ K = TypeVar("K")
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Totals:
-    """The cumulative statistics of one job, which are exported as Prometheus counters and histograms."""
+    """The cumulative statistics of one job, for the Prometheus counters and histograms."""
 
     steps: int = 0  # Committed steps. Steps that are repeated after a restore count again.
     samples: int = 0
@@ -78,7 +77,7 @@ class Totals:
     saved_bytes: int = 0
 
     def apply(self, event: Event, before: Status, after: Status, wall: float) -> Totals:  # noqa: PLR0911 - One case per event type.
-        """Return the job's cumulative statistics updated with one event, given the job status before and after it.
+        """Return the totals after one event, given the job status before and after it.
 
         Duplicate and outdated events are not counted.
         """
@@ -87,23 +86,20 @@ class Totals:
             case StepsCommitted() if after.committed > before.committed and event.run == after.run:
                 return self._committed(event, before, after)
             case RingRecovered():
-                planned = next(
-                    (w.planned for w in reversed(after.worlds) if w.generation == event.generation),
-                    False,
+                planned = any(
+                    record.planned
+                    for record in after.worlds
+                    if record.generation == event.generation
                 )
-                known = self.recoveries.get(planned, Histogram())
+                histogram = self.recoveries.get(planned, Histogram())
                 return change(
-                    self, recoveries={**self.recoveries, planned: known.observe(event.seconds)}
+                    self, recoveries={**self.recoveries, planned: histogram.observe(event.seconds)}
                 )
-            case WorldChanged() if after.world is not before.world and (
-                event.mode == "ring" or _is_restart(event, before)
-            ):
+            case WorldChanged() if _is_membership_change(event, before, after):
                 return change(self, worlds=_increment(self.worlds, event.planned))
             case WorkerExited() if not event.expected and _is_first_exit(event, before):
                 return change(self, exits=_increment(self.exits, _cause(event)))
-            case Alert(state="raised") if event.number > before.numbers.get(
-                (event.alert, event.subject), 0
-            ):
+            case Alert(state="raised") if _is_new_incident(event, before):
                 return change(self, alerts=_increment(self.alerts, (event.alert, event.severity)))
             case CheckpointCommitted():
                 saved = self.saved.observe(event.seconds)
@@ -118,43 +114,48 @@ class Totals:
         samples = 0
         if schedule is not None:
             spans = (schedule.span(step) for step in range(first, event.last + 1))
-            samples = sum(end - begin for begin, end in spans) * (
-                schedule.micro_batch if schedule.batches else 1
-            )
-        # False if another worker has already reported some of these steps.
-        all_new = first == event.first
+            samples = sum(end - start for start, end in spans)
+            if schedule.batches:  # The spans count micro-batches.
+                samples *= schedule.micro_batch
+
+        step_times = self.step_times
+        if first == event.first:  # No other worker has reported any of these steps.
+            step_times = step_times.merge(event.times, event.seconds)
         return dataclasses.replace(
             self,
             steps=self.steps + event.last + 1 - first,
             samples=self.samples + samples,
             recomputed=self.recomputed + event.computed_again,
-            step_times=self.step_times.merge(event.times, event.seconds)
-            if all_new
-            else self.step_times,
+            step_times=step_times,
         )
 
 
 def _cause(event: WorkerExited) -> str:
-    return (
-        "out_of_memory"
-        if event.out_of_memory
-        else "signal"
-        if event.code < 0 or event.signal
-        else "error"
-    )
+    if event.out_of_memory:
+        return "out_of_memory"
+    if event.code < 0 or event.signal:
+        return "signal"
+    return "error"
+
+
+def _is_new_incident(alert: Alert, before: Status) -> bool:
+    return alert.number > before.numbers.get((alert.alert, alert.subject), 0)
 
 
 def _is_first_exit(event: WorkerExited, before: Status) -> bool:
-    """Return whether this is the first exit event of a worker process, as opposed to a duplicate."""
-    known = before.workers.get(event.worker)
-    return known is None or event.incarnation > known.incarnation or known.exit is None
+    """Return whether this is the first exit event of a worker process, and not a duplicate."""
+    worker = before.workers.get(event.worker)
+    return worker is None or event.incarnation > worker.incarnation or worker.exit is None
 
 
-def _is_restart(world: WorldChanged, before: Status) -> bool:
-    """Return whether a membership change in restart mode restarts the ranks, as opposed to first starting them."""
-    return world.status == "running" and any(
-        earlier.status == "running" for earlier in before.worlds
-    )
+def _is_membership_change(world: WorldChanged, before: Status, after: Status) -> bool:
+    """Return whether an event counts as a change. In restart mode, only a restart does."""
+    if after.world is before.world:
+        return False
+    if world.mode == "ring":
+        return True
+    has_run = any(earlier.status == "running" for earlier in before.worlds)
+    return has_run and world.status == "running"
 
 
 def _increment(counts: Mapping[K, int], key: K) -> dict[K, int]:

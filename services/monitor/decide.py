@@ -1,4 +1,4 @@
-"""The monitor's decision logic, which updates the state of a job and decides which alerts to raise and clear."""
+"""Updates the monitor's state for a job, and decides which alerts to raise and clear."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ FINISHED_INTERVAL = 10.0  # Seconds between periodic rule evaluations after the 
 
 
 def decide(view: View, item: ReducerInput) -> Decision[View]:
-    """Update the monitor's state for a job with one event, heartbeat or timer tick, and raise or clear alerts.
+    """Apply one event, heartbeat or timer tick to a job's state, and raise or clear alerts.
 
     The alert rules are evaluated after each event and twice per second, or once per second in
     restart mode.
@@ -41,8 +41,12 @@ def decide(view: View, item: ReducerInput) -> Decision[View]:
     if item.live and view.listening is None:
         view = dataclasses.replace(view, listening=now)
     if isinstance(event, Heartbeat):
-        return Decision(with_heartbeat(view, event, now) if item.live else view)
-    before = view = flush_heartbeats(view)
+        if item.live:
+            view = with_heartbeat(view, event, now)
+        return Decision(view)
+
+    view = flush_heartbeats(view)
+    before = view
     if isinstance(event, Event):
         view = with_event(view, event, item)
         if view.status.finished is event:
@@ -51,37 +55,37 @@ def decide(view: View, item: ReducerInput) -> Decision[View]:
         return decide(dataclasses.replace(view, ahead=item.at - now), item)
     elif now - view.last_evaluation < _evaluation_interval(view):
         return Decision(view, wake=_silence_ends(view, item.at))
+
     view, notifications = _notifications(before, view, item)
     view, traces = _recovery_traces(view)
     if not item.live:
         return Decision(view)
-    do = (*notifications, *traces, *autoscaler.provider_requests(view, event))
-    if (
-        isinstance(event, Event)
-        and len(view.status.workers) >= LARGE_JOB_WORKERS
-        and now - view.last_evaluation < BATCH_SECONDS
-    ):
-        return Decision(dataclasses.replace(view, due=True), do=do, wake=BATCH_SECONDS)
-    view, out = _evaluate_rules(view, now)
-    reason = "; ".join(
-        f"{o.event.alert} {o.event.state}" for o in out if isinstance(o.event, Alert)
-    )
-    return Decision(view, out, reason, do, _silence_ends(view, item.at))
+    actions = (*notifications, *traces, *autoscaler.provider_requests(view, event))
+    is_large = len(view.status.workers) >= LARGE_JOB_WORKERS
+    is_burst = isinstance(event, Event) and now - view.last_evaluation < BATCH_SECONDS
+    if is_large and is_burst:
+        return Decision(dataclasses.replace(view, due=True), do=actions, wake=BATCH_SECONDS)
+
+    view, publications = _evaluate_rules(view, now)
+    events = (publication.event for publication in publications)
+    alerts = (event for event in events if isinstance(event, Alert))
+    reason = "; ".join(f"{alert.alert} {alert.state}" for alert in alerts)
+    return Decision(view, publications, reason, actions, _silence_ends(view, item.at))
 
 
 def is_quiet(view: View) -> bool:
-    """Return whether a job is in restart mode, where heartbeats have no steps or losses that need a prompt alert."""
+    """Return whether a job is in restart mode, where no heartbeat needs a prompt alert."""
     return view.status.mode != "ring"
 
 
 def _recovery_traces(view: View) -> tuple[View, tuple[RecoveryTrace, ...]]:
-    """Return the monitor's new state, and the traces of the incidents that have ended since the previous call."""
+    """Return the new state, and the traces of the incidents that ended since the last call."""
     ended = count_ended(view.timeline)
     if ended <= view.traced:
         return view, ()
-    traces = (
-        () if view.status.mode == "ring" else traces_of(view.timeline, range(view.traced, ended))
-    )
+    traces: tuple[RecoveryTrace, ...] = ()
+    if view.status.mode != "ring":
+        traces = traces_of(view.timeline, range(view.traced, ended))
     return dataclasses.replace(view, traced=ended), traces
 
 
@@ -93,13 +97,14 @@ def _evaluation_interval(view: View) -> float:
 
 
 def _silence_ends(view: View, at: float) -> float | None:
-    """Return the seconds until the next silenced alert must be unmuted, or None if no timer is needed.
+    """Return the seconds until the next silence ends, or None if no timer is needed.
 
     A timer is needed only after the run has finished, when the reducer rarely receives ticks.
     """
     if view.status.finished is None or not view.muted:
         return None
-    return max(min(silenced_until(view.status, *key) for key in view.muted) - at, FINISHED_INTERVAL)
+    next_end = min(silenced_until(view.status, *key) for key in view.muted)
+    return max(next_end - at, FINISHED_INTERVAL)
 
 
 def _notifications(
@@ -112,13 +117,15 @@ def _notifications(
     """
     muted, notifications = notification.expire_silences(view.muted, view.status, item.at)
     if isinstance(alert := item.event, Alert):
-        since = before.status.raised_at.get((alert.alert, alert.subject), item.wall)
-        latest = Notification(
-            alert, item.id, item.job, since if alert.state == "cleared" else item.wall, item.wall
-        )
+        since = item.wall
+        if alert.state == "cleared":
+            since = before.status.raised_at.get((alert.alert, alert.subject), since)
+        latest = Notification(alert, item.id, item.job, since, item.wall)
         muted, latest = notification.apply_silences(muted, view.status, latest, item.at)
         notifications = (*notifications, latest)
-    return (view if muted is view.muted else dataclasses.replace(view, muted=muted)), notifications
+    if muted is not view.muted:
+        view = dataclasses.replace(view, muted=muted)
+    return view, notifications
 
 
 def _evaluate_rules(view: View, now: float) -> tuple[View, tuple[Publication, ...]]:
@@ -126,19 +133,18 @@ def _evaluate_rules(view: View, now: float) -> tuple[View, tuple[Publication, ..
     view = dataclasses.replace(view, signals=view.signals.compare(slowness(view, now), now))
     if autoscaler.is_steady(view, now):
         view = dataclasses.replace(view, scalings=autoscaler.measure(view, now))
+
     findings: list[Finding] = []
     evaluated: set[AlertType] = set()
     for rule in ALL_RULES:
-        found = rule.evaluate(view, now)
-        if found is not None:
-            findings += found
+        rule_findings = rule.evaluate(view, now)
+        if rule_findings is not None:
+            findings += rule_findings
             evaluated |= set(rule.alerts)
+
     pending_alerts, publications = reconcile(
         view.pending_alerts, view.status, findings, evaluated, now
     )
-    return dataclasses.replace(
-        view, pending_alerts=pending_alerts, last_evaluation=now, due=False
-    ), (
-        *publications,
-        *autoscaler.nodes_due(view, now),
-    )
+    publications += autoscaler.nodes_due(view, now)
+    view = dataclasses.replace(view, pending_alerts=pending_alerts, last_evaluation=now, due=False)
+    return view, publications

@@ -1,4 +1,4 @@
-"""The Prometheus collector, and the polling of the services and brokers whose statistics it exports."""
+"""The Prometheus collector, and the polling of services and brokers for their statistics."""
 
 from __future__ import annotations
 
@@ -35,14 +35,14 @@ REPLY_TIMEOUT = 0.5  # Seconds to wait for the replies of services and brokers.
 
 
 class ProcessStatsPoller:
-    """Polls services and brokers for their statistics, and keeps the latest values while the broker is down."""
+    """Polls services and brokers, and keeps their latest statistics while the broker is down."""
 
     def __init__(self) -> None:
         self.services: list[Process] = []
         self.brokers: list[dict[str, Any]] = []
 
     async def run(self, bus: Bus) -> None:
-        """Periodically request statistics from the services and NATS brokers, until the task is canceled."""
+        """Request the statistics periodically, until the task is canceled."""
         while True:
             try:
                 self.services = services_in((await bus.micro.ask(REPLY_TIMEOUT, "STATS")).values())
@@ -100,8 +100,8 @@ class MetricsCollector(Collector):
         yield from samples
 
     def render(self, accept: str) -> tuple[bytes, str]:
-        """Return the body and content type for a Prometheus scrape, in the format that the `Accept` header selects."""
+        """Return the body and content type of a scrape, in the format that `accept` selects."""
         registry = CollectorRegistry()
         registry.register(self)
-        encoder, kind = choose_encoder(accept)
-        return encoder(registry), kind
+        encoder, content_type = choose_encoder(accept)
+        return encoder(registry), content_type

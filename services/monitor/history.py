@@ -36,7 +36,7 @@ from reknit.job.status.status import Status
 
 from .time_series import Point, Series, add, filter_increasing_steps, points_between
 
-# --------------------------------------------------------------------------------------------------- Membership changes
+# ------------------------------------------------------------------------------- Membership changes
 # These details come from the event log alone, so they are available for every job, wherever its
 # nodes ran. Details that only the processes have, such as which slot was recomputed, are in the
 # traces.
@@ -46,6 +46,9 @@ MAX_CHANGES = 500
 # Maximum number of recent observations that are kept for the next membership change.
 MAX_OBSERVATIONS = 40
 MAX_LINKS = 12  # Only this many workers, the slowest to connect, have their spans recorded.
+_OPEN_CHANGES = 3  # Only this many of the latest changes accept further spans.
+_TRACE_ID = slice(3, 35)  # The position of the trace ID in a W3C `traceparent` header.
+_LINK_STAGES = ("connected", "handshake")
 # Seconds for which an observation can be attributed to a membership change.
 OBSERVATION_WINDOW = 30.0
 
@@ -53,8 +56,8 @@ Kind = Literal["waiting", "started", "lost", "joined", "left", "rebuilt", "pause
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Span:
-    """One timed stage of a membership change, such as detecting a failure, shown as a bar on the dashboard."""
+class ChangeSpan:
+    """One timed stage of a membership change, which the dashboard shows as a bar."""
 
     # The stage, such as `detected`, `decided`, `connected`, `handshake` or `first commit`.
     stage: str
@@ -80,19 +83,19 @@ class Change:
     planned: bool = False
     recovered: float | None = None  # Seconds from the first detection to the next committed step.
     trace: str = ""  # The trace ID.
-    spans: tuple[Span, ...] = ()
+    spans: tuple[ChangeSpan, ...] = ()
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Changes:
-    """The history of a run's membership changes, and the recent failure reports that may cause the next change."""
+    """A run's membership changes, and the recent failure reports that may cause the next one."""
 
     known: tuple[Change, ...] = ()
     discarded: int = 0  # Number of older changes that were discarded.
     # Recent observations, with the worker or node that they concern.
-    observations: tuple[tuple[str, Span], ...] = ()
+    observations: tuple[tuple[str, ChangeSpan], ...] = ()
     # The startup spans of each joining worker.
-    joining: Mapping[str, tuple[Span, ...]] = dataclasses.field(default_factory=dict)
+    joining: Mapping[str, tuple[ChangeSpan, ...]] = dataclasses.field(default_factory=dict)
 
     def apply(self, event: Event, time: float, trace: str, source: str, step: int) -> Changes:
         """Return the history of membership changes updated with one event from the event log."""
@@ -100,12 +103,13 @@ class Changes:
             case WorldChanged():
                 return self._changed(event, time, trace, step)
             case ShardsPlanned() if event.version == 1:
-                computing = sum(r.end > r.first for r in event.ranges)
+                computing = sum(slots.end > slots.first for slots in event.ranges)
                 message = (
                     f"{format_count(event.slots, 'slot')} for {format_count(computing, 'worker')}"
                 )
                 return self._add_spans(
-                    event.generation, Span("assigned", source or "shards", time, time, message)
+                    event.generation,
+                    ChangeSpan("assigned", source or "shards", time, time, message),
                 )
             case RingLinked():
                 return self._linked(event, time)
@@ -116,12 +120,12 @@ class Changes:
             return self._add_observation(*observation)
         return self._track_joining(event, time)
 
-    # ------------------------------------------------------------------------------------------ A new generation
+    # ----------------------------------------------------------------------------- A new generation
 
     def _changed(self, event: WorldChanged, time: float, trace: str, step: int) -> Changes:
         before = self.known[-1] if self.known else None
         kind = _kind(event, before)
-        about = {*event.removed, *(e.about for e in event.evidence)}
+        about = {*event.removed, *(evidence.about for evidence in event.evidence)}
         observations = [
             (name, span)
             for name, span in self.observations
@@ -129,98 +133,85 @@ class Changes:
         ]
         seen = [span for _, span in observations]
         reported = {name for name, _ in observations}
-        seen += [
-            Span(
-                "evidence",
-                e.observer or e.source,
-                time,
-                time,
-                f"{e.about}: {e.detail or e.source}",
-                failed=True,
-            )
-            for e in event.evidence[:MAX_LINKS]
-            if e.about not in reported
-        ]
+        for evidence in event.evidence[:MAX_LINKS]:
+            if evidence.about not in reported:
+                observer = evidence.observer or evidence.source
+                detail = evidence.detail or evidence.source
+                message = f"{evidence.about}: {detail}"
+                seen.append(ChangeSpan("evidence", observer, time, time, message, failed=True))
+
         startup = [span for name in event.added[:3] for span in self.joining.get(name, ())]
-        message = event.reason + (f"; {event.awaiting}" if event.awaiting else "")
-        decided = Span(
-            "decided", event.decided_by.partition("-")[0] or "membership", time, time, message
-        )
+        message = event.reason
+        if event.awaiting:
+            message += f"; {event.awaiting}"
+        service = event.decided_by.partition("-")[0] or "membership"
+        decided = ChangeSpan("decided", service, time, time, message)
         change = Change(
             generation=event.generation,
             time=time,
             kind=kind,
             reason=event.reason,
             step=step,
-            size=len(event.members) if event.status == "running" else 0,
+            size=_running_size(event),
             added=event.added,
             removed=event.removed,
             planned=event.planned,
-            trace=trace[3:35],
+            trace=trace[_TRACE_ID],
             spans=(*startup, *sorted(seen, key=lambda span: span.begin), decided),
         )
-        known = (*self.known, change)
+        changes = (*self.known, change)
         added = set(event.added)
         return dataclasses.replace(
             self,
-            known=known[-MAX_CHANGES:],
-            discarded=self.discarded + max(len(known) - MAX_CHANGES, 0),
+            known=changes[-MAX_CHANGES:],
+            discarded=self.discarded + max(len(changes) - MAX_CHANGES, 0),
             observations=(),
             joining={name: startup for name, startup in self.joining.items() if name not in added},
         )
 
-    def _add_spans(self, generation: int, *spans: Span, recovered: float | None = None) -> Changes:
-        """Add timed stages to the history entry of a membership change, if it is one of the latest three changes."""
-        for place in range(len(self.known) - 1, max(len(self.known) - 4, -1), -1):
-            change = self.known[place]
-            if change.generation == generation:
-                change = dataclasses.replace(
-                    change,
-                    spans=_keep_slowest_spans((*change.spans, *spans)),
-                    recovered=change.recovered if recovered is None else recovered,
-                )
-                return dataclasses.replace(
-                    self, known=(*self.known[:place], change, *self.known[place + 1 :])
-                )
+    def _add_spans(
+        self, generation: int, *spans: ChangeSpan, recovered: float | None = None
+    ) -> Changes:
+        """Add spans to a membership change, if it is one of the latest changes."""
+        changes = list(self.known)
+        first_open = max(len(changes) - _OPEN_CHANGES, 0)
+        for index in reversed(range(first_open, len(changes))):
+            change = changes[index]
+            if change.generation != generation:
+                continue
+            if recovered is not None:
+                change = dataclasses.replace(change, recovered=recovered)
+            kept = _keep_slowest_spans((*change.spans, *spans))
+            changes[index] = dataclasses.replace(change, spans=kept)
+            return dataclasses.replace(self, known=tuple(changes))
         return self
 
     def _linked(self, event: RingLinked, time: float) -> Changes:
         handshake_start = time - event.handshake_seconds
-        link = Span(
+        link = ChangeSpan(
             "connected", event.worker, handshake_start - event.link_seconds, handshake_start
         )
         return self._add_spans(
             event.generation,
             link,
-            Span("handshake", event.worker, handshake_start, time, event.decision),
+            ChangeSpan("handshake", event.worker, handshake_start, time, event.decision),
         )
 
     def _recovered(self, event: RingRecovered, time: float) -> Changes:
-        recomputed = (
-            f", {format_count(event.computed_again, 'slot')} recomputed"
-            if event.computed_again
-            else ""
-        )
-        span = Span(
-            "first commit",
-            event.worker,
-            time - event.seconds,
-            time,
-            f"step {event.step}{recomputed}",
-        )
+        message = f"step {event.step}"
+        if event.computed_again:
+            message += f", {format_count(event.computed_again, 'slot')} recomputed"
+        span = ChangeSpan("first commit", event.worker, time - event.seconds, time, message)
         return self._add_spans(event.generation, span, recovered=event.seconds)
 
-    # ------------------------------------------------------------------------ Events before a membership change
+    # ------------------------------------------------------------ Events before a membership change
 
-    def _add_observation(self, about: str, span: Span) -> Changes:
-        latest = self.known[-1] if self.known else None
-        if (
-            latest is not None
-            and about in latest.removed
-            and span.begin - latest.time <= OBSERVATION_WINDOW
-        ):
-            # The report arrived after the worker had been removed.
-            return self._add_spans(latest.generation, span)
+    def _add_observation(self, about: str, span: ChangeSpan) -> Changes:
+        if self.known:
+            latest = self.known[-1]
+            if about in latest.removed and span.begin - latest.time <= OBSERVATION_WINDOW:
+                # The report arrived after the worker had been removed.
+                return self._add_spans(latest.generation, span)
         return dataclasses.replace(
             self, observations=(*self.observations, (about, span))[-MAX_OBSERVATIONS:]
         )
@@ -228,37 +219,35 @@ class Changes:
     def _track_joining(self, event: Event, time: float) -> Changes:
         match event:
             case WorkerStarted():
-                span = Span("started", event.node, time, time, f"{event.worker}, pid {event.pid}")
-                startup: tuple[Span, ...] = (span,)
+                span = ChangeSpan(
+                    "started", event.node, time, time, f"{event.worker}, pid {event.pid}"
+                )
+                startup: tuple[ChangeSpan, ...] = (span,)
             case WorkerRegistered():
                 startup = self.joining.get(event.worker, ())
-                startup = (
-                    *startup,
-                    Span(
-                        "initialized",
-                        event.worker,
-                        startup[-1].end if startup else time,
-                        time,
-                        "imports, model",
-                    ),
-                )
+                start = startup[-1].end if startup else time
+                startup += (ChangeSpan("initialized", event.worker, start, time, "imports, model"),)
             case WorkerCaughtUp():
                 startup = self.joining.get(event.worker, ())
                 message = f"received the state and caught up to step {event.step}"
-                startup = (
-                    *startup,
-                    Span("synced", event.worker, time - event.seconds, time, message),
+                startup += (
+                    ChangeSpan("synced", event.worker, time - event.seconds, time, message),
                 )
             case _:
                 return self
         return dataclasses.replace(self, joining={**self.joining, event.worker: startup[-3:]})
 
 
+def _running_size(world: WorldChanged) -> int:
+    return len(world.members) if world.status == "running" else 0
+
+
 def _kind(event: WorldChanged, before: Change | None) -> Kind:
     if event.status == "finished":
         return "finished"
     if event.status == "paused":
-        return "paused" if before is not None and before.kind != "waiting" else "waiting"
+        has_started = before is not None and before.kind != "waiting"
+        return "paused" if has_started else "waiting"
     if before is None or before.size == 0:
         return "started"
     if event.mode == "restart" and event.removed:
@@ -268,57 +257,55 @@ def _kind(event: WorldChanged, before: Change | None) -> Kind:
     return "joined" if event.added else "rebuilt"
 
 
-def _observation(event: Event, time: float) -> tuple[str, Span] | None:  # noqa: PLR0911 - One case per event type.
-    """Convert a failure or departure event to the affected worker or node and an entry for the dashboard timeline.
+def _observation(event: Event, time: float) -> tuple[str, ChangeSpan] | None:  # noqa: PLR0911 - One case per event type.
+    """Return the worker or node that a failure or a departure affects, and a span for it.
 
     Returns None for all other events.
     """
     match event:
         case WorkerDying() if not event.expected:
-            return event.worker, Span(
-                "detected", event.node, time, time, f"{event.worker} is terminating", failed=True
+            message = f"{event.worker} is terminating"
+            return event.worker, ChangeSpan(
+                "detected", event.node, time, time, message, failed=True
             )
         case WorkerExited() if not event.expected:
-            how = event.signal or f"exit code {event.code}"
-            return event.worker, Span(
-                "detected", event.node, time, time, f"{event.worker} exited: {how}", failed=True
+            cause = event.signal or f"exit code {event.code}"
+            message = f"{event.worker} exited: {cause}"
+            return event.worker, ChangeSpan(
+                "detected", event.node, time, time, message, failed=True
             )
         case WorkerFailed() if not event.unattributed:
             message = f"{event.worker} failed: {event.error}"
-            return event.worker, Span("detected", event.worker, time, time, message, failed=True)
+            return event.worker, ChangeSpan(
+                "detected", event.worker, time, time, message, failed=True
+            )
         case WorkerLeaving():
-            return event.worker, Span(
-                "requested", event.worker, time, time, event.reason or "requested to leave"
-            )
+            message = event.reason or "requested to leave"
+            return event.worker, ChangeSpan("requested", event.worker, time, time, message)
         case RingBroken():
-            message = f"lost its connection to {event.peer}" + (
-                f": {event.error}" if event.error else ""
+            message = f"lost its connection to {event.peer}"
+            if event.error:
+                message += f": {event.error}"
+            return event.peer, ChangeSpan(
+                "detected", event.worker, time, time, message, failed=True
             )
-            return event.peer, Span("detected", event.worker, time, time, message, failed=True)
         case AgentLeft():
-            return event.node, Span(
-                "detected", event.node, time, time, event.reason or "the node left"
-            )
+            message = event.reason or "the node left"
+            return event.node, ChangeSpan("detected", event.node, time, time, message)
     return None
 
 
-def _keep_slowest_spans(spans: tuple[Span, ...]) -> tuple[Span, ...]:
-    """Limit the timeline of a membership change to the `MAX_LINKS` workers that took longest to connect."""
-    links = [span for span in spans if span.stage in ("connected", "handshake")]
+def _keep_slowest_spans(spans: tuple[ChangeSpan, ...]) -> tuple[ChangeSpan, ...]:
+    """Keep the link spans of only the `MAX_LINKS` workers that took longest to connect."""
+    links = [span for span in spans if span.stage in _LINK_STAGES]
     if len(links) <= 2 * MAX_LINKS:
         return spans
-    quick = min(
-        (span for span in links if span.stage == "connected"),
-        key=lambda span: span.end - span.begin,
-    ).source
-    return tuple(
-        span
-        for span in spans
-        if span.source != quick or span.stage not in ("connected", "handshake")
-    )
+    connections = (span for span in links if span.stage == "connected")
+    fastest = min(connections, key=lambda span: span.end - span.begin).source
+    return tuple(span for span in spans if span.source != fastest or span.stage not in _LINK_STAGES)
 
 
-# ------------------------------------------------------------------------------------------------- Time series and runs
+# ----------------------------------------------------------------------------- Time series and runs
 
 
 MAX_RUNS = 20
@@ -378,12 +365,10 @@ class History:
         trace: str = "",
         source: str = "",
     ) -> History:
-        """Return the job's history updated with one event, given the job status before and after that event."""
+        """Return the history after one event, given the job status before and after it."""
         history = self
         if after.run != before.run:
-            earlier = (
-                (*self.earlier, self.summary(before))[-MAX_RUNS:] if before.run else self.earlier
-            )
+            earlier = self.all_runs(before)[-MAX_RUNS:]
             history = History(started=time, earlier=earlier, checkpoints=self.checkpoints)
         changes = history.changes.apply(event, time, trace, source, _step(after))
         history = dataclasses.replace(history, latest=max(history.latest, time), changes=changes)
@@ -391,12 +376,11 @@ class History:
             case StepsCommitted() if after.committed > before.committed:
                 return _committed(history, event, after, after.committed - before.committed, time)
             case WorldChanged():
-                size = len(event.members) if event.status == "running" else 0
-                training_started = history.training_started or (time if size else 0.0)
+                size = _running_size(event)
+                if size and not history.training_started:
+                    history = dataclasses.replace(history, training_started=time)
                 workers = add(history.workers, time, _step(after), size, burst=0.0)
-                return dataclasses.replace(
-                    history, training_started=training_started, workers=workers
-                )
+                return dataclasses.replace(history, workers=workers)
             case EvaluationFinished() if event.run == after.run:
                 means = {
                     f"{event.name} {name}".strip(): value for name, value in event.means.items()
@@ -404,28 +388,29 @@ class History:
                 return dataclasses.replace(
                     history, measured=_append_points(history.measured, means, time, event.step)
                 )
-            case CheckpointCommitted():
-                kept = tuple(c for c in history.checkpoints if c[1].checkpoint != event.checkpoint)
-                return dataclasses.replace(
-                    history, checkpoints=(*kept, (time, event))[-MAX_CHECKPOINTS:]
-                )
-            case CheckpointDeleted():
-                kept = tuple(c for c in history.checkpoints if c[1].checkpoint != event.checkpoint)
-                return dataclasses.replace(history, checkpoints=kept)
+            case CheckpointCommitted() | CheckpointDeleted():
+                kept = [
+                    (at, commit)
+                    for at, commit in history.checkpoints
+                    if commit.checkpoint != event.checkpoint
+                ]
+                if isinstance(event, CheckpointCommitted):
+                    kept.append((time, event))
+                return dataclasses.replace(history, checkpoints=tuple(kept[-MAX_CHECKPOINTS:]))
         return history
 
     def with_progress(self, before: NodeProgress, after: NodeProgress, time: float) -> History:
-        """Return the history with the values that the heartbeats of a job in restart mode have newly reported."""
+        """Return the history with the new values from the heartbeats in restart mode."""
         step = after.step or 0
         loss = self.loss
         logged = self.logged
-        for name, one in after.metrics.items():
-            if one == before.metrics.get(name) or not math.isfinite(one.value):
+        for name, metric in after.metrics.items():
+            if metric == before.metrics.get(name) or not math.isfinite(metric.value):
                 continue
             if name == "loss":
-                loss = add(loss, time, one.step or 0, one.value)
+                loss = add(loss, time, metric.step or 0, metric.value)
             else:
-                logged = _append_points(logged, {name: one.value}, time, one.step or 0)
+                logged = _append_points(logged, {name: metric.value}, time, metric.step or 0)
         step_seconds = self.step_seconds
         collective_rate = self.collective_rate
         if after.step_seconds is not None and after.step != before.step:
@@ -442,7 +427,7 @@ class History:
         )
 
     def downsampled(self) -> History:
-        """Return the history with downsampled time series, to limit the memory that finished jobs use."""
+        """Return the history with fewer points, to limit the memory that finished jobs use."""
 
         def thin(series: Series) -> Series:
             return (tuple(points_between(series, 0.0, math.inf, KEPT_AFTER)),) if series else ()
@@ -458,41 +443,53 @@ class History:
             measured={name: thin(series) for name, series in self.measured.items()},
         )
 
+    def all_runs(self, status: Status) -> tuple[Run, ...]:
+        """Return the summaries of the earlier runs and of the current run, if there is one."""
+        if not status.run:
+            return self.earlier
+        return (*self.earlier, self.summary(status))
+
     def summary(self, status: Status) -> Run:
         """Return a summary of the current run."""
         points = points_between(self.loss, 0.0, math.inf, SUMMARY_POINTS)
+        outcome = status.finished.outcome if status.finished else "interrupted"
+        samples = int(self.samples[0][-1].high) if self.samples else None
         return Run(
             run=status.run,
             started=self.started,
             ended=self.latest,
-            outcome=status.finished.outcome if status.finished else "interrupted",
-            steps=status.committed if status.mode == "ring" else status.reported.step,
-            samples=int(self.samples[0][-1].high) if self.samples else None,
+            outcome=outcome,
+            steps=status.completed_steps,
+            samples=samples,
             changes=max(len(self.changes.known) + self.changes.discarded - 1, 0),
-            workers=int(max((p.high for level in self.workers for p in level), default=0)),
+            workers=int(max((point.high for level in self.workers for point in level), default=0)),
             loss=tuple(filter_increasing_steps(points)),
         )
 
 
 def _step(status: Status) -> int:
-    return status.committed if status.mode == "ring" else status.reported.step or 0
+    return status.completed_steps or 0
 
 
 def _committed(
     history: History, event: StepsCommitted, status: Status, steps: int, time: float
 ) -> History:
-    each = status.slots * (status.terms.micro_batch if status.terms else 0) or status.slots
-    so_far = (history.samples[0][-1].high if history.samples else 0.0) + steps * each
+    samples = steps * status.slots
+    if status.terms and status.terms.micro_batch:
+        samples *= status.terms.micro_batch
+    earlier_samples = history.samples[0][-1].high if history.samples else 0.0
+
+    logged = history.logged
+    if event.metrics:
+        logged = _append_points(logged, event.metrics, time, status.committed)
     loss = history.loss
     if event.loss is not None and math.isfinite(event.loss):
         loss = add(loss, time, status.committed, event.loss)
     return dataclasses.replace(
         history,
-        samples=add(history.samples, time, status.committed, so_far),
+        samples=add(history.samples, time, status.committed, earlier_samples + samples),
         loss=loss,
-        logged=_append_points(history.logged, event.metrics, time, status.committed)
-        if event.metrics
-        else history.logged,
+        logged=logged,
         compared=history.compared + event.compared,
     )
 
@@ -504,8 +501,9 @@ def _append_points(
 
     Non-finite values and names beyond `MAX_CURVES` are ignored.
     """
-    more = dict(curves)
+    extended = dict(curves)
     for name, value in values.items():
-        if math.isfinite(value) and (name in more or len(more) < MAX_CURVES):
-            more[name] = add(more.get(name, ()), time, step, value)
-    return more
+        is_tracked = name in extended or len(extended) < MAX_CURVES
+        if is_tracked and math.isfinite(value):
+            extended[name] = add(extended.get(name, ()), time, step, value)
+    return extended

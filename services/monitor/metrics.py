@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 from prometheus_client.core import (
@@ -35,41 +35,46 @@ class MetricSet:
     def __iter__(self) -> Iterator[Metric]:
         return iter(self._families.values())
 
+    def _family(
+        self, kind: Callable[..., Metric], name: str, help_text: str, labels: Iterable[str]
+    ) -> Metric:
+        if name not in self._families:
+            self._families[name] = kind(f"reknit_{name}", help_text, labels=list(labels))
+        return self._families[name]
+
     def gauge(self, name: str, value: float | None, help_text: str, /, **labels: str) -> None:
         """Add a value to the Prometheus gauge `name`, unless the value is None."""
         if value is not None:
-            family = self._families.get(name) or GaugeMetricFamily(
-                f"reknit_{name}", help_text, labels=list(labels)
-            )
-            self._families[name] = family
+            family = self._family(GaugeMetricFamily, name, help_text, labels)
             family.add_sample(family.name, labels, float(value))
 
     def counter(self, name: str, value: float | None, help_text: str, /, **labels: str) -> None:
-        """Add a value to the Prometheus counter `name`, which must not include the `_total` suffix."""
+        """Add a value to the Prometheus counter `name`, which omits the `_total` suffix."""
         if value is not None:
-            family = self._families.get(name) or CounterMetricFamily(
-                f"reknit_{name}", help_text, labels=list(labels)
-            )
-            self._families[name] = family
+            family = self._family(CounterMetricFamily, name, help_text, labels)
             family.add_sample(f"{family.name}_total", labels, float(value))
 
     def histogram(self, name: str, value: Histogram, help_text: str, /, **labels: str) -> None:
         """Add a distribution of durations to the Prometheus histogram `name`."""
-        family = self._families.get(name)
-        if family is None:
-            family = self._families[name] = HistogramMetricFamily(
-                f"reknit_{name}", help_text, labels=list(labels)
-            )
+        family = self._family(HistogramMetricFamily, name, help_text, labels)
         assert isinstance(family, HistogramMetricFamily)
         family.add_metric(list(labels.values()), value.buckets(), value.seconds)
 
 
-# ----------------------------------------------------------------------------------------------------------------- Jobs
+# --------------------------------------------------------------------------------------------- Jobs
 
 
 STATES = (
-    *("starting", "running", "degraded", "paused", "interrupted", "stopping", "finishing"),
-    *("completed", "failed", "stopped"),
+    "starting",
+    "running",
+    "degraded",
+    "paused",
+    "interrupted",
+    "stopping",
+    "finishing",
+    "completed",
+    "failed",
+    "stopped",
 )
 
 
@@ -127,13 +132,8 @@ def _add_progress(metrics: MetricSet, job: str, summary: dict[str, Any]) -> None
     metrics.gauge("loss", progress["loss"], help_text, job_name=job)
     for name, value in progress["metrics"].items():
         help_text = "Latest value of a metric from reknit.log or step.log. NaN if it is not finite."
-        metrics.gauge(
-            "script_metric",
-            math.nan if value is None else value,
-            help_text,
-            job_name=job,
-            metric=name,
-        )
+        sample = math.nan if value is None else value
+        metrics.gauge("script_metric", sample, help_text, job_name=job, metric=name)
     metrics.gauge(
         "loss_finite",
         progress["loss_finite"],
@@ -233,7 +233,7 @@ def _cause(*, planned: bool) -> str:
 def _add_workers_and_alerts(
     metrics: MetricSet, job: str, view: View, summary: dict[str, Any]
 ) -> None:
-    raised = Counter((a.alert, a.severity) for a in view.status.alerts.values())
+    raised = Counter((event.alert, event.severity) for event in view.status.alerts.values())
     for (alert, severity), count in sorted(raised.items()):
         metrics.gauge(
             "alerts",
@@ -243,16 +243,16 @@ def _add_workers_and_alerts(
             alert=alert,
             severity=severity,
         )
-    for state, count in sorted(
-        Counter(str(worker["state"]) for worker in summary["workers"]).items()
-    ):
+
+    states = Counter(str(worker["state"]) for worker in summary["workers"])
+    for state, count in sorted(states.items()):
         metrics.gauge("workers", count, "Workers by state.", job_name=job, state=state)
     metrics.gauge(
         "workers_wanted", view.status.wanted, "Requested number of active workers.", job_name=job
     )
     metrics.gauge(
         "nodes",
-        sum(n.up for n in view.status.nodes.values()),
+        sum(node.up for node in view.status.nodes.values()),
         "Nodes whose agent is up.",
         job_name=job,
     )
@@ -337,7 +337,7 @@ def _add_goodput(metrics: MetricSet, job: str, job_report: dict[str, Any]) -> No
             )
 
 
-# ----------------------------------------------------------------------------------------- Processes, brokers and nodes
+# --------------------------------------------------------------------- Processes, brokers and nodes
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -363,19 +363,23 @@ def processes_of(status: Status) -> Iterator[Process]:
 
 
 def services_in(replies: Iterable[dict[str, Any]]) -> list[Process]:
-    """Extract the resource use of reknit's services from `$SRV.STATS` replies, summed per service and host."""
-    found: dict[tuple[str, str], Process] = {}
+    """Sum the resource use in `$SRV.STATS` replies for each service and host."""
+    processes: dict[tuple[str, str], Process] = {}
     for reply in replies:
         kind = str(reply.get("name", "")).removeprefix("reknit-")
         endpoints = reply.get("endpoints") or [{}]
         data = endpoints[0].get("data") or {}
-        host = str((reply.get("metadata") or {}).get("node", ""))
+        metadata = reply.get("metadata") or {}
+        host = str(metadata.get("node", ""))
         if "cpu_seconds" in data:
-            one = found.get((kind, host), Process(kind, host, 0, 0.0))
-            found[kind, host] = Process(
-                kind, host, one.memory + int(data["rss"]), one.cpu + float(data["cpu_seconds"])
+            previous = processes.get((kind, host), Process(kind, host, 0, 0.0))
+            processes[kind, host] = Process(
+                kind,
+                host,
+                previous.memory + int(data["rss"]),
+                previous.cpu + float(data["cpu_seconds"]),
             )
-    return list(found.values())
+    return list(processes.values())
 
 
 def add_processes(metrics: MetricSet, job: str, processes: Iterable[Process]) -> None:
@@ -413,11 +417,13 @@ def add_brokers(metrics: MetricSet, brokers: Iterable[dict[str, Any]]) -> None:
         slow = "Connections that a broker closed because the client read too slowly."
         metrics.counter("broker_slow_consumers", broker.get("slow_consumers"), slow, name=name)
         store = broker.get("jetstream") or {}
-        used = (store.get("stats") or {}).get("storage")
-        most = (store.get("config") or {}).get("max_storage")
+        stats = store.get("stats") or {}
+        config = store.get("config") or {}
+        used = stats.get("storage")
+        limit = config.get("max_storage")
         metrics.gauge("broker_store_bytes", used, "JetStream storage used by a broker.", name=name)
         metrics.gauge(
-            "broker_store_limit_bytes", most, "JetStream storage limit of a broker.", name=name
+            "broker_store_limit_bytes", limit, "JetStream storage limit of a broker.", name=name
         )
 
 

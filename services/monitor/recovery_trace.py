@@ -1,4 +1,4 @@
-"""Derives one trace for each recovery in restart mode from the incidents that `reknit report` also shows."""
+"""Derives one trace for each recovery in restart mode from the incidents of `reknit report`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class RecoveryTrace:
 
 
 def count_ended(timeline: Timeline) -> int:
-    """Return the number of a job's incidents whose phases can no longer change, including the start of the job.
+    """Return the number of incidents, including the job's start, whose phases are final.
 
     The incident that ends a run can still change, because it continues if the job is submitted
     again.
@@ -31,9 +31,9 @@ def count_ended(timeline: Timeline) -> int:
     is_stopping = (
         timeline.ended is None and timeline.attempt is not None and timeline.attempt.disrupted
     )
-    return len(timeline.incidents) - (
-        2 if is_stopping and timeline.incidents[-2].recovered_at is None else 1
-    )
+    if is_stopping and timeline.incidents[-2].recovered_at is None:
+        return len(timeline.incidents) - 2
+    return len(timeline.incidents) - 1
 
 
 def traces_of(timeline: Timeline, numbers: range) -> tuple[RecoveryTrace, ...]:
@@ -41,10 +41,10 @@ def traces_of(timeline: Timeline, numbers: range) -> tuple[RecoveryTrace, ...]:
     if not numbers:
         return ()
     spans = list(divide(timeline.incidents, timeline.ended or timeline.latest))
-    return tuple(
-        RecoveryTrace(
-            trace_name(timeline, number), timeline.incidents[number], tuple(spans[number])
-        )
-        for number in numbers
-        if spans[number] and timeline.incidents[number].kind not in ("start", "end")
-    )
+    traces = []
+    for number in numbers:
+        incident = timeline.incidents[number]
+        if spans[number] and incident.kind not in ("start", "end"):
+            name = trace_name(timeline, number)
+            traces.append(RecoveryTrace(name, incident, tuple(spans[number])))
+    return tuple(traces)

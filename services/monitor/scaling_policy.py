@@ -1,4 +1,4 @@
-"""Predicts the step time for each number of workers, and chooses the number that meets a job's scaling goal."""
+"""Predicts step times, and chooses the number of workers that meets a job's scaling goal."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from reknit.job.status.status import Status
 
 from .throughput import MEASUREMENT_TTL, Throughput, ThroughputModel
 
-# -------------------------------------------------------------------------------------------------- The step time model
+# ------------------------------------------------------------------------------ The step time model
 # A step has a fixed number of slots, so more workers help only if the busiest worker gets fewer
 # slots: 8 slots take as long on 5 workers as on 4. The remaining overhead of a step (all-reduce and
 # optimizer) is measured for each worker count that the run has had. Other counts use the nearest
@@ -24,7 +24,7 @@ SMOOTHING = 0.9  # Weight of the previous value in the exponential moving averag
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class StepTimeModel:
-    """Predicts the step time of a run for any number of workers, from measured compute times and overheads."""
+    """Predicts the step time for any number of workers from compute times and overheads."""
 
     slots: int = 0  # Slots per step.
     slot_seconds: float = 0.0  # Compute time per slot, or 0 before the first measurement.
@@ -40,41 +40,39 @@ class StepTimeModel:
         Call this only if no worker has joined or left recently.
         """
         active = [
-            p for p in heartbeats if p.slots > 0 and p.compute_seconds > 0 and p.step_seconds > 0
+            heartbeat
+            for heartbeat in heartbeats
+            if heartbeat.slots > 0 and heartbeat.compute_seconds > 0 and heartbeat.step_seconds > 0
         ]
         if not active or slots <= 0:
             return self
-        median_seconds = statistics.median(p.compute_seconds for p in active)
+        median_seconds = statistics.median(heartbeat.compute_seconds for heartbeat in active)
         slot_seconds = self.slot_seconds or median_seconds
         slot_seconds = SMOOTHING * slot_seconds + (1 - SMOOTHING) * median_seconds
         workers = len(active)
-        overhead = max(
-            0.0,
-            statistics.median(p.step_seconds for p in active)
-            - max_slots_per_worker(slots, workers) * median_seconds,
-        )
+        step_seconds = statistics.median(heartbeat.step_seconds for heartbeat in active)
+        compute_seconds = max_slots_per_worker(slots, workers) * median_seconds
+        overhead = max(0.0, step_seconds - compute_seconds)
+
         overheads = {
-            n: (seconds, at)
-            for n, (seconds, at) in self.overheads.items()
+            count: (seconds, at)
+            for count, (seconds, at) in self.overheads.items()
             if now - at < MEASUREMENT_TTL
         }
-        known, _ = overheads.get(workers, (overhead, now))
-        return StepTimeModel(
-            slots,
-            slot_seconds,
-            overheads | {workers: (SMOOTHING * known + (1 - SMOOTHING) * overhead, now)},
-        )
+        previous, _ = overheads.get(workers, (overhead, now))
+        overheads[workers] = (SMOOTHING * previous + (1 - SMOOTHING) * overhead, now)
+        return StepTimeModel(slots, slot_seconds, overheads)
 
     def step_seconds(self, workers: int) -> float:
         """Return the predicted duration of a step with `workers` workers, in seconds."""
-        nearest = min(self.overheads, key=lambda n: (abs(n - workers), n), default=0)
-        return (
-            max_slots_per_worker(self.slots, workers) * self.slot_seconds
-            + self.overheads.get(nearest, (0.0, 0.0))[0]
-        )
+        overhead = 0.0
+        if self.overheads:
+            nearest = min(self.overheads, key=lambda count: (abs(count - workers), count))
+            overhead, _ = self.overheads[nearest]
+        return max_slots_per_worker(self.slots, workers) * self.slot_seconds + overhead
 
     def efficiency(self, workers: int) -> float:
-        """Return the predicted parallel efficiency: the speedup over a single worker, divided by `workers`."""
+        """Return the predicted speedup over a single worker, divided by `workers`."""
         return self.step_seconds(1) / (workers * self.step_seconds(workers))
 
     def candidate_counts(self, least: int, most: int) -> list[int]:
@@ -85,12 +83,12 @@ class StepTimeModel:
         """
         if self.slot_seconds <= 0:
             return []
-        return [
-            n
-            for n in range(least, min(most, self.slots) + 1)
-            if n == least
-            or max_slots_per_worker(self.slots, n) < max_slots_per_worker(self.slots, n - 1)
-        ]
+        counts = range(least, min(most, self.slots) + 1)
+        return [count for count in counts if count == least or self._last_worker_helps(count)]
+
+    def _last_worker_helps(self, workers: int) -> bool:
+        without_last = max_slots_per_worker(self.slots, workers - 1)
+        return max_slots_per_worker(self.slots, workers) < without_last
 
 
 SpeedModel = StepTimeModel | ThroughputModel
@@ -102,7 +100,7 @@ def max_slots_per_worker(slots: int, workers: int) -> int:
     return -(-slots // workers)
 
 
-# ------------------------------------------------------------------------------------------- The scaling state of a run
+# ----------------------------------------------------------------------- The scaling state of a run
 
 
 # Seconds for which autoscaling is suspended after a user scales the job.
@@ -127,19 +125,17 @@ class ScalingState:
     def apply(
         self, event: Event, before: Status, after: Status, at: float, seq: int
     ) -> ScalingState:
-        """Return the autoscaler's state updated with one event, given the job status before and after it.
+        """Return the state after one event, given the job status before and after it.
 
         `at` is the event's time on the broker's clock.
         """
         if after.run != before.run:
             return ScalingState(asked_seq=self.asked_seq)
         match event:
-            case JobScaled(alert=alert):
-                return dataclasses.replace(
-                    self,
-                    wanted=event.workers if alert else 0,
-                    manually_scaled_at=self.manually_scaled_at if alert else at,
-                )
+            case JobScaled() if event.alert:
+                return dataclasses.replace(self, wanted=event.workers)
+            case JobScaled():
+                return dataclasses.replace(self, wanted=0, manually_scaled_at=at)
             case MilestoneReached(run=after.run, milestone="first_step"):
                 return dataclasses.replace(
                     self, throughput=Throughput(self.throughput.by_size, event)
@@ -153,12 +149,12 @@ class ScalingState:
     def measured(
         self, heartbeats: Sequence[WorkerHeartbeat], slots: int, now: float
     ) -> ScalingState:
-        """Return the autoscaler's state with its step time estimates updated from worker heartbeats."""
+        """Return the state with step time estimates that include the given heartbeats."""
         speed = self.speed.measured(heartbeats, slots, now)
         return self if speed is self.speed else dataclasses.replace(self, speed=speed)
 
 
-# --------------------------------------------------------------------------------------- Choosing the number of workers
+# ------------------------------------------------------------------- Choosing the number of workers
 # The thresholds add hysteresis: the worker count changes only if the improvement exceeds the
 # measurement noise.
 
@@ -189,7 +185,7 @@ class Choice:
 
 
 def choose(goal: Goal, speed: SpeedModel, bounds: Bounds, left: int, now: float) -> Choice | None:
-    """Return the recommended number of workers, or None if the current number is adequate or nothing is measured yet.
+    """Recommend a number of workers, or None if no change is needed or nothing is measured.
 
     Args:
         goal: The job's `--autoscale` goal.
@@ -199,92 +195,97 @@ def choose(goal: Goal, speed: SpeedModel, bounds: Bounds, left: int, now: float)
         now: The current Unix time.
     """
     most = max(bounds.most, bounds.least)
-    useful = speed.candidate_counts(bounds.least, most)
-    if not useful:
+    candidates = speed.candidate_counts(bounds.least, most)
+    if not candidates:
         return None
     # A worker count outside the allowed range is evaluated as if it were at the nearest bound.
     current = min(max(bounds.now, bounds.least), most)
     match goal.kind:
         case "efficiency":
-            found = _choose_by_efficiency(goal.value, speed, useful, current)
+            choice = _choose_by_efficiency(goal.value, speed, candidates, current)
         case "deadline":
-            found = _meet_deadline(goal.value - now, speed, useful, current, left)
+            choice = _meet_deadline(goal.value - now, speed, candidates, current, left)
         case _:
-            found = _choose_by_cost(speed, useful, current, bounds.per_node)
-    if found is None and current != bounds.now:
-        found = Choice(
+            choice = _choose_by_cost(speed, candidates, current, bounds.per_node)
+    if choice is None and current != bounds.now:
+        choice = Choice(
             current,
             f"the job has {bounds.now} workers, but the allowed range is {bounds.least} to {most}",
         )
-    return found if found is not None and found.workers != bounds.now else None
+    if choice is None or choice.workers == bounds.now:
+        return None
+    return choice
 
 
 def _choose_by_efficiency(
-    share: float, speed: SpeedModel, useful: list[int], current: int
+    share: float, speed: SpeedModel, candidates: list[int], current: int
 ) -> Choice | None:
     """Choose the largest worker count whose parallel efficiency is at least `share`."""
-    more = [n for n in useful if n > current and speed.efficiency(n) >= share + SLACK / 2]
-    if more:
-        n = max(more)
-        faster = speed.step_seconds(current) / speed.step_seconds(n)
-        return Choice(
-            n,
-            f"{n} workers would be {faster:.1f} times as fast, at {speed.efficiency(n):.0%} "
-            "efficiency",
-        )
+    larger = [
+        count
+        for count in candidates
+        if count > current and speed.efficiency(count) >= share + SLACK / 2
+    ]
+    if larger:
+        count = max(larger)
+        faster = speed.step_seconds(current) / speed.step_seconds(count)
+        reason = f"{count} workers would be {faster:.1f} times as fast"
+        return Choice(count, f"{reason}, at {speed.efficiency(count):.0%} efficiency")
     if speed.efficiency(current) >= share - SLACK:
         return None
-    n = max((n for n in useful if speed.efficiency(n) >= share), default=useful[0])
-    slower = speed.step_seconds(n) / speed.step_seconds(current)
+    efficient = [count for count in candidates if speed.efficiency(count) >= share]
+    count = max(efficient, default=candidates[0])
+    slower = speed.step_seconds(count) / speed.step_seconds(current)
     efficiency = speed.efficiency(current)
-    other = speed.efficiency(n)
-    summary = f"{current} workers have {efficiency:.0%} efficiency; {n} would have {other:.0%}"
-    return Choice(
-        n,
-        summary
-        + (f" and take {slower:.1f} times as long" if slower > 1.05 else " at the same speed"),
-    )
+    other = speed.efficiency(count)
+    summary = f"{current} workers have {efficiency:.0%} efficiency; {count} would have {other:.0%}"
+    if slower > 1.05:
+        return Choice(count, f"{summary} and take {slower:.1f} times as long")
+    return Choice(count, f"{summary} at the same speed")
 
 
 def _meet_deadline(
-    seconds: float, speed: SpeedModel, useful: list[int], current: int, left: int
+    seconds: float, speed: SpeedModel, candidates: list[int], current: int, left: int
 ) -> Choice | None:
     """Choose the smallest worker count that completes the remaining steps within `seconds`."""
     if left <= 0:
         return None
-    needs = {n: left * speed.step_seconds(n) for n in {*useful, current}}
+    needs = {count: left * speed.step_seconds(count) for count in {*candidates, current}}
     late = needs[current] * RESERVE > seconds
     reserve = RESERVE if late else SCALE_DOWN_RESERVE
-    enough = [n for n in useful if needs[n] * reserve <= seconds]
-    n = (
-        min(enough, default=0)
-        if enough
-        else min(useful, key=lambda n: (needs[n], n))
-        if late
-        else current
-    )
-    if (late and needs[n] >= needs[current]) or (not late and n > current):
-        return None
+    enough = [count for count in candidates if needs[count] * reserve <= seconds]
+    if late:
+        fastest = min(candidates, key=lambda count: (needs[count], count))
+        count = min(enough, default=fastest)
+        if needs[count] >= needs[current]:
+            return None
+    else:
+        count = min(enough, default=current)
+        if count > current:
+            return None
+
     remaining = _format_duration(max(seconds, 0.0))
     summary = (
         f"{current} workers need another {_format_duration(needs[current])}, and the deadline is "
         f"in {remaining}"
     )
-    return Choice(n, f"{summary}; {n} would need {_format_duration(needs[n])}")
+    return Choice(count, f"{summary}; {count} would need {_format_duration(needs[count])}")
 
 
 def _choose_by_cost(
-    speed: SpeedModel, useful: list[int], current: int, per_node: int
+    speed: SpeedModel, candidates: list[int], current: int, per_node: int
 ) -> Choice | None:
     """Choose the worker count with the lowest node time per step. Ties are broken by step time."""
-    cost = {n: -(-n // per_node) * speed.step_seconds(n) for n in {*useful, current}}
-    n = min(useful, key=lambda n: (cost[n], -n))
-    if n == current or cost[n] > COST_THRESHOLD * cost[current]:
+    cost = {
+        count: -(-count // per_node) * speed.step_seconds(count) for count in {*candidates, current}
+    }
+    count = min(candidates, key=lambda count: (cost[count], -count))
+    if count == current or cost[count] > COST_THRESHOLD * cost[current]:
         return None
-    share = cost[n] / cost[current]
+    share = cost[count] / cost[current]
     return Choice(
-        n,
-        f"with {n} workers, a step would use {share:.0%} of the node time that it uses with "
+        count,
+        f"with {count} workers, a step would use {share:.0%} of the node time that it uses with "
         f"{current}",
     )
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, NamedTuple, TypeVar
 
 from reknit.bus.service_runner.reducer_types import ReducerInput
 from reknit.events import (
@@ -27,6 +27,7 @@ from reknit.events import (
 from reknit.job.report import reducer as report_reducer
 from reknit.job.report.summary import summarize
 from reknit.job.report.timeline import Timeline
+from reknit.job.status.alerts import AlertType
 from reknit.job.status.reducer import apply_event, apply_heartbeats
 from reknit.job.status.status import Key, Status
 
@@ -37,10 +38,18 @@ from .notifications.notification import Muted
 from .scaling_policy import ScalingState
 from .trends import HealthSignals
 
-# -------------------------------------------------------------------------------------------------- Unresolved failures
+# ------------------------------------------------------------------------------ Unresolved failures
 
 
 _PARTICIPATING = ("active", "spare")
+_Failure = TypeVar("_Failure", WorkerFailed, WorkerExited, WorkerDiverged)
+
+
+class NonFiniteSteps(NamedTuple):
+    """Consecutive steps in which a slot had non-finite values."""
+
+    first: StepNotFinite
+    latest: StepNotFinite
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -53,13 +62,12 @@ class Incidents:
     nodes_diverged: Mapping[str, tuple[WorkerDiverged, ...]] = dataclasses.field(
         default_factory=dict
     )
-    # The first and the latest of the consecutive steps in which a slot had non-finite values.
-    not_finite: tuple[StepNotFinite, StepNotFinite] | None = None
+    not_finite: NonFiniteSteps | None = None
     # The latest evaluation for which two workers computed different results.
     differed: EvaluationDiffers | None = None
 
     def apply(self, event: Event, status: Status) -> Incidents:  # noqa: PLR0911 - One case per event type.
-        """Return the record of unresolved worker failures updated with one event, given the job status after it."""
+        """Return the unresolved failures after one event, given the job status after it."""
         match event:
             case WorkerFailed():
                 return dataclasses.replace(self, failed={**self.failed, event.worker: event})
@@ -76,8 +84,8 @@ class Incidents:
                     nodes_diverged={**self.nodes_diverged, event.node: events},
                 )
             case StepNotFinite() if event.run == status.run:
-                first = self.not_finite[0] if self.not_finite is not None else event
-                return dataclasses.replace(self, not_finite=(first, event))
+                first = self.not_finite.first if self.not_finite is not None else event
+                return dataclasses.replace(self, not_finite=NonFiniteSteps(first, event))
             case EvaluationDiffers() if event.run == status.run:
                 return dataclasses.replace(self, differed=event)
             case StepsCommitted() | CheckpointRestored() if self.not_finite is not None:
@@ -85,7 +93,8 @@ class Incidents:
             case JobFinished(outcome="completed" | "stopped"):
                 return Incidents()
             case WorkerCaughtUp() if event.worker in self.diverged:
-                diverged = {name: e for name, e in self.diverged.items() if name != event.worker}
+                diverged = dict(self.diverged)
+                del diverged[event.worker]
                 return dataclasses.replace(self, diverged=diverged)
             case _ if status.mode == "ring" or isinstance(event, WorldChanged):
                 return self._without_recovered(status)
@@ -98,7 +107,7 @@ class Incidents:
         self, event: StepsCommitted | CheckpointRestored, status: Status
     ) -> Incidents:
         assert self.not_finite is not None
-        older = isinstance(event, StepsCommitted) and event.last <= self.not_finite[1].step
+        older = isinstance(event, StepsCommitted) and event.last <= self.not_finite.latest.step
         if older or event.run != status.run or status.not_finite >= 0:
             return self
         return dataclasses.replace(self, not_finite=None)
@@ -106,47 +115,38 @@ class Incidents:
     def _without_recovered(self, status: Status) -> Incidents:
         if not self.failed and not self.exited and not self.diverged:
             return self
-        failed = {
-            name: e
-            for name, e in self.failed.items()
-            if not _was_replaced(status, name, e.incarnation)
-        }
-        exited = {
-            name: e
-            for name, e in self.exited.items()
-            if not _was_replaced(status, name, e.incarnation)
-        }
+        failed = _without_replaced(self.failed, status)
+        exited = _without_replaced(self.exited, status)
         # A replacement process has fresh memory and received its state from other workers, so it
         # has not diverged.
-        diverged = {
-            name: e
-            for name, e in self.diverged.items()
-            if not _was_replaced(status, name, e.incarnation)
-        }
-        new = (failed, exited, diverged)
-        old = (self.failed, self.exited, self.diverged)
-        if [len(m) for m in new] == [len(m) for m in old]:
+        diverged = _without_replaced(self.diverged, status)
+        if (failed, exited, diverged) == (self.failed, self.exited, self.diverged):
             return self
         return dataclasses.replace(self, failed=failed, exited=exited, diverged=diverged)
 
 
+def _without_replaced(failures: Mapping[str, _Failure], status: Status) -> dict[str, _Failure]:
+    return {
+        name: event
+        for name, event in failures.items()
+        if not _was_replaced(status, name, event.incarnation)
+    }
+
+
 def _was_replaced(status: Status, name: str, incarnation: int) -> bool:
     worker = status.workers.get(name)
-    return (
-        worker is not None and worker.incarnation > incarnation and worker.state in _PARTICIPATING
-    )
+    if worker is None:
+        return False
+    return worker.incarnation > incarnation and worker.state in _PARTICIPATING
 
 
-# --------------------------------------------------------------------------------------------------- The state of a job
+# ------------------------------------------------------------------------------- The state of a job
 
 
 MAX_HEARTBEAT_AGE = 3.0  # Seconds for which a heartbeat is considered current.
 MAX_QUEUED = 2000  # Maximum number of heartbeats that are buffered before they are applied.
-OUTAGE_SECONDS = (
-    # After this many seconds without any heartbeat, the monitor assumes that its own connection is
-    # at fault.
-    2.0
-)
+# After this many seconds without any heartbeat, the monitor suspects its own connection.
+OUTAGE_SECONDS = 2.0
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -163,22 +163,19 @@ class View:
     traced: int = 0  # The number of the timeline's incidents that need no further trace.
     # Failures that are not resolved yet.
     incidents: Incidents = dataclasses.field(default_factory=Incidents)
-    signals: HealthSignals = dataclasses.field(
-        default_factory=HealthSignals
-    )  # Trends from which failures are predicted.
+    # Trends from which failures are predicted.
+    signals: HealthSignals = dataclasses.field(default_factory=HealthSignals)
     # The state of the autoscaler.
     scalings: ScalingState = dataclasses.field(default_factory=ScalingState)
     has_provider: bool = False  # Whether a node provider is configured.
     # The unique name of this monitor instance, which identifies its own requests for nodes.
     instance_id: str = ""
     totals: Totals = dataclasses.field(default_factory=Totals)  # Counters for Prometheus.
-    pending_alerts: PendingAlerts = dataclasses.field(
-        default_factory=PendingAlerts
-    )  # Timers of the alerts that are about to be raised or cleared.
+    # Timers of the alerts that are about to be raised or cleared.
+    pending_alerts: PendingAlerts = dataclasses.field(default_factory=PendingAlerts)
     muted: Muted = dataclasses.field(default_factory=dict)
-    waiting: tuple[
-        tuple[AnyHeartbeat, float], ...
-    ] = ()  # Heartbeats that are not applied yet, with their receive times.
+    # Heartbeats that are not applied yet, with their receive times.
+    waiting: tuple[tuple[AnyHeartbeat, float], ...] = ()
     # Monotonic time at which the replay of the event log ended, or None during replay.
     listening: float | None = None
     # Monotonic time of the latest heartbeat from any worker or agent.
@@ -200,12 +197,20 @@ class View:
         return self.status.alerts
 
     @property
+    def min_nodes(self) -> int:
+        """The number of nodes that the job needs."""
+        return self.status.spec.min_nodes if self.status.spec else 1
+
+    @property
     def lacks_state(self) -> bool:
-        """Whether the job is in restart mode, and its script has not started a loop of ``reknit.State``."""
-        has_stepped = self.scalings.throughput.first_step is not None
-        return (
-            self.status.mode == "restart" and self.status.reported.step is None and not has_stepped
-        )
+        """Whether a script in restart mode has not started a loop of ``reknit.State``."""
+        if self.status.mode != "restart":
+            return False
+        return self.status.reported.step is None and self.scalings.throughput.first_step is None
+
+    def is_raised(self, alert: AlertType, subject: str) -> bool:
+        """Return whether any variant of an alert is active for a subject."""
+        return (alert.value.name, subject) in self.raised
 
     def report(self) -> dict[str, Any]:
         """Compute the job's report, which docs/reference/report.md describes.
@@ -214,30 +219,29 @@ class View:
         is not training.
         """
         has_heartbeats = self.last_heartbeat > float("-inf")
-        return summarize(
-            self.timeline, self.status, self.last_heartbeat + self.ahead if has_heartbeats else None
-        )
+        until = self.last_heartbeat + self.ahead if has_heartbeats else None
+        return summarize(self.timeline, self.status, until)
 
     def seconds_subscribed(self, now: float) -> float:
         """Return for how many seconds the monitor has been subscribed to live heartbeats."""
         return now - self.listening if self.listening is not None else 0.0
 
     def heartbeats_stopped(self, now: float) -> bool:
-        """Return whether the monitor has stopped receiving heartbeats from all workers and agents of the job.
+        """Return whether no worker or agent of the job has sent a heartbeat recently.
 
         This suggests a broker or network outage rather than the failure of individual workers.
         """
         return now - self.last_heartbeat > OUTAGE_SECONDS
 
     def recent_heartbeats(self, now: float) -> list[WorkerHeartbeat]:
-        """Return the latest heartbeat of each member of the worker group that has sent one recently."""
-        return [
-            w.heartbeat
-            for w in self.status.members
-            if w.heartbeat is not None
-            and w.last_heartbeat is not None
-            and now - w.last_heartbeat <= MAX_HEARTBEAT_AGE
-        ]
+        """Return the latest heartbeat of each member that has sent one recently."""
+        heartbeats = []
+        for worker in self.status.members:
+            if worker.heartbeat is None or worker.last_heartbeat is None:
+                continue
+            if now - worker.last_heartbeat <= MAX_HEARTBEAT_AGE:
+                heartbeats.append(worker.heartbeat)
+        return heartbeats
 
 
 def with_event(view: View, event: Event, item: ReducerInput) -> View:
@@ -247,18 +251,20 @@ def with_event(view: View, event: Event, item: ReducerInput) -> View:
     history = view.history.apply(
         event, before, status, time=item.at or item.wall, trace=item.trace, source=item.source
     )
-    incidents = (view.incidents if status.run == before.run else Incidents()).apply(event, status)
+    incidents = view.incidents if status.run == before.run else Incidents()
     at = item.at or item.now + view.ahead
-    signals = view.signals.apply(event, before, status, at)
-    scalings = view.scalings.apply(event, before, status, at, item.seq)
-    totals = view.totals.apply(event, before, status, item.wall)
-    view = dataclasses.replace(
-        view, status=status, history=history, incidents=incidents, totals=totals
-    )
     timeline = report_reducer.apply_event(view.timeline, event, status, at)
     traced = view.traced if timeline.first_run == view.timeline.first_run else 0
     return dataclasses.replace(
-        view, signals=signals, scalings=scalings, timeline=timeline, traced=traced
+        view,
+        status=status,
+        history=history,
+        incidents=incidents.apply(event, status),
+        signals=view.signals.apply(event, before, status, at),
+        scalings=view.scalings.apply(event, before, status, at, item.seq),
+        totals=view.totals.apply(event, before, status, item.wall),
+        timeline=timeline,
+        traced=traced,
     )
 
 
@@ -317,9 +323,9 @@ def flush_heartbeats(view: View) -> View:
         signals = signals.apply_heartbeat(heartbeat, now)
     history = view.history
     if status.reported is not view.status.reported and view.ahead:
-        history = history.with_progress(
-            view.status.reported, status.reported, view.waiting[-1][1] + view.ahead
-        )
+        _, received_at = view.waiting[-1]
+        time = received_at + view.ahead
+        history = history.with_progress(view.status.reported, status.reported, time)
     return dataclasses.replace(
         view, status=status, history=history, signals=signals, evaluated=evaluated, waiting=()
     )

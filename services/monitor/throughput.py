@@ -1,4 +1,4 @@
-"""Predicts the speed of a job in restart mode from its throughput at the world sizes that it has had.
+"""Predicts the speed of a job in restart mode from its throughput at earlier world sizes.
 
 A step may be a micro-batch at one size and cover more samples at another, so the measurements are
 in units of work (see `Workload`). The model is Amdahl's law: one unit takes
@@ -40,22 +40,17 @@ class Throughput:
     step_at: float | None = None  # When the step changed to that value.
 
     def workload(self, generation: int) -> Workload | None:
-        """Return the workload of an attempt, or None if it has not completed a step of ``reknit.State``."""
-        first_step = self.first_step
-        return (
-            first_step.workload
-            if first_step is not None and first_step.generation == generation
-            else None
-        )
+        """Return an attempt's workload, or None before its first step of ``reknit.State``."""
+        if self.first_step is None or self.first_step.generation != generation:
+            return None
+        return self.first_step.workload
 
     def remaining_steps(self) -> int | None:
         """Return the number of steps that remain at the current size, if it is known."""
         first_step = self.first_step
-        if (
-            first_step is None
-            or first_step.workload is None
-            or first_step.workload.remaining_steps is None
-        ):
+        if first_step is None or first_step.workload is None:
+            return None
+        if first_step.workload.remaining_steps is None:
             return None
         completed = 0 if self.step is None else self.step - first_step.step
         return max(0, first_step.workload.remaining_steps - completed)
@@ -70,22 +65,24 @@ class Throughput:
         if step == self.step:
             return self
         by_size = {
-            ranks: one for ranks, one in self.by_size.items() if now - one.at < MEASUREMENT_TTL
+            ranks: measurement
+            for ranks, measurement in self.by_size.items()
+            if now - measurement.at < MEASUREMENT_TTL
         }
         if self.step_at is not None and step > self.step:
-            known = by_size.get(size, Measurement(0.0, 0.0, now))
-            weight = math.exp((known.at - now) / _DECAY_SECONDS)
-            work = weight * known.work + (step - self.step) * step_work
-            by_size[size] = Measurement(work, weight * known.seconds + now - self.step_at, now)
+            previous = by_size.get(size, Measurement(0.0, 0.0, now))
+            weight = math.exp((previous.at - now) / _DECAY_SECONDS)
+            work = weight * previous.work + (step - self.step) * step_work
+            by_size[size] = Measurement(work, weight * previous.seconds + now - self.step_at, now)
         return Throughput(by_size, self.first_step, step, now)
 
     def step_times(self, step_work: float) -> dict[int, float]:
         """Return the seconds that an amount of work took at each measured size."""
         measured = self.by_size.items()
         return {
-            size: step_work * one.seconds / one.work
-            for size, one in measured
-            if one.seconds >= MIN_SECONDS
+            size: step_work * measurement.seconds / measurement.work
+            for size, measurement in measured
+            if measurement.seconds >= MIN_SECONDS
         }
 
 
@@ -111,19 +108,15 @@ class ThroughputModel:
         return fixed + (seconds - fixed) * nearest / workers
 
     def efficiency(self, workers: int) -> float:
-        """Return the predicted throughput per rank, relative to that at the smallest usable size."""
+        """Return the predicted throughput per rank, relative to the smallest usable size."""
         smallest = self.sizes[0]
         return smallest * self.step_seconds(smallest) / (workers * self.step_seconds(workers))
 
     def candidate_counts(self, least: int, most: int) -> list[int]:
-        """Return the usable sizes from `least` to `most`, without those that are too large to predict."""
+        """Return the usable sizes from `least` to `most` that are not too large to predict."""
         allowed = [size for size in self.sizes if least <= size <= most]
         largest_measured = max(self.step_times)
-        next_size = min(
-            (size for size in allowed if size > largest_measured), default=largest_measured
-        )
-        return [
-            size
-            for size in allowed
-            if size <= max(next_size, _MAX_EXTRAPOLATION * largest_measured)
-        ]
+        larger = [size for size in allowed if size > largest_measured]
+        next_size = min(larger, default=largest_measured)
+        limit = max(next_size, _MAX_EXTRAPOLATION * largest_measured)
+        return [size for size in allowed if size <= limit]

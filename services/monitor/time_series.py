@@ -8,7 +8,7 @@ the last minutes remain exact.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from itertools import groupby
+from itertools import chain, groupby
 from typing import NamedTuple, TypeAlias
 
 KEPT = 256  # A level is full at twice this many points, and then moves this many to the next level.
@@ -46,14 +46,16 @@ def add(curve: Series, time: float, step: int, value: float, burst: float = BURS
     Values that arrive within `burst` seconds are merged into one point. Use 0 for a step function.
     """
     latest, *older = curve or ((),)
-    point = Point(max(time, latest[-1].time) if latest else time, step, value, value, value)
+    if latest:
+        time = max(time, latest[-1].time)
+    point = Point(time, step, mean=value, low=value, high=value)
     if latest and point.time - latest[-1].time < burst and latest[-1].weight < JOINED:
         return ((*latest[:-1], merge_points((latest[-1], point))), *older)
     return _compact(((*latest, point), *older), 0)
 
 
 def _compact(curve: Series, level: int) -> Series:
-    """Downsample the older half of a time series' resolution level into the next coarser level, if it is full."""
+    """If a level is full, downsample its older half into the next coarser level."""
     points = curve[level]
     if len(points) < 2 * KEPT:
         return curve
@@ -65,28 +67,30 @@ def _compact(curve: Series, level: int) -> Series:
 
 
 def merge_points(points: Sequence[Point]) -> Point:
-    """Merge consecutive points of a time series into one point with their mean, minimum and maximum."""
+    """Merge consecutive points into one point with their mean, minimum and maximum."""
     if len(points) == 1:
         return points[0]
     last = points[-1]
-    weight = sum(p.weight for p in points)
-    mean = sum(p.mean * p.weight for p in points) / weight
-    return Point(
-        last.time, last.step, mean, min(p.low for p in points), max(p.high for p in points), weight
-    )
+    weight = sum(point.weight for point in points)
+    mean = sum(point.mean * point.weight for point in points) / weight
+    low = min(point.low for point in points)
+    high = max(point.high for point in points)
+    return Point(last.time, last.step, mean, low, high, weight)
 
 
 def points_between(curve: Series, since: float, until: float, most: int) -> list[Point]:
-    """Return the points of a time series in a time range, in order and downsampled to at most `most` points."""
-    points = [p for level in reversed(curve) for p in level if since <= p.time <= until]
+    """Return the points in a time range, in order and downsampled to at most `most` points."""
+    oldest_first = chain.from_iterable(reversed(curve))
+    points = [point for point in oldest_first if since <= point.time <= until]
     if len(points) <= most:
         return points
-    begin = points[0].time
-    width = (points[-1].time - points[0].time) / (most - 1)
-    return [
-        merge_points(list(group))
-        for _, group in groupby(points, lambda p: int((p.time - begin) / width) if width else 0)
-    ]
+
+    start = points[0].time
+    width = (points[-1].time - start) / (most - 1)
+    if not width:
+        return [merge_points(points)]
+    buckets = groupby(points, lambda point: int((point.time - start) / width))
+    return [merge_points(list(bucket)) for _, bucket in buckets]
 
 
 def filter_increasing_steps(points: Iterable[Point]) -> list[Point]:
@@ -103,12 +107,13 @@ def filter_increasing_steps(points: Iterable[Point]) -> list[Point]:
 
 def rate_of_change(points: Sequence[Point]) -> list[Point]:
     """Return the rate of increase per second between successive points of a cumulative series."""
-    found: list[Point] = []
-    before = points[0] if points else None
+    if not points:
+        return []
+    rates = []
+    before = points[0]
     for point in points[1:]:
-        assert before is not None
         if point.time - before.time >= MIN_RATE_INTERVAL:
             rate = max(point.high - before.high, 0.0) / (point.time - before.time)
-            found.append(Point(point.time, point.step, rate, rate, rate, point.weight))
+            rates.append(Point(point.time, point.step, rate, rate, rate, point.weight))
             before = point
-    return found
+    return rates

@@ -1,4 +1,4 @@
-"""Tracks memory use, disk use, slowdowns and link failures over time, so that rules can predict failures."""
+"""Tracks memory use, disk use, slowdowns and link failures, so that rules can predict failures."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from reknit.events import (
 from reknit.job.status.alerts import AlertType
 from reknit.job.status.status import Status
 
-# -------------------------------------------------------------------------------------------------------- Linear trends
+# ------------------------------------------------------------------------------------ Linear trends
 
 
 SAMPLE_INTERVAL = 2.0  # Minimum number of seconds between two samples.
@@ -27,12 +27,12 @@ MIN_TREND_SECONDS = 8.0  # Seconds that the samples must span before a slope is 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Trend:
-    """A sliding window of (monotonic seconds, value) samples, oldest first, for estimating a linear trend."""
+    """A sliding window of (monotonic seconds, value) samples for estimating a linear trend."""
 
     samples: tuple[tuple[float, float], ...] = ()
 
     def add(self, now: float, value: float) -> Trend:
-        """Return the trend with a new measurement added, or unchanged if the previous measurement is too recent."""
+        """Return the trend with a new sample, unless the previous sample is too recent."""
         if self.samples and now - self.samples[-1][0] < SAMPLE_INTERVAL:
             return self
         return Trend((*self.samples[-MAX_SAMPLES + 1 :], (now, value)))
@@ -54,24 +54,28 @@ class Trend:
         """
         if self.span < MIN_TREND_SECONDS or len(self.samples) < 4:
             return 0.0
-        whole = _slope(self.samples)
-        return whole if _slope(self.samples[-max(len(self.samples) // 3, 3) :]) > whole / 2 else 0.0
+        overall = _slope(self.samples)
+        recent_count = max(len(self.samples) // 3, 3)
+        recent = _slope(self.samples[-recent_count:])
+        return overall if recent > overall / 2 else 0.0
 
 
 def is_exhaustion_imminent(left: float, span: float, soon: float) -> bool:
-    """Return whether a resource that is predicted to last `left` more seconds should raise an alert.
+    """Return whether a resource that will last `left` more seconds should raise an alert.
 
     A trend observed for a `span` of at least a minute is extrapolated `soon` seconds ahead. A
     shorter trend is extrapolated for only three times its span.
     """
-    return left < (soon if span >= 60.0 else 3.0 * span)
+    horizon = soon if span >= 60.0 else 3.0 * span
+    return left < horizon
 
 
 def _slope(samples: tuple[tuple[float, float], ...]) -> float:
-    return statistics.linear_regression(*zip(*samples, strict=True)).slope
+    times, values = zip(*samples, strict=True)
+    return statistics.linear_regression(times, values).slope
 
 
-# ------------------------------------------------------------------------------------------------- The signals of a run
+# ----------------------------------------------------------------------------- The signals of a run
 
 
 LINK_FAILURE_WINDOW = 600.0  # Seconds for which a broken connection is remembered.
@@ -84,8 +88,7 @@ class LinkFailure:
     """A connection between workers on two nodes that broke while both workers were running."""
 
     at: float  # Unix time on the broker's clock.
-    one: str  # This field and `other` are the names of the two nodes.
-    other: str
+    nodes: tuple[str, ...]  # The sorted names of the two nodes.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -110,13 +113,11 @@ class HealthSignals:
         Memory that a worker allocates while starting or syncing does not count as growth.
         """
         if isinstance(heartbeat, NodeHeartbeat):
-            known = self.disks.get(heartbeat.node, Trend())
-            trend = known.add(now, -heartbeat.disk_free) if heartbeat.disk_free > 0 else known
-            signals = (
-                self
-                if trend is known
-                else dataclasses.replace(self, disks={**self.disks, heartbeat.node: trend})
-            )
+            previous = self.disks.get(heartbeat.node, Trend())
+            trend = previous.add(now, -heartbeat.disk_free) if heartbeat.disk_free > 0 else previous
+            signals = self
+            if trend is not previous:
+                signals = dataclasses.replace(self, disks={**self.disks, heartbeat.node: trend})
             return signals.with_memory(heartbeat.ranks, now) if _is_training(heartbeat) else signals
         if not heartbeat.current or heartbeat.phase in ("starting", "sync"):
             return self
@@ -126,13 +127,16 @@ class HealthSignals:
         """Record the memory use of workers that are training."""
         changed = {}
         for heartbeat in heartbeats:
-            known = self.memory.get(heartbeat.worker) or Trend()
-            if heartbeat.rss > 0 and (trend := known.add(now, heartbeat.rss)) is not known:
+            if heartbeat.rss <= 0:
+                continue
+            previous = self.memory.get(heartbeat.worker) or Trend()
+            trend = previous.add(now, heartbeat.rss)
+            if trend is not previous:
                 changed[heartbeat.worker] = trend
         return dataclasses.replace(self, memory={**self.memory, **changed}) if changed else self
 
     def apply(self, event: Event, before: Status, after: Status, at: float) -> HealthSignals:
-        """Update the failure prediction data with one event, given the job status before and after it.
+        """Return the signals after one event, given the job status before and after it.
 
         `at` is the event's time on the broker's clock.
         """
@@ -145,8 +149,8 @@ class HealthSignals:
             case MilestoneReached(milestone="first_step"):
                 return dataclasses.replace(self, memory={})
             case WorldChanged():
-                nodes = {m.worker: m.node for m in event.members}
-                recent = (b for b in self.breaks if at - b.at < LINK_FAILURE_WINDOW)
+                nodes = {member.worker: member.node for member in event.members}
+                recent = (link for link in self.breaks if at - link.at < LINK_FAILURE_WINDOW)
                 return dataclasses.replace(self, breaks=(*recent, *_broken_links(event, nodes, at)))
             case DrainRequested(replace=True, target=target) if (
                 _was_slow(event) and target in after.workers
@@ -156,52 +160,61 @@ class HealthSignals:
                 )
         # In restart mode, the membership change resets all trends.
         candidates = self.memory if after.mode == "ring" else ()
-        restarted = [w for w in candidates if _incarnation(before, w) != _incarnation(after, w)]
+        restarted = [
+            worker
+            for worker in candidates
+            if _incarnation(before, worker) != _incarnation(after, worker)
+        ]
         return self._without(restarted) if restarted else self
 
     def compare(self, ratios: Mapping[str, float], now: float) -> HealthSignals:
         """Record the ratio of each worker's compute time to that of the other workers."""
         slow = {
-            w: self.slowness.get(w, Trend()).add(now, ratio)
-            for w, ratio in ratios.items()
+            worker: self.slowness.get(worker, Trend()).add(now, ratio)
+            for worker, ratio in ratios.items()
             if ratio >= SLOWNESS_THRESHOLD
         }
-        return dataclasses.replace(self, slowness=slow) if slow or self.slowness else self
+        if not slow and not self.slowness:
+            return self
+        return dataclasses.replace(self, slowness=slow)
 
     def _without(self, workers: Iterable[str]) -> HealthSignals:
-        memory = {w: trend for w, trend in self.memory.items() if w not in workers}
+        memory = {worker: trend for worker, trend in self.memory.items() if worker not in workers}
         return dataclasses.replace(self, memory=memory)
 
 
 def _is_training(heartbeat: NodeHeartbeat) -> bool:
-    """Return whether the ranks of a node in restart mode complete steps, or collectives if they count no steps."""
+    """Return whether a node's ranks complete steps, or collectives if they count no steps."""
     progress = heartbeat.progress
     if progress is None:
         return False
-    return bool(progress.collective_rate if progress.step is None else progress.step_seconds)
+    if progress.step is None:
+        return bool(progress.collective_rate)
+    return bool(progress.step_seconds)
 
 
 def _broken_links(
     world: WorldChanged, nodes: Mapping[str, str], at: float
 ) -> tuple[LinkFailure, ...]:
-    """Return the broken connections between nodes that caused a membership change in which no worker was removed."""
+    """Return the broken links that caused a membership change in which no worker was removed."""
     if world.removed or world.planned:
         return ()
-    ends = {
-        (min(a, b), max(a, b))
-        for e in world.evidence
-        if e.source == "ring"
-        and (a := nodes.get(e.about))
-        and (b := nodes.get(e.observer))
-        and a != b
-    }
-    return tuple(LinkFailure(at, a, b) for a, b in sorted(ends))
+
+    links = set()
+    for evidence in world.evidence:
+        if evidence.source != "ring":
+            continue
+        peer = nodes.get(evidence.about)
+        observer = nodes.get(evidence.observer)
+        if peer and observer and peer != observer:
+            links.add(tuple(sorted((peer, observer))))
+    return tuple(LinkFailure(at, link) for link in sorted(links))
 
 
 def _was_slow(event: DrainRequested) -> bool:
     return event.alert.partition("/")[0] == AlertType.STRAGGLER_WORSENING.value.name
 
 
-def _incarnation(status: Status, worker: str) -> int:
-    known = status.workers.get(worker)
-    return known.incarnation if known is not None else -1
+def _incarnation(status: Status, worker: str) -> int | None:
+    worker_status = status.workers.get(worker)
+    return worker_status.incarnation if worker_status is not None else None

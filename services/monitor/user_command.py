@@ -39,10 +39,13 @@ async def run(
             last case, the message includes the last line of stderr.
     """
     name = Path(argv[0]).name
+    # The endpoint variable contains the broker's password.
+    inherited = {key: value for key, value in os.environ.items() if key not in (ENDPOINT, *unset)}
+
     # Use memory files instead of pipes, which background processes of the command could keep open.
     with (
         os.fdopen(memfd.create("reknit-command"), "w+b") as input_file,
-        os.fdopen(memfd.create("reknit-command"), "w+b") as out,
+        os.fdopen(memfd.create("reknit-command"), "w+b") as output_file,
         os.fdopen(memfd.create("reknit-command"), "w+b") as error_file,
     ):
         input_file.write(stdin)
@@ -51,17 +54,14 @@ async def run(
             process = await asyncio.create_subprocess_exec(
                 *argv,
                 stdin=input_file,
-                stdout=out,
+                stdout=output_file,
                 stderr=error_file,
-                # The endpoint variable contains the broker's password.
-                env={
-                    key: value for key, value in os.environ.items() if key not in (ENDPOINT, *unset)
-                }
-                | env,
+                env=inherited | env,
                 start_new_session=True,
             )
         except ValueError as error:  # An argument contains a null byte.
             raise OSError(f"failed to run {name}: {error}") from error
+
         try:
             code = await asyncio.wait_for(process.wait(), timeout_seconds)
         except TimeoutError:
@@ -71,14 +71,14 @@ async def run(
             raise OSError(
                 f"{name} timed out after {timeout_seconds:.0f} s and was killed"
             ) from None
+
         if code:
             error_file.seek(0)
-            last = (
-                error_file.read()
-                .decode(errors="replace")
-                .strip()
-                .rpartition("\n")[2][:_MAX_ERROR_LENGTH]
-            )
-            raise OSError(f"{name} exited with code {code}" + (f": {last}" if last else ""))
-        out.seek(0)
-        return out.read().decode(errors="replace")
+            stderr = error_file.read().decode(errors="replace").strip()
+            message = f"{name} exited with code {code}"
+            if stderr:
+                last_line = stderr.rpartition("\n")[2]
+                message += f": {last_line[:_MAX_ERROR_LENGTH]}"
+            raise OSError(message)
+        output_file.seek(0)
+        return output_file.read().decode(errors="replace")

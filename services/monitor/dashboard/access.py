@@ -52,8 +52,10 @@ class AccessPolicy:
 
         The names in `headers` are lowercase.
         """
+        if path in _PROBES:
+            return None
         is_metrics = path == "/metrics"
-        if path in _PROBES or (is_metrics and not self.secured):
+        if is_metrics and not self.secured:
             return None
         # Prometheus finds the monitor through service discovery, under names that the monitor
         # cannot know.

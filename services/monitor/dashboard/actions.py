@@ -25,7 +25,7 @@ class ActionRequest(msgspec.Struct, frozen=True):
 
 
 def action_to_event(request: ActionRequest, status: Status, now: float) -> tuple[Event, str]:
-    """Return the event that carries out a dashboard action, and a confirmation message for the user.
+    """Return the event that carries out an action, and a confirmation for the user.
 
     Args:
         request: The requested action.
@@ -39,19 +39,19 @@ def action_to_event(request: ActionRequest, status: Status, now: float) -> tuple
         raise UsageError(f"job {status.job!r} has already finished: {status.finished.outcome}")
     if status.spec is None or status.interrupted:
         raise UsageError(f"job {status.job!r} is not running")
+
+    event: Event
     match request.action:
         case "drain":
-            return requests.drain(
-                status, request.target, FROM_DASHBOARD
-            ), f"Draining {request.target}."
+            event = requests.drain(status, request.target, FROM_DASHBOARD)
+            return event, f"Draining {request.target}."
         case "scale":
             return requests.scale(status, request.workers), f"Scaling to {request.workers} workers."
         case "checkpoint":
             return requests.checkpoint(status, FROM_DASHBOARD), "Checkpoint requested."
         case "stop":
-            return JobStopRequested(
-                reason=FROM_DASHBOARD
-            ), "Stopping the run after a final checkpoint."
+            event = JobStopRequested(reason=FROM_DASHBOARD)
+            return event, "Stopping the run after a final checkpoint."
         case "silence":
             seconds = min(max(request.seconds, 0.0), MAX_SILENCE)
             event = requests.silence(

@@ -34,10 +34,10 @@ def load_policy(settings: MonitorSettings, *, secured: bool) -> tuple[AccessPoli
         *split_list(f"{settings.monitor_host},{settings.monitor_allowed_hosts}"),
     )
     try:
-        file = Path(
-            settings.monitor_token_file
-            or Home.at(os.environ.get("REKNIT_HOME", "")).root / TOKEN_FILE
-        )
+        if settings.monitor_token_file:
+            file = Path(settings.monitor_token_file)
+        else:
+            file = Home.at(os.environ.get("REKNIT_HOME", "")).root / TOKEN_FILE
         return AccessPolicy(_load_token(file), names, secured), file.absolute()
     except UsageError as error:
         _log.error(
@@ -49,25 +49,25 @@ def load_policy(settings: MonitorSettings, *, secured: bool) -> tuple[AccessPoli
 
 
 def _load_token(file: Path) -> str:
-    """Read the access token from a file, which is created with a random token if it does not exist."""
+    """Read the access token from a file. A missing file is created with a random token."""
     try:
         if not file.exists():
             file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             write_private(file, f"{secrets.token_urlsafe(24)}\n".encode())
-        found = file.read_text(encoding="utf-8").strip()
+        token = file.read_text(encoding="utf-8").strip()
     except (OSError, UnicodeDecodeError) as error:
         raise UsageError(
             f"cannot use the token file {file}: {error}",
             hint="set REKNIT_MONITOR_TOKEN_FILE to a file that the monitor can read or create",
         ) from error
-    if not found:
+    if not token:
         raise UsageError(
             f"the token file {file} is empty",
             hint=(
                 "write a long random string to the file, or delete the file to generate a new token"
             ),
         )
-    return found
+    return token
 
 
 def enforce(app: ASGIApp, policy: AccessPolicy) -> ASGIApp:
@@ -75,9 +75,9 @@ def enforce(app: ASGIApp, policy: AccessPolicy) -> ASGIApp:
 
     async def guarded(scope: Scope, receive: Receive, send: Send) -> None:
         rejection = policy.check(scope["path"], Headers(scope=scope))
-        handler = (
-            app if rejection is None else PlainTextResponse(rejection.message, rejection.status)
-        )
+        handler = app
+        if rejection is not None:
+            handler = PlainTextResponse(rejection.message, rejection.status)
         await handler(scope, receive, send)
 
     return guarded

@@ -1,4 +1,4 @@
-"""Streams the snapshot of a job to browsers as server-sent events: first in full, and then as patches.
+"""Streams a job's snapshot to browsers as server-sent events: in full, and then as patches.
 
 Snapshots are computed only while a browser is connected, and are shared by all browsers that
 display the same job.
@@ -17,6 +17,7 @@ UPDATE_INTERVAL = 0.25  # Minimum number of seconds between two snapshots.
 # Maximum fraction of CPU time spent on snapshots. Large jobs are therefore updated less often.
 MAX_CPU_FRACTION = 0.05
 KEEP_ALIVE = 15.0
+_TIMER_TOLERANCE = 0.01  # A client whose timer fires this many seconds early still gets an update.
 _MAX_PATCHES = 20  # Number of recent patches that are kept for slow clients.
 
 
@@ -39,7 +40,7 @@ class JobStream:
         self._next = 0.0
 
     def refresh(self, now: float) -> None:
-        """Recompute the data that the dashboard displays for the job, unless it was computed very recently."""
+        """Recompute the snapshot, unless it was computed very recently."""
         if now < self._next:
             return
         started = time.perf_counter()
@@ -49,27 +50,28 @@ class JobStream:
             self._version += 1
             self._current = current
             self._patches.append((self._version, json.dumps(changes)))
-        self._next = (
-            now + max(UPDATE_INTERVAL, (time.perf_counter() - started) / MAX_CPU_FRACTION) - 0.01
-        )
 
-    def since(self, number: int) -> tuple[int, list[str]]:
-        """Return the latest version of the dashboard data, and the server-sent events for a client at `number`."""
-        if number == self._version:
-            return number, []
-        missing = [text for n, text in self._patches if n > number]
-        if number == 0 or len(missing) < self._version - number:
+        cost = time.perf_counter() - started
+        interval = max(UPDATE_INTERVAL, cost / MAX_CPU_FRACTION)
+        self._next = now + interval - _TIMER_TOLERANCE
+
+    def since(self, version: int) -> tuple[int, list[str]]:
+        """Return the latest version, and the server-sent events for a client at `version`."""
+        if version == self._version:
+            return version, []
+        missing = [text for patch_version, text in self._patches if patch_version > version]
+        if version == 0 or len(missing) < self._version - version:
             return self._version, [f"event: whole\ndata: {json.dumps(self._current)}\n\n"]
         return self._version, [f"event: patch\ndata: {text}\n\n" for text in missing]
 
 
 async def messages(stream: JobStream, clock: Callable[[], float]) -> AsyncIterator[str]:
-    """Yield the server-sent events of a job, with periodic keep-alive comments while nothing changes."""
-    number = 0
+    """Yield the server-sent events of a job, and keep-alive comments while nothing changes."""
+    version = 0
     idle_seconds = 0.0
     while True:
         stream.refresh(clock())
-        number, changes = stream.since(number)
+        version, changes = stream.since(version)
         for text in changes:
             yield text
         idle_seconds = 0.0 if changes else idle_seconds + UPDATE_INTERVAL

@@ -81,42 +81,43 @@ def routes(jobs: Jobs) -> list[Route]:
     ]
 
 
+def _read_static_files() -> dict[str, bytes]:
+    """Return the contents of the static files, by their path below `/page/`."""
+    package = files("reknit.services.monitor.dashboard")
+    contents = {}
+    for prefix, directory in (("", "static"), ("vendor/", "static/vendor")):
+        for file in package.joinpath(directory).iterdir():
+            if file.is_file():
+                contents[prefix + file.name] = file.read_bytes()
+    return contents
+
+
 class _Handlers:
     def __init__(self, jobs: Jobs) -> None:
         self._jobs = jobs
         self._streams: dict[str, JobStream] = {}
-        self._files = {
-            f"{prefix}{file.name}": (
-                file.read_bytes(),
-                mimetypes.guess_type(file.name)[0] or "text/plain",
-            )
-            for prefix, directory in (("", "static"), ("vendor/", "static/vendor"))
-            for file in files("reknit.services.monitor.dashboard").joinpath(directory).iterdir()
-            if file.is_file()
-        }
+        self._files = _read_static_files()
 
     async def file(self, request: Request) -> Response:
-        data, kind = self._files.get(request.path_params.get("name", "index.html"), (b"", ""))
-        if not kind:
+        name = request.path_params.get("name", "index.html")
+        if name not in self._files:
             raise HTTPException(404)
-        return Response(data, media_type=kind, headers=_HEADERS)
+        media_type = mimetypes.guess_type(name)[0] or "text/plain"
+        return Response(self._files[name], media_type=media_type, headers=_HEADERS)
 
     def _find(self, job: str) -> View | None:
-        """Return the state of the named job, or of the most recently started job if the name is empty."""
+        """Return the state of the named job, or of the latest job if the name is empty."""
         views = self._jobs.views()
-        return (
-            views.get(job)
-            if job
-            else max(views.values(), key=lambda view: view.history.started, default=None)
-        )
+        if job:
+            return views.get(job)
+        return max(views.values(), key=lambda view: view.history.started, default=None)
 
     def _snapshot(self, job: str) -> dict[str, Any]:
         view = self._find(job)
-        return (
-            snapshot(view, self._jobs.clock() if self._jobs.live else None)
-            if view is not None
-            else {}
-        )
+        if view is None:
+            return {}
+        now = self._jobs.clock() if self._jobs.live else None
+        return snapshot(view, now)
 
     def _states(self) -> dict[str, str]:
         return {
@@ -130,7 +131,7 @@ class _Handlers:
             raise HTTPException(404, "job not found")
         return view
 
-    # ---------------------------------------------------------------------------------------------- Read-only routes
+    # ----------------------------------------------------------------------------- Read-only routes
 
     async def stream(self, request: Request) -> Response:
         job = request.query_params.get("job", "")
@@ -141,7 +142,8 @@ class _Handlers:
             # Clients that use the evicted stream keep their reference to it.
             if len(self._streams) >= MAX_STREAMS:
                 self._streams.pop(next(iter(self._streams)))
-            stream = self._streams[job] = JobStream(lambda: self._snapshot(job), self._states)
+            stream = JobStream(lambda: self._snapshot(job), self._states)
+            self._streams[job] = stream
         return StreamingResponse(
             messages(stream, self._jobs.clock), media_type="text/event-stream", headers=_LIVE
         )
@@ -149,20 +151,22 @@ class _Handlers:
     async def charts(self, request: Request) -> Response:
         query = request.query_params
         try:
-            since, until = float(query.get("since", 0)), float(query.get("until", math.inf))
-            most = int(query.get("most", 600))
+            since = float(query.get("since", 0))
+            until = float(query.get("until", math.inf))
+            max_points = int(query.get("most", 600))
         except ValueError:
             raise HTTPException(
                 400, "the parameters 'since', 'until' and 'most' must be numbers"
             ) from None
-        return JSONResponse(curves(self._view(request).history, since, until, most), headers=_LIVE)
+        return JSONResponse(
+            curves(self._view(request).history, since, until, max_points), headers=_LIVE
+        )
 
     async def change(self, request: Request) -> Response:
         generation = request.query_params.get("generation", "")
-        found = spans(
-            self._view(request).history, int(generation) if generation.isdecimal() else -1
-        )
-        return JSONResponse(found, headers=_LIVE)
+        history = self._view(request).history
+        stages = spans(history, int(generation)) if generation.isdecimal() else []
+        return JSONResponse(stages, headers=_LIVE)
 
     async def report(self, request: Request) -> Response:
         view = self._view(request)
@@ -178,7 +182,7 @@ class _Handlers:
         view = self._view(request)
         return JSONResponse(runs(view.history, view.status), headers=_LIVE)
 
-    # -------------------------------------------------------------------------- Routes that require the access token
+    # --------------------------------------------------------- Routes that require the access token
 
     async def output(self, request: Request) -> Response:
         view = self._view(request)
@@ -206,7 +210,7 @@ class _Handlers:
         return JSONResponse({"message": message})
 
 
-# -------------------------------------------------------------------------------------------------------- Worker output
+# ------------------------------------------------------------------------------------ Worker output
 
 
 AGENT_TIMEOUT = 1.5  # Seconds to wait for the agent's reply.
@@ -218,12 +222,12 @@ async def worker_output(bus: Bus | None, view: View, worker: str) -> str:
     The output is requested from the worker's agent. If `bus` is None or the agent does not reply,
     it is read from the local log file, or else from the worker's exit event.
     """
-    known = view.status.workers[worker]
+    worker_status = view.status.workers[worker]
     output: bytes | None = None
-    if bus is not None and known.node:
+    if bus is not None and worker_status.node:
         try:
             output = await bus.ask(
-                service_of(view.job), known.node, worker.encode(), timeout=AGENT_TIMEOUT
+                service_of(view.job), worker_status.node, worker.encode(), timeout=AGENT_TIMEOUT
             )
         except ReknitError:
             output = None
@@ -232,6 +236,10 @@ async def worker_output(bus: Bus | None, view: View, worker: str) -> str:
         output = await asyncio.to_thread(read_tail, directory, worker)
     if output:
         return output.decode(errors="replace")
-    if known.exit is None:
+    if worker_status.exit is None:
         return ""
-    return known.exit.stderr_tail if known.exit.error is None else known.exit.error.traceback
+    return (
+        worker_status.exit.stderr_tail
+        if worker_status.exit.error is None
+        else worker_status.exit.error.traceback
+    )

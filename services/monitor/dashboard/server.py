@@ -34,7 +34,7 @@ from .routes import Jobs, routes
 def application(
     jobs: Jobs, collector: MetricsCollector, ready: Callable[[], bool], policy: AccessPolicy
 ) -> Starlette:
-    """Create the ASGI application that serves the dashboard, the Prometheus metrics and the health probes."""
+    """Create the ASGI application for the dashboard, the metrics and the health probes."""
 
     async def metrics(request: Request) -> Response:
         text, kind = collector.render(request.headers.get("accept", ""))
@@ -44,11 +44,9 @@ def application(
         return PlainTextResponse("alive\n")
 
     async def readyz(_request: Request) -> Response:
-        return (
-            PlainTextResponse("ready\n")
-            if ready()
-            else PlainTextResponse("not ready\n", status_code=503)
-        )
+        if ready():
+            return PlainTextResponse("ready\n")
+        return PlainTextResponse("not ready\n", status_code=503)
 
     return Starlette(
         routes=[
@@ -66,7 +64,7 @@ _log = log.get("monitor")
 
 
 class _Server(uvicorn.Server):
-    """A uvicorn server that does not install its own signal handlers, and does not poll for a stop request."""
+    """A uvicorn server that neither installs signal handlers nor polls for a stop request."""
 
     def __init__(self, config: uvicorn.Config) -> None:
         super().__init__(config)
@@ -115,9 +113,9 @@ async def _serve(
     host = settings.monitor_host or loopback()
     while True:
         try:
-            listener = _listen_on_previous_port(host, settings, port_file) or listen(
-                host, settings.monitor_port
-            )
+            listener = _listen_on_previous_port(host, settings, port_file)
+            if listener is None:
+                listener = listen(host, settings.monitor_port)
             break
         except UsageError as error:
             if str(error) != last_error:
@@ -137,7 +135,7 @@ async def _serve(
 def _listen_on_previous_port(
     host: str, settings: MonitorSettings, port_file: str
 ) -> socket.socket | None:
-    """Try to reuse the previous monitor's port if no port is configured, so that open dashboards can reconnect."""
+    """Reuse the previous monitor's port by default, so that open dashboards can reconnect."""
     file = Path(port_file)
     if settings.monitor_port or not file.is_file():
         return None
@@ -174,7 +172,7 @@ def listen(host: str, port: int) -> socket.socket:
 
 
 def _write_port_file(name: str, text: str) -> None:
-    """Atomically write the dashboard's port, or an error message, to the file `name`, unless `name` is empty."""
+    """Atomically write the port or an error message to the file `name`, unless that is empty."""
     if not name:
         return
     try:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 from reknit.job.status.json_report import report
@@ -13,28 +14,24 @@ from reknit.services.monitor.history import Change, History, Run
 from reknit.services.monitor.state import View
 from reknit.services.monitor.time_series import Point, Series, points_between, rate_of_change
 
-# ---------------------------------------------------------------------------------------------------- The current state
+# -------------------------------------------------------------------------------- The current state
 # Collections (workers, alerts, membership changes) are keyed by name, so that a patch contains only
 # the entries that changed. Null values are omitted, because null marks a deletion in a patch.
 
 
 JsonObject = dict[str, Any]
-MIN_DISPLAY_SECONDS = (
-    # Seconds that a phase or a heartbeat gap must last to be displayed. Shorter ones would flicker.
-    2.0
-)
+# Seconds that a phase or a heartbeat gap must last to be displayed. Shorter ones would flicker.
+MIN_DISPLAY_SECONDS = 2.0
 ROUTINE_PHASES = ("compute", "reduce", "user")
 _PROGRESS_FIELDS = (
-    *(
-        "committed",
-        "steps",
-        "epoch",
-        "epochs",
-        "loss",
-        "loss_finite",
-        "step_seconds",
-        "computed_again",
-    ),
+    "committed",
+    "steps",
+    "epoch",
+    "epochs",
+    "loss",
+    "loss_finite",
+    "step_seconds",
+    "computed_again",
     "snapshot_step",
 )
 _WORLD_FIELDS = ("generation", "status", "size", "spares", "awaiting", "restarts")
@@ -45,20 +42,23 @@ def state_of(status: Status, *, live: bool) -> str:
 
     A stored event log cannot show whether nodes are still running.
     """
-    known = live or status.finished is not None or status.spec is None or status.interrupted
-    return status.state if known else "unknown"
+    is_open = status.spec is not None and status.finished is None
+    if is_open and not live and not status.interrupted:
+        return "unknown"
+    return status.state
 
 
 def snapshot(view: View, now: float | None) -> JsonObject:
-    """Return the data that the dashboard displays for a job, except time series and spans, which it fetches separately.
+    """Return what the dashboard displays for a job, except for its time series and spans.
 
     `now` is the current monotonic time, or None if the job is not running and only its event log is
     available.
     """
     status = view.status
     details = report(view.status, now)
-    progress = details["progress"]
     state = state_of(status, live=now is not None)
+    # The reason applies only to the state in the event log.
+    reason = details["reason"] if state == status.state else ""
     return _without_none(
         {
             **{
@@ -68,29 +68,23 @@ def snapshot(view: View, now: float | None) -> JsonObject:
             "state": state,
             "resume": details["resume"]["mismatch"] or details["resume"]["test"],
             "rollbacks": details["numerical_faults"]["rollbacks"],
-            # It applies only to the logged state.
-            "reason": details["reason"] if state == status.state else "",
+            "reason": reason,
             "started": view.history.started,
             "training_started": view.history.training_started,
             "latest": view.history.latest,
             "live": now is not None and status.finished is None and not status.interrupted,
-            "progress": _without_none(
-                {
-                    **{name: progress[name] for name in _PROGRESS_FIELDS},
-                    "rate": _round_significant(progress["rate"]),
-                    "collective_rate": _round_significant(progress["collective_rate"]),
-                    "seconds_left": _round_significant(progress["seconds_left"], 2),
-                }
-            ),
+            "progress": _progress(details["progress"]),
             "world": {name: details["world"][name] for name in _WORLD_FIELDS},
-            "leases": {one["lease"]: one for one in details["leases"]},
+            "leases": {lease["lease"]: lease for lease in details["leases"]},
             "slots": status.slots,
             "ring": details["world"]["members"],
-            "workers": {w["worker"]: _worker_row(w) for w in details["workers"]},
-            "nodes": {n["node"]: _node(status, n, now) for n in details["nodes"]},
-            "servers": {s["server"]: s for s in details["reduction"]["servers"]},
+            "workers": {worker["worker"]: _worker_row(worker) for worker in details["workers"]},
+            "nodes": {node["node"]: _node(status, node, now) for node in details["nodes"]},
+            "servers": {server["server"]: server for server in details["reduction"]["servers"]},
             "reduction": details["reduction"]["reason"],
-            "alerts": {f"{a['alert']} {a['subject']}": a for a in details["alerts"]},
+            "alerts": {
+                f"{alert['alert']} {alert['subject']}": alert for alert in details["alerts"]
+            },
             "checkpoint": _without_none(
                 {name: details["checkpoint"][name] for name in ("requested", "failed")}
             ),
@@ -99,40 +93,49 @@ def snapshot(view: View, now: float | None) -> JsonObject:
     )
 
 
+def _progress(progress: JsonObject) -> JsonObject:
+    fields = {name: progress[name] for name in _PROGRESS_FIELDS}
+    fields["rate"] = _round_significant(progress["rate"])
+    fields["collective_rate"] = _round_significant(progress["collective_rate"])
+    fields["seconds_left"] = _round_significant(progress["seconds_left"], 2)
+    return _without_none(fields)
+
+
 def _history_fields(history: History, status: Status, *, live: bool) -> JsonObject:
     changes = history.changes
-    runs = (*history.earlier, *((history.summary(status),) if status.run else ()))
+    checkpoints = {}
+    for time, event in history.checkpoints:
+        fields = {name: getattr(event, name) for name in ("step", "bytes", "seconds", "path")}
+        checkpoints[event.checkpoint] = _without_none({"time": time, **fields})
     return {
-        "changes": {str(c.generation): _summarize_change(c) for c in changes.known},
+        "changes": {str(change.generation): _summarize_change(change) for change in changes.known},
         "discarded": changes.discarded,
-        "checkpoints": {
-            c.checkpoint: _without_none(
-                {"time": at, "step": c.step, "bytes": c.bytes, "seconds": c.seconds, "path": c.path}
-            )
-            for at, c in history.checkpoints
-        },
+        "checkpoints": checkpoints,
         "compared": history.compared,
         "curves": {"logged": list(history.logged), "measured": list(history.measured)},
-        "runs": {r.run: _run(r, status, live=live) for r in runs},
+        "runs": {run.run: _run(run, status, live=live) for run in history.all_runs(status)},
     }
 
 
-def _summarize_change(one: Change) -> JsonObject:
+def _summarize_change(change: Change) -> JsonObject:
     """Return the JSON summary of a membership change that the dashboard shows on its timeline."""
     names = ("time", "kind", "reason", "step", "size", "recovered", "planned", "trace")
-    fields = {name: getattr(one, name) for name in names}
-    return _without_none(fields | {"added": list(one.added[:4]), "removed": list(one.removed[:4])})
+    fields = {name: getattr(change, name) for name in names}
+    return _without_none(
+        fields | {"added": list(change.added[:4]), "removed": list(change.removed[:4])}
+    )
 
 
 def _run(run: Run, status: Status, *, live: bool) -> JsonObject:
     names = ("started", "ended", "outcome", "steps", "samples", "changes", "workers")
     fields = {name: getattr(run, name) for name in names}
     if run.run == status.run:
-        fields |= {
-            "outcome": state_of(status, live=live),
-            "ended": run.ended if status.finished or not live else 0.0,
-        }
-    return _without_none(fields | {"loss": run.loss[-1].mean if run.loss else None})
+        fields["outcome"] = state_of(status, live=live)
+        if live and status.finished is None:
+            fields["ended"] = 0.0
+    if run.loss:
+        fields["loss"] = run.loss[-1].mean
+    return _without_none(fields)
 
 
 def _worker_row(worker: JsonObject) -> JsonObject:
@@ -152,36 +155,31 @@ def _worker_row(worker: JsonObject) -> JsonObject:
     if phase not in ROUTINE_PHASES or worker["in_phase"] >= MIN_DISPLAY_SECONDS:
         fields["phase"] = phase
         fields["in_phase"] = int(worker["in_phase"])
-    return fields | _without_none(
-        {
-            "slots": worker["slots"],
-            "slot_seconds": _round_significant(worker["compute_seconds"], 2),
-            "memory": _round_significant(worker["rss"], 2),
-            "silent": int(worker["silent"])
-            if (worker.get("silent") or 0.0) >= MIN_DISPLAY_SECONDS
-            else None,
-        }
-    )
+    fields["slots"] = worker["slots"]
+    fields["slot_seconds"] = _round_significant(worker["compute_seconds"], 2)
+    fields["memory"] = _round_significant(worker["rss"], 2)
+    silent = worker.get("silent")
+    if silent is not None and silent >= MIN_DISPLAY_SECONDS:
+        fields["silent"] = int(silent)
+    return _without_none(fields)
 
 
 def _node(status: Status, details: JsonObject, now: float | None) -> JsonObject:
     node = status.nodes[details["node"]]
-    heartbeat = node.heartbeat
-    last_heartbeat = node.last_heartbeat
-    silent = now - last_heartbeat if last_heartbeat is not None and now is not None else 0.0
-    return _without_none(
-        {
-            "host": node.host,
-            "up": node.up,
-            "left": node.left or None,
-            "load": _round_significant(heartbeat.load, 2) if heartbeat else None,
-            "memory_free": _round_significant(heartbeat.memory_free, 2) if heartbeat else None,
-            "workers": len(heartbeat.workers) if heartbeat else None,
-            "silent": int(silent) if node.up and silent >= MIN_DISPLAY_SECONDS else None,
-            "restarts": details["restarts"],
-            "labels": dict(node.labels) or None,
-        }
-    )
+    fields = {"host": node.host, "up": node.up, "restarts": details["restarts"]}
+    if node.left:
+        fields["left"] = node.left
+    if node.labels:
+        fields["labels"] = dict(node.labels)
+    if node.heartbeat is not None:
+        fields["load"] = _round_significant(node.heartbeat.load, 2)
+        fields["memory_free"] = _round_significant(node.heartbeat.memory_free, 2)
+        fields["workers"] = len(node.heartbeat.workers)
+    if node.last_heartbeat is not None and now is not None:
+        silent = now - node.last_heartbeat
+        if node.up and silent >= MIN_DISPLAY_SECONDS:
+            fields["silent"] = int(silent)
+    return _without_none(fields)
 
 
 def _without_none(fields: JsonObject) -> JsonObject:
@@ -189,11 +187,11 @@ def _without_none(fields: JsonObject) -> JsonObject:
 
 
 def _round_significant(value: float | None, digits: int = 3) -> float | None:
-    """Round a value to `digits` significant digits, so that measurement noise does not trigger dashboard updates."""
+    """Round to significant digits, so that measurement noise does not update the dashboard."""
     return float(f"{value:.{digits}g}") if value is not None else None
 
 
-# --------------------------------------------------------------------------------------------------------------- Charts
+# ------------------------------------------------------------------------------------------- Charts
 
 
 MAX_POINTS = 2000
@@ -202,7 +200,7 @@ MAX_POINTS = 2000
 def curves(
     history: History, since: float = 0.0, until: float = math.inf, most: int = 600
 ) -> JsonObject:
-    """Return the time series of the current run between two Unix times, with at most `most` points each."""
+    """Return the current run's time series between two Unix times, with up to `most` points."""
     most = min(max(most, 2), MAX_POINTS)
 
     def cut(curve: Series) -> list[Point]:
@@ -220,8 +218,8 @@ def curves(
 
 
 def _step_function(curve: Series, since: float, until: float, most: int) -> list[Point]:
-    """Return the points of a piecewise constant time series in a time range, and the last point before that range."""
-    before = [p for level in curve for p in level if p.time < since]
+    """Return the points of a step function in a time range, and the last point before it."""
+    before = [point for point in itertools.chain(*curve) if point.time < since]
     return [*sorted(before)[-1:], *points_between(curve, since, until, most)]
 
 
@@ -231,12 +229,15 @@ def _columns(points: Sequence[Point]) -> JsonObject:
     The minimum and maximum are included only if the series was downsampled.
     """
     fields: JsonObject = {
-        "time": [round(p.time, 2) for p in points],
-        "step": [p.step for p in points],
-        "mean": [_short(p.mean) for p in points],
+        "time": [round(point.time, 2) for point in points],
+        "step": [point.step for point in points],
+        "mean": [_short(point.mean) for point in points],
     }
-    if any(p.low != p.high for p in points):
-        fields |= {"low": [_short(p.low) for p in points], "high": [_short(p.high) for p in points]}
+    if any(point.low != point.high for point in points):
+        fields |= {
+            "low": [_short(point.low) for point in points],
+            "high": [_short(point.high) for point in points],
+        }
     return fields
 
 
@@ -245,19 +246,15 @@ def _short(value: float) -> float:
 
 
 def spans(history: History, generation: int) -> list[JsonObject]:
-    """Return the timed stages of a membership change, from detection to the first completed step, in order."""
-    lines: Iterable[JsonObject] = (
-        dataclasses.asdict(line)
-        for c in history.changes.known
-        if c.generation == generation
-        for line in c.spans
-    )
-    return sorted(
-        lines, key=lambda span: (span["stage"] == "first commit", span["begin"], span["end"])
-    )
+    """Return the stages of a membership change, from its detection to the first committed step."""
+    stages: list[JsonObject] = []
+    for change in history.changes.known:
+        if change.generation == generation:
+            stages += [dataclasses.asdict(span) for span in change.spans]
+    stages.sort(key=lambda span: (span["stage"] == "first commit", span["begin"], span["end"]))
+    return stages
 
 
 def runs(history: History, status: Status) -> JsonObject:
     """Return the loss curve of each run of a job, for the dashboard chart that compares runs."""
-    known = (*history.earlier, *((history.summary(status),) if status.run else ()))
-    return {run.run: _columns(run.loss) for run in known if run.loss}
+    return {run.run: _columns(run.loss) for run in history.all_runs(status) if run.loss}

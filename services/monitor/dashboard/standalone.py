@@ -38,7 +38,8 @@ def main() -> None:
     """Serve the dashboard until SIGTERM or SIGINT."""
     job, *arguments = sys.argv[1:]
     live = arguments == [LIVE]
-    run_process("dashboard", _run(job, [] if live else arguments, live=live))
+    exited = [] if live else arguments
+    run_process("dashboard", _run(job, exited, live=live))
 
 
 async def _run(job: str, exited: list[str], *, live: bool) -> None:
@@ -67,18 +68,19 @@ async def _run(job: str, exited: list[str], *, live: bool) -> None:
             views[job], status=with_exited_launchers(views[job].status, exited)
         )
 
+    connected_bus = bus if live else None
+    publish = bus.publish if live else None
     jobs = Jobs(
         views=lambda: views,
         clock=time.monotonic,
-        publish=bus.publish if live else None,
-        output=functools.partial(worker_output, bus if live else None),
+        publish=publish,
+        output=functools.partial(worker_output, connected_bus),
         live=live,
     )
     policy, _ = load_policy(settings, secured=bool(from_env(ENDPOINT, Endpoint).key))
     collector = MetricsCollector(jobs.views, jobs.clock)
-    async with serving(
-        application(jobs, collector, lambda: True, policy), settings, lambda _address, _port: None
-    ):
+    app = application(jobs, collector, ready=lambda: True, policy=policy)
+    async with serving(app, settings, on_listening=lambda _address, _port: None):
         await stopped.wait()
     await bus.close()
 

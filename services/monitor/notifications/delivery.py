@@ -9,6 +9,7 @@ import urllib.request
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from http.client import HTTPException
 from itertools import groupby
+from operator import attrgetter
 
 import stamina
 
@@ -20,7 +21,7 @@ from reknit.services.monitor import user_command
 from .formats import FORMATS, Format, format_for, headline, text
 from .notification import SEVERITIES, Notification
 
-# ------------------------------------------------------------------------------------------- The queue of one recipient
+# ----------------------------------------------------------------------- The queue of one recipient
 
 
 MAX_QUEUED = 1000
@@ -60,7 +61,8 @@ class Sender:
         renewed: bool = False,
     ) -> None:
         self.to = to
-        self.sent = self.dropped = 0  # Numbers of notifications.
+        self.sent = 0
+        self.dropped = 0
         self.renewed = renewed
         self._deliver = deliver
         self._wait = wait
@@ -101,11 +103,10 @@ class Sender:
                     await asyncio.wait_for(self._ending.wait(), self._wait)
                 while not self._queue.empty():
                     notifications.append(self._queue.get_nowait())
-            for _, of_job in groupby(
-                sorted(notifications, key=lambda notification: notification.job),
-                key=lambda notification: notification.job,
-            ):
-                await self._deliver_with_retries(list(of_job))
+
+            notifications.sort(key=attrgetter("job"))
+            for _, batch in groupby(notifications, key=attrgetter("job")):
+                await self._deliver_with_retries(list(batch))
             for _ in notifications:
                 self._queue.task_done()
 
@@ -127,7 +128,7 @@ class Sender:
         )
 
 
-# ------------------------------------------------------------------------------------------------------------- Webhooks
+# ----------------------------------------------------------------------------------------- Webhooks
 
 
 WEBHOOK_TIMEOUT = 5.0
@@ -136,7 +137,10 @@ WEBHOOK_TIMEOUT = 5.0
 def _webhook_delivery(
     url: str, format_: Format
 ) -> Callable[[Sequence[Notification]], Awaitable[None]]:
-    """Return a function that posts notifications to `url`, with the first one's ID as the `Idempotency-Key`."""
+    """Return a function that posts notifications to `url`.
+
+    The ID of the first notification is sent as the `Idempotency-Key`.
+    """
 
     async def deliver(notifications: Sequence[Notification]) -> None:
         body = json.dumps(format_.body(notifications)).encode()
@@ -157,7 +161,7 @@ def _post(url: str, id_: str, body: bytes) -> None:
         response.read()
 
 
-# ------------------------------------------------------------------------------------------------------------- Commands
+# ----------------------------------------------------------------------------------------- Commands
 
 
 COMMAND_TIMEOUT = 30.0
@@ -191,7 +195,7 @@ def _command_delivery(command: str) -> Callable[[Sequence[Notification]], Awaita
     return deliver
 
 
-# ------------------------------------------------------------------------------------------------------- All recipients
+# ----------------------------------------------------------------------------------- All recipients
 
 
 def recipients(settings: MonitorSettings) -> list[Sender]:
@@ -200,23 +204,26 @@ def recipients(settings: MonitorSettings) -> list[Sender]:
     command = settings.alert_command
     name = format_for(url) if settings.alert_format == "auto" else settings.alert_format
     severities = SEVERITIES[SEVERITIES.index(settings.alert_severity) :]
-    found = []
+    senders = []
     if url:
         format_ = FORMATS[name]
-        found.append(
+        wait = None
+        if format_.batched:
+            wait = GROUP_SECONDS if format_.waits else 0.0
+        senders.append(
             Sender(
                 "webhook",
                 _webhook_delivery(url, format_),
-                wait=(GROUP_SECONDS if format_.waits else 0.0) if format_.batched else None,
+                wait=wait,
                 severities=severities,
                 renewed=format_.renewed,
             )
         )
     if command:
-        found.append(
+        senders.append(
             Sender("command", _command_delivery(command), wait=GROUP_SECONDS, severities=severities)
         )
-    return found
+    return senders
 
 
 RENEW_EVERY = 60.0
@@ -224,13 +231,13 @@ _alert_log = log.get("monitor")
 
 
 class Notifier:
-    """Writes alert notifications to the log, and forwards them to the configured webhook and alert command."""
+    """Logs alert notifications, and forwards them to the webhook and the alert command."""
 
     def __init__(self, senders: Sequence[Sender]) -> None:
         self.senders = senders
 
     def notify(self, notification: Notification) -> None:
-        """Write a notification to the monitor's log, and queue it for delivery unless it is silenced."""
+        """Log a notification, and queue it for delivery unless it is silenced."""
         alert = notification.alert
         fields = {
             "job": notification.job,

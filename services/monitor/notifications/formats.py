@@ -1,4 +1,4 @@
-"""Pure functions that format alert notifications as webhook payloads: generic JSON, Slack and Alertmanager."""
+"""Formats alert notifications as webhook payloads: generic JSON, Slack and Alertmanager."""
 
 from __future__ import annotations
 
@@ -17,12 +17,13 @@ from .notification import SEVERITIES, Notification
 
 RESOLVE_TIMEOUT = 240.0
 """Seconds after which Alertmanager resolves an alert that has not been sent again."""
+_ZERO_TIME = "0001-01-01T00:00:00Z"  # Alertmanager's end time of an alert that is still firing.
 _COLORS = {"info": "#5b7fa6", "warning": "warning", "critical": "danger"}
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Format:
-    """The payload format of an alert webhook, and whether its receiver expects batched or repeated alerts."""
+    """The payload format of a webhook, and whether its receiver expects batches or repeats."""
 
     # Converts the ordered notifications of one job to a JSON value.
     body: Callable[[Sequence[Notification]], Any]
@@ -39,16 +40,16 @@ def flat_json(notifications: Sequence[Notification]) -> Any:
 
 
 def slack(notifications: Sequence[Notification]) -> Any:
-    """Format notifications for an incoming webhook of Slack, Mattermost, Rocket.Chat or Discord (`…/slack`)."""
+    """Format notifications for a webhook of Slack, Mattermost, Rocket.Chat or Discord."""
     attachments = []
     for group in group_alerts(notification.alert for notification in notifications):
-        lines = [
-            _escaped(group.reason),
-            *([f"_{_escaped(group.suggestion)}_"] if group.suggestion else []),
-        ]
+        lines = [_escaped(group.reason)]
+        if group.suggestion:
+            lines.append(f"_{_escaped(group.suggestion)}_")
+        color = "good" if group.state == "cleared" else _COLORS[group.severity]
         attachments.append(
             {
-                "color": "good" if group.state == "cleared" else _COLORS[group.severity],
+                "color": color,
                 "title": title_of(group),
                 "text": "\n".join(lines),
                 "fallback": f"{title_of(group)}: {group.reason}",
@@ -60,42 +61,40 @@ def slack(notifications: Sequence[Notification]) -> Any:
 
 def alertmanager(notifications: Sequence[Notification]) -> Any:
     """Format notifications for Alertmanager's `/api/v2/alerts` endpoint."""
-    return [
-        {
-            "labels": _labels(notification),
-            "annotations": _annotations(notification),
-            "startsAt": _time(notification.since),
-            "endsAt": _time(
-                notification.at + (RESOLVE_TIMEOUT if notification.alert.state == "raised" else 0.0)
-            ),
-        }
-        for notification in notifications
-    ]
+    return [_api_alert(notification) for notification in notifications]
+
+
+def _api_alert(notification: Notification) -> dict[str, Any]:
+    ends_at = notification.at
+    if notification.alert.state == "raised":
+        ends_at += RESOLVE_TIMEOUT
+    return {
+        "labels": _labels(notification),
+        "annotations": _annotations(notification),
+        "startsAt": _time(notification.since),
+        "endsAt": _time(ends_at),
+    }
+
+
+def _webhook_alert(notification: Notification) -> dict[str, Any]:
+    alert = {"status": "resolved", **_api_alert(notification), "generatorURL": ""}
+    if notification.alert.state == "raised":
+        alert |= {"status": "firing", "endsAt": _ZERO_TIME}
+    labels = sorted(_labels(notification).items())
+    alert["fingerprint"] = xxhash.xxh3_64_hexdigest(repr(labels).encode())
+    return alert
 
 
 def alertmanager_webhook(notifications: Sequence[Notification]) -> Any:
-    """Format notifications like Alertmanager's own webhook payload (version 4), for receivers that expect it."""
-    alerts: list[dict[str, Any]] = [
-        {
-            "status": "firing" if notification.alert.state == "raised" else "resolved",
-            "labels": _labels(notification),
-            "annotations": _annotations(notification),
-            "startsAt": _time(notification.since),
-            "endsAt": _time(notification.at)
-            if notification.alert.state == "cleared"
-            else "0001-01-01T00:00:00Z",
-            "generatorURL": "",
-            "fingerprint": xxhash.xxh3_64_hexdigest(
-                repr(sorted(_labels(notification).items())).encode()
-            ),
-        }
-        for notification in notifications
-    ]
+    """Format notifications like the webhook payload that Alertmanager sends (version 4)."""
+    alerts = [_webhook_alert(notification) for notification in notifications]
+    is_firing = any(alert["status"] == "firing" for alert in alerts)
+    status = "firing" if is_firing else "resolved"
     job = {"job_name": notifications[0].job}
     return {
         "version": "4",
         "receiver": "reknit",
-        "status": "firing" if any(alert["status"] == "firing" for alert in alerts) else "resolved",
+        "status": status,
         "alerts": alerts,
         "groupLabels": job,
         "commonLabels": _common([alert["labels"] for alert in alerts]),
@@ -119,10 +118,10 @@ def format_for(url: str) -> str:
     parts = urlsplit(url)
     if parts.path.rstrip("/").endswith("/api/v2/alerts"):
         return "alertmanager"
-    chat = parts.hostname == "hooks.slack.com" or (
-        parts.hostname == "discord.com" and parts.path.endswith("/slack")
-    )
-    return "slack" if chat else "json"
+    is_discord = parts.hostname == "discord.com" and parts.path.endswith("/slack")
+    if is_discord or parts.hostname == "hooks.slack.com":
+        return "slack"
+    return "json"
 
 
 def headline(notifications: Sequence[Notification]) -> str:
@@ -134,48 +133,57 @@ def headline(notifications: Sequence[Notification]) -> str:
     if not raised:
         return f"{job}: {format_count(len(notifications), 'alert')} cleared"
     worst = max(raised, key=lambda alert: SEVERITIES.index(alert.severity))
-    more = f" and {format_count(len(raised) - 1, 'more alert')}" if len(raised) > 1 else ""
-    return f"{job}: {worst.alert} ({worst.severity}){more}"
+    summary = f"{job}: {worst.alert} ({worst.severity})"
+    if len(raised) > 1:
+        summary += f" and {format_count(len(raised) - 1, 'more alert')}"
+    return summary
 
 
 def text(notifications: Sequence[Notification]) -> str:
     """Return a readable description of notifications, with one line per group of similar alerts."""
-    groups = group_alerts(notification.alert for notification in notifications)
-    return "\n".join(
-        f"{title_of(group)}: {group.reason}"
-        + (f" ({group.suggestion})" if group.suggestion else "")
-        for group in groups
-    )
+    lines = []
+    for group in group_alerts(notification.alert for notification in notifications):
+        line = f"{title_of(group)}: {group.reason}"
+        if group.suggestion:
+            line += f" ({group.suggestion})"
+        lines.append(line)
+    return "\n".join(lines)
 
 
 def title_of(group: AlertGroup) -> str:
-    """Return the title of an alert group, such as `worker-lost (critical)` or `worker-lost resolved`."""
-    return (
-        f"{group.alert} resolved"
-        if group.state == "cleared"
-        else f"{group.alert} ({group.severity})"
-    )
+    """Return a title such as `worker-lost (critical)` or `worker-lost resolved`."""
+    if group.state == "cleared":
+        return f"{group.alert} resolved"
+    return f"{group.alert} ({group.severity})"
 
 
 def _labels(notification: Notification) -> dict[str, str]:
     alert = notification.alert
-    return {
+    labels = {
         "alertname": alert.alert,
         "severity": alert.severity,
         "job_name": notification.job,
         "subject": alert.subject,
-    } | ({"variant": alert.variant} if alert.variant else {})
+    }
+    if alert.variant:
+        labels["variant"] = alert.variant
+    return labels
 
 
 def _annotations(notification: Notification) -> dict[str, str]:
     alert = notification.alert
-    return {"summary": alert.reason} | (
-        {"description": alert.suggestion} if alert.suggestion else {}
-    )
+    fields = {"summary": alert.reason}
+    if alert.suggestion:
+        fields["description"] = alert.suggestion
+    return fields
 
 
-def _common(of: Sequence[dict[str, str]]) -> dict[str, str]:
-    return {key: value for key, value in of[0].items() if all(one.get(key) == value for one in of)}
+def _common(mappings: Sequence[dict[str, str]]) -> dict[str, str]:
+    """Return the entries that all mappings share."""
+    common = mappings[0]
+    for mapping in mappings[1:]:
+        common = {key: value for key, value in common.items() if mapping.get(key) == value}
+    return common
 
 
 def _escaped(message: str) -> str:

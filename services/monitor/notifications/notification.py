@@ -1,4 +1,4 @@
-"""Notifications about raised and cleared alerts, and their suppression while a user has silenced the alert."""
+"""Notifications about raised and cleared alerts, and their suppression during a silence."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class Notification:
         }
 
 
-# ------------------------------------------------------------------------------------------------------------- Silences
+# ----------------------------------------------------------------------------------------- Silences
 # An alert that was raised during a silence is sent when the silence expires, if it is still active.
 # If a raised alert was sent, its resolution is always sent too, even during a silence, so that
 # recipients do not keep a stale alert.
@@ -62,7 +62,8 @@ def apply_silences(
     """
     alert = notification.alert
     key = (alert.alert, alert.subject)
-    others = {k: n for k, n in muted.items() if k != key}
+    others = dict(muted)
+    others.pop(key, None)
     if alert.state == "cleared":
         return others, dataclasses.replace(notification, silenced=key in muted)
     if silenced_until(status, *key) <= at:
@@ -73,7 +74,7 @@ def apply_silences(
 def expire_silences(
     muted: Muted, status: Status, at: float
 ) -> tuple[Muted, tuple[Notification, ...]]:
-    """Return the alerts that are still silenced at time `at`, and the notifications for those that no longer are."""
+    """Return the alerts that are still silenced at `at`, and notifications for the rest."""
     expired = {key for key in muted if silenced_until(status, *key) <= at}
     if not expired:
         return muted, ()
@@ -82,7 +83,7 @@ def expire_silences(
 
 
 def active_notifications(status: Status, at: float) -> Iterator[Notification]:
-    """Yield a notification for each active alert of a job that is not silenced at broker time `at`."""
+    """Yield a notification for each active alert that is not silenced at broker time `at`."""
     for key, alert in status.alerts.items():
         if silenced_until(status, *key) <= at:
             yield Notification(alert, job=status.job, since=status.raised_at.get(key, at), at=at)

@@ -13,7 +13,10 @@ COMMAND_TIMEOUT = 120.0  # Seconds.
 
 
 class Command:
-    """Scales a job by running `COMMAND JOB NODES`, with the names of the current nodes in `REKNIT_NODES_CURRENT`."""
+    """Scales a job by running `COMMAND JOB NODES`.
+
+    The variable `REKNIT_NODES_CURRENT` holds the names of the current nodes.
+    """
 
     def __init__(self, command: str) -> None:
         try:
@@ -24,12 +27,12 @@ class Command:
                 hint="use shell syntax for quoting",
             ) from error
 
-    async def provide(self, wanted: ProviderRequest) -> tuple[str, ...]:
+    async def provide(self, request: ProviderRequest) -> tuple[str, ...]:
         """Run the user's scaling command for the requested number of nodes.
 
         Its background processes keep running.
         """
-        argv = (*self._argv, wanted.job, str(wanted.nodes))
-        current = " ".join(wanted.current_nodes)
+        argv = (*self._argv, request.job, str(request.nodes))
+        current = " ".join(request.current_nodes)
         await user_command.run(argv, timeout_seconds=COMMAND_TIMEOUT, REKNIT_NODES_CURRENT=current)
         return ()

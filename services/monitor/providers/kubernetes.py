@@ -34,13 +34,13 @@ class Kubernetes:
     """Scales the Kubernetes Job or StatefulSet that runs the nodes of a reknit job."""
 
     def __init__(self, spec: str, account: Path = ACCOUNT) -> None:
-        named, _, self._server = spec.partition("@")
-        self._kind, _, self._name = named.partition("/")
+        resource, _, self._server = spec.partition("@")
+        self._kind, _, self._name = resource.partition("/")
         if self._kind not in (_JOB, _SET) or not self._name:
             raise UsageError(
                 f"invalid Kubernetes resource {spec!r}",
-                hint="use kubernetes:job/NAME or kubernetes:statefulset/NAME; {job} in NAME is replaced with the job "
-                "name",
+                hint="use kubernetes:job/NAME or kubernetes:statefulset/NAME; {job} in NAME is "
+                "replaced with the job name",
             )
         if self._server and not self._server.startswith(("http://", "https://")):
             raise UsageError(
@@ -59,12 +59,12 @@ class Kubernetes:
                 )
             self._server = f"https://[{host}]:{port}" if ":" in host else f"https://{host}:{port}"
 
-    async def provide(self, wanted: ProviderRequest) -> tuple[str, ...]:
+    async def provide(self, request: ProviderRequest) -> tuple[str, ...]:
         """Set the number of pods.
 
         When scaling down, Kubernetes terminates the pods with the highest indexes.
         """
-        await asyncio.to_thread(self._scale, wanted.job, wanted.nodes)
+        await asyncio.to_thread(self._scale, request.job, request.nodes)
         return ()
 
     def _scale(self, job: str, nodes: int) -> None:
@@ -86,11 +86,13 @@ class Kubernetes:
         if token := self._read("token"):
             headers["Authorization"] = f"Bearer {token}"
         url = self._server.rstrip("/") + path
-        request = urllib.request.Request(url, json.dumps(change).encode(), headers, method="PATCH")  # noqa: S310
+        body = json.dumps(change).encode()
+        request = urllib.request.Request(url, body, headers, method="PATCH")  # noqa: S310
         authority = self._account / "ca.crt"
-        trust = ssl.create_default_context(cafile=authority if authority.exists() else None)
+        ca_file = authority if authority.exists() else None
+        context = ssl.create_default_context(cafile=ca_file)
         try:
-            with urllib.request.urlopen(request, timeout=TIMEOUT, context=trust) as response:  # noqa: S310
+            with urllib.request.urlopen(request, timeout=TIMEOUT, context=context) as response:  # noqa: S310
                 response.read()
         except urllib.error.HTTPError as error:
             raise OSError(

@@ -1,8 +1,9 @@
-"""A node provider that starts each node as a separate `reknit run` process on the monitor's machine."""
+"""A node provider that starts each node as a `reknit run` process on the monitor's machine."""
 
 from __future__ import annotations
 
 import asyncio
+import itertools
 import os
 import subprocess
 import sys
@@ -29,23 +30,24 @@ class LocalProvider:
     def __init__(self) -> None:
         self._started: list[subprocess.Popen[bytes]] = []
 
-    async def provide(self, wanted: ProviderRequest) -> tuple[str, ...]:
+    async def provide(self, request: ProviderRequest) -> tuple[str, ...]:
         """Start the missing nodes, and return the names of the surplus nodes to drain."""
         self._started = [process for process in self._started if process.poll() is None]
-        ours = [node for node in wanted.current_nodes if _is_ours(node)]
-        missing = wanted.nodes - len(wanted.current_nodes)
-        free = (
-            name
-            for i in range(1, wanted.nodes + len(ours) + 1)
-            if (name := f"{NAME}-{i}") not in ours
-        )
-        for _, name in zip(range(missing), free, strict=False):
-            self._started.append(await asyncio.to_thread(start, wanted, name))
-        ours.sort(key=lambda node: -int(node.removeprefix(f"{NAME}-")))
-        return tuple(ours[: max(-missing, 0)])
+        managed = [node for node in request.current_nodes if _is_managed(node)]
+        missing = request.nodes - len(request.current_nodes)
+        if missing < 0:
+            managed.sort(key=lambda node: int(node.removeprefix(f"{NAME}-")), reverse=True)
+            surplus = -missing
+            return tuple(managed[:surplus])
+
+        names = (f"{NAME}-{number}" for number in itertools.count(1))
+        unused_names = (name for name in names if name not in managed)
+        for name in itertools.islice(unused_names, missing):
+            self._started.append(await asyncio.to_thread(start, request, name))
+        return ()
 
 
-def command(wanted: ProviderRequest, node: str) -> list[str]:
+def command(request: ProviderRequest, node: str) -> list[str]:
     """Return the command line that starts a node."""
     return [
         sys.executable,
@@ -54,29 +56,29 @@ def command(wanted: ProviderRequest, node: str) -> list[str]:
         "reknit",
         "run",
         "--job",
-        wanted.job,
+        request.job,
         "--node",
         node,
-        *wanted.arguments,
+        *request.arguments,
     ]
 
 
-def start(wanted: ProviderRequest, node: str) -> subprocess.Popen[bytes]:
+def start(request: ProviderRequest, node: str) -> subprocess.Popen[bytes]:
     """Start a node in a new process session, so that it keeps running if the monitor exits."""
     env = {name: value for name, value in os.environ.items() if name not in NOT_FOR_NEW_NODES}
-    directory = Home.at(os.environ.get("REKNIT_HOME", "")).job(wanted.job).logs
+    directory = Home.at(os.environ.get("REKNIT_HOME", "")).job(request.job).logs
     directory.mkdir(parents=True, exist_ok=True)
-    with (directory / f"node-{node}.log").open("ab") as out:
+    with (directory / f"node-{node}.log").open("ab") as log_file:
         return subprocess.Popen(
-            command(wanted, node),
+            command(request, node),
             env=env,
             stdin=subprocess.DEVNULL,
-            stdout=out,
-            stderr=out,
+            stdout=log_file,
+            stderr=log_file,
             start_new_session=True,
         )
 
 
-def _is_ours(node: str) -> bool:
+def _is_managed(node: str) -> bool:
     name, _, number = node.rpartition("-")
     return name == NAME and number.isdecimal()

@@ -14,7 +14,7 @@ from reknit.events import JobSubmitted
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ProviderRequest:
-    """A request to an autoscaling backend, such as Kubernetes or Slurm, to run a job on a given number of nodes."""
+    """A request to a provider, such as Kubernetes or Slurm, to run a job on a number of nodes."""
 
     job: str
     nodes: int  # The total number of nodes.
@@ -29,16 +29,20 @@ class ProviderRequest:
         flags = ["--ring"] if spec.mode == "ring" else []
         flags += ["--nnodes", spec.nnodes, "--nproc-per-node", str(spec.nproc_per_node)]
         flags += ["--run-id", spec.run]  # Prevents a late node from starting a new run.
-        flags += ["--threads", str(self.threads)] if self.threads else []
-        flags += ["--slots", str(spec.slots)] if spec.slots else []
-        return [*flags, *([] if spec.script.startswith("/") else ["-m"]), spec.script, *spec.args]
+        if self.threads:
+            flags += ["--threads", str(self.threads)]
+        if spec.slots:
+            flags += ["--slots", str(spec.slots)]
+        if not spec.script.startswith("/"):
+            flags.append("-m")
+        return [*flags, spec.script, *spec.args]
 
 
 class Provider(Protocol):
     """A backend that starts and stops nodes, such as Kubernetes or Slurm."""
 
-    async def provide(self, wanted: ProviderRequest) -> tuple[str, ...]:
-        """Scale to the requested number of nodes, and return the names of surplus nodes that the caller must drain.
+    async def provide(self, request: ProviderRequest) -> tuple[str, ...]:
+        """Scale to the requested size, and return the surplus nodes that the caller must drain.
 
         Raises:
             OSError: If the backend is unreachable or rejects the request.

@@ -1,4 +1,4 @@
-"""Creates the node provider that the `provider` setting selects, and sends scaling requests to it."""
+"""Creates the node provider that the `provider` setting selects, and sends requests to it."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _log = log.get("provider")
 
 
 class Provisioner:
-    """Sends scaling requests to the configured node provider, such as Kubernetes or Slurm, in the background."""
+    """Sends scaling requests to the configured node provider in the background."""
 
     def __init__(self, settings: MonitorSettings) -> None:
         self._provider = create_provider(settings.provider)
@@ -28,7 +28,7 @@ class Provisioner:
         self.tasks = Tasks()  # Provider requests in progress.
 
     def __bool__(self) -> bool:
-        """Return whether a node provider, such as Kubernetes or Slurm, is configured for autoscaling."""
+        """Return whether a node provider is configured."""
         return self._provider is not None
 
     def serves(self, job: str, *, secured: bool) -> bool:
@@ -40,29 +40,29 @@ class Provisioner:
         """
         return not secured or job in self._trusted
 
-    def request(self, bus: Bus, wanted: ProviderRequest) -> None:
-        """Ask the node provider to scale a job to the requested number of nodes, without waiting for the result."""
-        if not self.serves(wanted.job, secured=bool(bus.endpoint.key)):
+    def request(self, bus: Bus, request: ProviderRequest) -> None:
+        """Send a request to the node provider, without waiting for the result."""
+        if not self.serves(request.job, secured=bool(bus.endpoint.key)):
             _log.warning(
                 "not scaling nodes: in a secured cluster, the job must be listed in provider_jobs",
-                job=wanted.job,
+                job=request.job,
             )
         elif self._provider is not None:
-            self.tasks.start(self._provide(bus, self._provider, wanted))
+            self.tasks.start(self._provide(bus, self._provider, request))
 
     @staticmethod
-    async def _provide(bus: Bus, provider: Provider, wanted: ProviderRequest) -> None:
+    async def _provide(bus: Bus, provider: Provider, request: ProviderRequest) -> None:
         fields = {
-            "job": wanted.job,
-            "nodes": wanted.nodes,
-            "current_nodes": len(wanted.current_nodes),
+            "job": request.job,
+            "nodes": request.nodes,
+            "current_nodes": len(request.current_nodes),
         }
         try:
-            surplus = await provider.provide(wanted)
+            surplus = await provider.provide(request)
             _log.info("requested nodes from the provider", **fields)
-            reason = f"the job needs only {format_count(wanted.nodes, 'node')}"
+            reason = f"the job needs only {format_count(request.nodes, 'node')}"
             for node in surplus:
-                await bus.publish(wanted.job, DrainRequested(target=node, reason=reason))
+                await bus.publish(request.job, DrainRequested(target=node, reason=reason))
         except (OSError, ReknitError) as error:
             _log.warning("failed to scale nodes through the provider", **fields, reason=str(error))
 

@@ -1,4 +1,6 @@
-"""A node provider that submits one Slurm job per node, configured as `slurm:[SBATCH OPTIONS] /path/to/elastic.sbatch`.
+"""A node provider that submits one Slurm job per node.
+
+It is configured as `slurm:[SBATCH OPTIONS] /path/to/elastic.sbatch`.
 
 All Slurm jobs are named after the reknit job. The Slurm queue is the only record of earlier
 requests. Pending jobs count as nodes, so a repeated request submits nothing.
@@ -9,6 +11,7 @@ from __future__ import annotations
 import os
 import shlex
 from pathlib import Path
+from typing import NamedTuple
 
 from reknit._utils.errors import UsageError
 from reknit.config.resolve import NOT_FOR_NEW_NODES
@@ -18,6 +21,12 @@ from .provider import ProviderRequest
 
 COMMAND_TIMEOUT = 60.0  # Timeout of each Slurm command, in seconds.
 _STATES = "PENDING,CONFIGURING,RUNNING,SUSPENDED,REQUEUED"
+
+
+class _QueuedJob(NamedTuple):
+    number: str  # The job number, which is part of the node's name.
+    id: str  # The ID that `scancel` accepts.
+    directory: str
 
 
 class Slurm:
@@ -44,26 +53,28 @@ class Slurm:
                 hint=hint,
             )
 
-    async def provide(self, wanted: ProviderRequest) -> tuple[str, ...]:
+    async def provide(self, request: ProviderRequest) -> tuple[str, ...]:
         """Submit or cancel Slurm jobs, and return the names of the surplus nodes to drain."""
         listed = await _slurm(
-            "squeue", "--me", "-hr", f"--name={wanted.job}", "-t", _STATES, "-S-i", "-o%A %i %Z"
+            "squeue", "--me", "-hr", f"--name={request.job}", "-t", _STATES, "-S-i", "-o%A %i %Z"
         )
-        # Job number, ID for scancel, working directory.
-        queue = [line.split(" ", 2) for line in listed.splitlines()]
+        queue = [_QueuedJob(*line.split(" ", 2)) for line in listed.splitlines()]
         nodes = {
-            node.split("-")[1]: node for node in wanted.current_nodes if node.startswith("slurm-")
+            node.split("-")[1]: node for node in request.current_nodes if node.startswith("slurm-")
         }
-        waiting = [job for number, job, _ in queue if number not in nodes]
-        training = [nodes[number] for number, _, _ in queue if number in nodes]
-        missing = wanted.nodes - len(queue) - (len(wanted.current_nodes) - len(nodes))
+        waiting = [job.id for job in queue if job.number not in nodes]
+        training = [nodes[job.number] for job in queue if job.number in nodes]
+        outside_slurm = len(request.current_nodes) - len(nodes)
+        missing = request.nodes - len(queue) - outside_slurm
+
         # Use the working directory of the other nodes, so that relative paths in the script's
         # arguments stay valid.
-        chdir = [f"--chdir={queue[0][2]}"] if queue else []
+        chdir = [f"--chdir={queue[0].directory}"] if queue else []
         for _ in range(missing):
             await _slurm(
-                "sbatch", f"--job-name={wanted.job}", *chdir, *self._arguments, *wanted.arguments
+                "sbatch", f"--job-name={request.job}", *chdir, *self._arguments, *request.arguments
             )
+
         surplus = max(-missing, 0)
         if canceled := waiting[:surplus]:
             await _slurm("scancel", *canceled)
@@ -71,7 +82,7 @@ class Slurm:
 
 
 async def _slurm(*argv: str) -> str:
-    """Run a Slurm command, without the environment variables of any Slurm job or node in which the monitor runs."""
+    """Run a Slurm command without the variables of the Slurm job in which the monitor may run."""
     inherited = [
         name
         for name in os.environ

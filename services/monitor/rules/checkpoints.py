@@ -26,11 +26,9 @@ def check_failed(view: View, _now: float) -> Iterable[Finding]:
     """
     saving = view.status.saving
     if saving.failed:
-        kept = (
-            f"the checkpoint of step {saving.step} is intact"
-            if saving.step >= 0
-            else "there is no earlier checkpoint"
-        )
+        kept = "there is no earlier checkpoint"
+        if saving.step >= 0:
+            kept = f"the checkpoint of step {saving.step} is intact"
         hint = (
             "check the free space and permissions of the storage; the next checkpoint will be "
             "attempted as scheduled"
@@ -47,30 +45,24 @@ def check_overdue(view: View, now: float) -> Iterable[Finding]:
     """Report that no checkpoint was committed for more than twice the checkpoint interval."""
     status = view.status
     spec = status.spec
-    world = status.world
     saving = status.saving
-    if (
-        spec is None
-        or world is None
-        or world.status != "running"
-        or status.finished is not None
-        or status.stopping
-    ):
+    if spec is None or not status.is_running or status.stopping:
         return
+
     assert view.listening is not None
-    step = status.committed if status.mode == "ring" else status.reported.step
+    step = status.completed_steps
     first_step, started_at = saving.started or (0, 0.0)
     saved_step = max(saving.step, saving.restored, first_step)
     # A script without `State` has no step, and one that has saved its last step may do other work
     # for hours.
     if step is None or step <= saved_step:
         return
+
     elapsed = now - max(saving.at or 0.0, started_at, status.began, view.listening)
     steps = step - saved_step
-    interval = CheckpointSchedule(
-        spec.checkpoint_every_steps, spec.checkpoint_every_seconds
-    ).seconds
-    reason = ""
+    schedule = CheckpointSchedule(spec.checkpoint_every_steps, spec.checkpoint_every_seconds)
+    interval = schedule.seconds
+    reason = None
     if elapsed > OVERDUE_FACTOR * interval:
         reason = f"no checkpoint for {elapsed:.0f} s; the interval is {interval:.0f} s"
     elif 0 < spec.checkpoint_every_steps * OVERDUE_FACTOR < steps and elapsed > MIN_OVERDUE_SECONDS:
@@ -91,9 +83,9 @@ def check_replication(view: View, now: float) -> Iterable[Finding]:
     One fault affects many ranks.
     """
     errors = [
-        one.replication_error
-        for one in view.recent_heartbeats(now)
-        if one.replication_error is not None
+        heartbeat.replication_error
+        for heartbeat in view.recent_heartbeats(now)
+        if heartbeat.replication_error is not None
     ]
     if errors:
         reason = (

@@ -15,7 +15,7 @@ from reknit.services.monitor.trends import LINK_FAILURE_WINDOW
 from . import remediation
 from .rule import Rule
 
-# ---------------------------------------------------------------------------------------------------- Missed heartbeats
+# -------------------------------------------------------------------------------- Missed heartbeats
 # If no heartbeats arrive at all, the fault is probably in the broker or the network. The rule then
 # raises one alert for the job instead of one for each worker.
 
@@ -35,7 +35,7 @@ def _missed_heartbeats(view: View, now: float) -> Iterable[Finding]:
 
 
 def _already_raised(view: View) -> Iterable[Finding]:
-    """Keep existing missed-heartbeat alerts active while the monitor is unable to check heartbeats."""
+    """Keep the alerts about missed heartbeats active while the monitor cannot check them."""
     subjects = {name for worker in view.status.members for name in (worker.worker, worker.node)}
     for (name, subject), alert in view.raised.items():
         if name == AlertType.HEARTBEATS_MISSED.value.name and subject in subjects:
@@ -47,7 +47,7 @@ def _already_raised(view: View) -> Iterable[Finding]:
 def _workers(view: View, now: float) -> Iterable[Finding]:
     # In restart mode, the agent sends the heartbeats of its ranks, so one alert covers the whole
     # node.
-    if not _running(view) or view.status.mode != "ring":
+    if not view.status.has_running_world or view.status.mode != "ring":
         return
     for worker in view.status.members:
         last = max(worker.last_heartbeat or 0.0, worker.since, view.listening or 0.0)
@@ -64,7 +64,7 @@ def _workers(view: View, now: float) -> Iterable[Finding]:
 
 
 def _check_agent_heartbeats(view: View, now: float) -> Iterable[Finding]:
-    """Report agents that have stopped sending heartbeats, on nodes whose workers are still part of the job."""
+    """Report the agents that send no heartbeats, although their workers are still members."""
     needed_since = {worker.node: worker.since for worker in view.status.members}
     for node in view.status.nodes.values():
         if not node.up or node.node not in needed_since:
@@ -84,12 +84,9 @@ def _check_agent_heartbeats(view: View, now: float) -> Iterable[Finding]:
 
 
 def _job(view: View, now: float) -> Iterable[Finding]:
-    if (
-        _running(view)
-        and view.status.members
-        and view.heartbeats_stopped(now)
-        and view.seconds_subscribed(now) > JOB_TIMEOUT
-    ):
+    if not view.status.has_running_world or not view.status.members:
+        return
+    if view.heartbeats_stopped(now) and view.seconds_subscribed(now) > JOB_TIMEOUT:
         reason = f"no heartbeat from any worker for more than {JOB_TIMEOUT:.0f} s"
         hint = (
             "check the broker and the network between it and the workers; training continues "
@@ -108,7 +105,8 @@ def _job(view: View, now: float) -> Iterable[Finding]:
 def _lost_servers(view: View, now: float) -> Iterable[Finding]:
     """Report the reduction servers that have stopped sending heartbeats without being drained."""
     for name, server in view.status.servers.items():
-        if not server.left and now - max(server.last_heartbeat or 0.0, server.since) > TIMEOUT:
+        last = max(server.last_heartbeat or 0.0, server.since)
+        if not server.left and now - last > TIMEOUT:
             reason = (
                 f"no heartbeat from reduction server {name} at {server.address} for more than "
                 f"{TIMEOUT:.0f} s"
@@ -117,11 +115,7 @@ def _lost_servers(view: View, now: float) -> Iterable[Finding]:
             yield Finding(AlertType.REDUCTION_SERVER_LOST, name, reason, hint, hold=SERVER_HOLD)
 
 
-def _running(view: View) -> bool:
-    return view.status.world is not None and view.status.world.status == "running"
-
-
-# ---------------------------------------------------------------------------------------------------- Unreachable nodes
+# -------------------------------------------------------------------------------- Unreachable nodes
 # These nodes are not evicted, because their heartbeats still reach the broker. Without gossip,
 # however, the failure detector has one source of evidence less when a real failure occurs.
 
@@ -132,15 +126,14 @@ _HINT = "allow UDP traffic between the nodes; gossip uses an ephemeral port on e
 
 
 def _check_unreachable_nodes(view: View, now: float) -> Iterable[Finding]:
-    """Report nodes that can reach the broker but cannot exchange UDP gossip packets with other nodes."""
-    heartbeats = {
-        name: node.heartbeat
-        for name, node in view.status.nodes.items()
-        if node.up
-        and node.heartbeat is not None
-        and node.last_heartbeat is not None
-        and now - node.last_heartbeat <= MAX_HEARTBEAT_AGE
-    }
+    """Report nodes that reach the broker, but cannot exchange UDP gossip with other nodes."""
+    heartbeats = {}
+    for name, node in view.status.nodes.items():
+        if node.heartbeat is None or node.last_heartbeat is None:
+            continue
+        if node.up and now - node.last_heartbeat <= MAX_HEARTBEAT_AGE:
+            heartbeats[name] = node.heartbeat
+
     reasons = {
         name: (
             f"{name} cannot reach most of the nodes that it probes, although its heartbeats arrive"
@@ -148,13 +141,14 @@ def _check_unreachable_nodes(view: View, now: float) -> Iterable[Finding]:
         for name, heartbeat in heartbeats.items()
         if heartbeat.isolated
     }
-    if reports := {
-        name: heartbeat.silent for name, heartbeat in heartbeats.items() if heartbeat.silent
-    }:
-        for name, by in aggregate_reports(reports, observers(heartbeats, TRAIN), TRAIN).out.items():
+    reports = {name: heartbeat.silent for name, heartbeat in heartbeats.items() if heartbeat.silent}
+    if reports:
+        for name, reporters in aggregate_reports(
+            reports, observers(heartbeats, TRAIN), TRAIN
+        ).out.items():
             if name in heartbeats:
                 reasons[name] = (
-                    f"{', '.join(by)} cannot reach {name}; it is not evicted, because its "
+                    f"{', '.join(reporters)} cannot reach {name}; it is not evicted, because its "
                     "heartbeats arrive"
                 )
     return [
@@ -163,7 +157,7 @@ def _check_unreachable_nodes(view: View, now: float) -> Iterable[Finding]:
     ]
 
 
-# ---------------------------------------------------------------------------------------------------------- Link errors
+# -------------------------------------------------------------------------------------- Link errors
 
 
 MIN_LINK_FAILURES = 3
@@ -171,29 +165,33 @@ LINK_RELEASE = 60.0
 
 
 def _link_errors(view: View, now: float) -> Iterable[Finding]:
-    """Report the node with the most broken connections, if at least three of them broke within ten minutes."""
-    recent = [b for b in view.signals.breaks if now + view.ahead - b.at < LINK_FAILURE_WINDOW]
+    """Report the node with the most broken connections, if enough of them broke recently."""
+    recent = [
+        link.nodes
+        for link in view.signals.breaks
+        if now + view.ahead - link.at < LINK_FAILURE_WINDOW
+    ]
     if len(recent) < MIN_LINK_FAILURES:
         return
-    ends = Counter(node for b in recent for node in (b.one, b.other))
-    (worst, count), *rest = ends.most_common()
-    others = sorted(
-        {b.one if b.other == worst else b.other for b in recent if worst in (b.one, b.other)}
-    )
+    failures = Counter(node for nodes in recent for node in nodes)
+    worst = max(failures, key=lambda node: failures[node])
+    count = failures.pop(worst)
+    if count < MIN_LINK_FAILURES:
+        return
+
+    involved: set[str] = set()
+    for nodes in recent:
+        if worst in nodes:
+            involved.update(nodes)
+    others = sorted(involved - {worst})
     hint = f"check the network between {worst} and {', '.join(others[:3])}"
     reason = (
         f"connections from {worst} to {', '.join(others)} broke {count} times in ten minutes, "
         "although no worker failed"
     )
-    if count < MIN_LINK_FAILURES:
-        return
     # If all broken connections lead to the same peer, either node may be at fault.
-    at_fault = len(others) > 1 and count > max((n for _, n in rest), default=0)
-    action = (
-        remediation.drain(view, worst, hint)
-        if at_fault
-        else remediation.Remediation(suggestion=hint, remedy="", target="")
-    )
+    at_fault = len(others) > 1 and count > max(failures.values())
+    action = remediation.drain(view, worst, hint) if at_fault else remediation.suggest(hint)
     yield Finding(AlertType.LINK_ERRORS, worst, reason, **action, release=LINK_RELEASE)
 
 

@@ -22,30 +22,34 @@ def check_script_errors(view: View, now: float) -> Iterable[Finding]:
 
     In restart mode, report the rank that failed most recently.
     """
+    if view.status.mode == "ring":
+        return _failed_workers(view)
+    return _failed_rank(view, now)
+
+
+def _failed_rank(view: View, now: float) -> Iterable[Finding]:
     status = view.status
-    if status.mode != "ring":
-        failure = status.failure
-        world = status.world
-        if failure is None or world is None or status.state in ("completed", "stopped"):
-            return
-        is_recovering = (
-            world.generation == status.restarted_in and now - status.began < RECOVERED_AFTER
-        )
-        if not status.restarted_in or (is_recovering and failure.worker in world.removed):
-            subject = view.job if failure.unattributed else failure.worker
-            yield Finding(
-                AlertType.WORKER_FAILED, subject, failure.error, details=failure.traceback
-            )
+    failure = status.failure
+    world = status.world
+    if failure is None or world is None or status.state in ("completed", "stopped"):
         return
+    if status.restarted_in:
+        is_recent = world.generation == status.restarted_in and now - status.began < RECOVERED_AFTER
+        if not is_recent or failure.worker not in world.removed:
+            return
+
+    subject = view.job if failure.unattributed else failure.worker
+    yield Finding(AlertType.WORKER_FAILED, subject, failure.error, details=failure.traceback)
+
+
+def _failed_workers(view: View) -> Iterable[Finding]:
     for name, event in view.incidents.failed.items():
         where = f" in step {event.step}" if event.step >= 0 else ""
         slot = f", slot {event.slot}" if event.slot >= 0 else ""
         exit_ = view.incidents.exited.get(name)
-        hint = (
-            f"the full traceback is in {exit_.log}"
-            if exit_ and exit_.log
-            else "see `reknit events --area worker`"
-        )
+        hint = "see `reknit events --area worker`"
+        if exit_ and exit_.log:
+            hint = f"the full traceback is in {exit_.log}"
         yield Finding(
             AlertType.WORKER_FAILED,
             name,

@@ -1,4 +1,4 @@
-"""Rules about lost and joining workers, recovery after membership changes, and quarantined nodes."""
+"""Rules about lost and joining workers, stalled recoveries and quarantined nodes."""
 
 from __future__ import annotations
 
@@ -31,27 +31,26 @@ def _check_lost_workers(view: View, _now: float) -> Iterable[Finding]:
     If the worker's node is also gone, no agent will replace the worker, so the alert is cleared
     when training resumes.
     """
-    world = view.status.world
-    resumed = world is not None and world.status == "running" and not _is_recovering(view)
-    for worker, reason in view.status.lost.items():
-        known = view.status.workers.get(worker)
-        node = view.status.nodes.get(known.node) if known is not None else None
-        if worker in view.status.partitioned:
-            where = f"{worker} on {known.node}" if known is not None else worker
+    resumed = view.status.has_running_world and not _is_recovering(view)
+    for name, reason in view.status.lost.items():
+        worker = view.status.workers.get(name)
+        node = view.status.nodes.get(worker.node) if worker is not None else None
+        if name in view.status.partitioned:
+            where = f"{name} on {worker.node}" if worker is not None else name
             hint = (
                 "check the network between its host and the other hosts; the worker rejoins "
                 "automatically"
             )
             yield Finding(
                 AlertType.WORKER_PARTITIONED,
-                worker,
+                name,
                 f"{where} is running but partitioned: {reason}",
                 hint,
             )
         elif not resumed or node is None or node.up:
             yield Finding(
                 AlertType.WORKER_LOST,
-                worker,
+                name,
                 reason,
                 "see how the worker exited with `reknit events --area worker`",
             )
@@ -61,9 +60,9 @@ def _sync_stalled(view: View, _now: float) -> Iterable[Finding]:
     """Report joining workers that do not catch up in time. Training continues without them."""
     for name, worker in view.status.workers.items():
         if worker.state == "syncing":
-            where = describe_sync_progress(worker, view.status.committed)
+            progress = describe_sync_progress(worker, view.status.committed)
             reason = (
-                f"{name} on {worker.node} has not caught up within {SYNC_SECONDS:.0f} s: {where}"
+                f"{name} on {worker.node} has not caught up within {SYNC_SECONDS:.0f} s: {progress}"
             )
             hint = (
                 "check the worker's log; it must receive the state and apply updates faster than "
@@ -77,10 +76,8 @@ def _recovery_stalled(view: View, _now: float) -> Iterable[Finding]:
     if _is_recovering(view):
         world = view.status.world
         assert world is not None
-        usual = max(
-            (p.step_seconds for w in view.status.members if (p := w.heartbeat) is not None),
-            default=0.0,
-        )
+        heartbeats = [worker.heartbeat for worker in view.status.members if worker.heartbeat]
+        usual = max((heartbeat.step_seconds for heartbeat in heartbeats), default=0.0)
         hold = max(RECOVERY_SECONDS, RECOVERY_STEPS * usual)
         reason = (
             f"no step was committed in generation {world.generation} for {hold:.0f} s "
@@ -103,42 +100,31 @@ def _check_paused(view: View, _now: float) -> Iterable[Finding]:
     """
     world = view.status.world
     status = view.status
-    if (
-        world is not None
-        and world.status == "paused"
-        and status.finished is None
-        and not status.interrupted
-    ):
-        if world.mode == "restart" and not world.awaiting:
-            return  # The ranks are being stopped for a restart.
-        reason = (
-            f"paused: waiting for {world.awaiting}" if world.awaiting else f"paused: {world.reason}"
-        )
-        if status.lost:
-            # The delay avoids a false alarm if a node was lost earlier and the others are now
-            # leaving gracefully.
-            yield Finding(
-                AlertType.INSUFFICIENT_WORKERS_AFTER_FAILURE,
-                view.job,
-                reason,
-                ADD_WORKERS_HINT,
-                hold=LEAVING_SECONDS,
-            )
-        else:
-            yield Finding(
-                AlertType.INSUFFICIENT_WORKERS,
-                view.job,
-                reason,
-                ADD_WORKERS_HINT,
-                hold=WAIT_SECONDS,
-            )
+    if world is None or world.status != "paused":
+        return
+    if status.finished is not None or status.interrupted:
+        return
+    if world.mode == "restart" and not world.awaiting:
+        return  # The ranks are being stopped for a restart.
+
+    alert = AlertType.INSUFFICIENT_WORKERS
+    hold = WAIT_SECONDS
+    if status.lost:
+        alert = AlertType.INSUFFICIENT_WORKERS_AFTER_FAILURE
+        # The delay avoids a false alarm if a node was lost earlier and the remaining nodes are now
+        # leaving gracefully.
+        hold = LEAVING_SECONDS
+    cause = f"waiting for {world.awaiting}" if world.awaiting else world.reason
+    yield Finding(alert, view.job, f"paused: {cause}", ADD_WORKERS_HINT, hold=hold)
 
 
 def _check_failed_sizes(view: View, now: float) -> Iterable[Finding]:
-    """Report the world sizes that the job avoids, because its ranks have failed there before their first step."""
+    """Report the world sizes at which the ranks have failed before their first step."""
     status = view.status
     is_training = status.reported.step_seconds is not None or bool(status.reported.collective_rate)
-    working_size = len(status.world.members) if status.world is not None and is_training else None
+    working_size = None
+    if status.world is not None and is_training:
+        working_size = len(status.world.members)
     for failed in sizes.in_effect(status.size_limits, now + view.ahead).failed:
         if failed.size != working_size:
             hint = "the job avoids this size for now; after fixing the cause, run `reknit restart`"
@@ -148,7 +134,7 @@ def _check_failed_sizes(view: View, now: float) -> Iterable[Finding]:
 
 
 def _check_quarantined(view: View, now: float) -> Iterable[Finding]:
-    """Report nodes whose new workers are temporarily not admitted, because of flapping or repeated failures."""
+    """Report the nodes that are quarantined because of flapping or repeated failures."""
     for name, node in view.status.nodes.items():
         active = [
             quarantine for quarantine in node.held.values() if quarantine.until > now + view.ahead
@@ -165,7 +151,8 @@ def _check_quarantined(view: View, now: float) -> Iterable[Finding]:
 def _check_unhealthy(view: View, _now: float) -> Iterable[Finding]:
     """Report nodes that have failed their health check, with the output of the command."""
     for name, node in view.status.nodes.items():
-        if node.up and (check := node.unhealthy) is not None:
+        check = node.unhealthy
+        if node.up and check is not None:
             text = f"{name} is quarantined, because its health check {check.error}"
             hint = (
                 "repair or replace the machine; it is admitted again as soon as it passes the check"
@@ -177,17 +164,12 @@ def _is_recovering(view: View) -> bool:
     """Return whether a running job has not committed a step since its latest membership change."""
     status = view.status
     world = status.world
-    if (
-        world is None
-        or world.status != "running"
-        or status.finished is not None
-        or status.moved is None
-    ):
+    if world is None or not status.is_running or status.moved is None:
         return False
     return len(status.worlds) > 1 and status.committed_in < world.generation
 
 
-# ------------------------------------------------------------------------------------------------------- Flapping nodes
+# ----------------------------------------------------------------------------------- Flapping nodes
 
 
 # Duration in seconds of the quarantine after a node flaps for the sixth time within minutes.
@@ -199,12 +181,9 @@ def _check_flapping(view: View, now: float) -> Iterable[Finding]:
     """Report nodes that keep leaving and rejoining the job, even after being quarantined for it."""
     for name, node in view.status.nodes.items():
         quarantine = node.held.get("flapping")
-        if (
-            quarantine is None
-            or not node.up
-            or quarantine.seconds < FLAPPING_QUARANTINE
-            or quarantine.until <= now + view.ahead
-        ):
+        if quarantine is None or not node.up:
+            continue
+        if quarantine.seconds < FLAPPING_QUARANTINE or quarantine.until <= now + view.ahead:
             continue
         reason = f"{name} is flapping: it has joined {quarantine.count} times"
         action = remediation.drain(

@@ -18,15 +18,12 @@ from .rule import Rule
 def _transient_fault(view: View, _now: float) -> Iterable[Finding]:
     """Report a fault that a rollback has corrected, until the ranks restart again."""
     world = view.status.world
+    if world is None:
+        return
     for report in view.status.numerical_faults.latest.values():
-        if (
-            report.outcome == "transient"
-            and world is not None
-            and world.generation == report.generation
-        ):
-            yield Finding(
-                AlertType.TRANSIENT_FAULT, report.fault.node or view.job, describe_report(report)
-            )
+        if report.outcome == "transient" and world.generation == report.generation:
+            subject = report.fault.node or view.job
+            yield Finding(AlertType.TRANSIENT_FAULT, subject, describe_report(report))
 
 
 def _non_finite_state(view: View, _now: float) -> Iterable[Finding]:

@@ -15,7 +15,7 @@ from reknit.services.monitor.state import View
 
 from .rule import Rule
 
-# ----------------------------------------------------------------------------------------------------------- Divergence
+# --------------------------------------------------------------------------------------- Divergence
 
 
 REPEAT_THRESHOLD = 2  # A node's memory is suspected after this many divergences in one run.
@@ -58,7 +58,7 @@ _DIFFERENCES = {
 
 
 def _check_divergence(view: View, _now: float) -> Iterable[Finding]:
-    """Report workers whose state or results differed from those of the other workers, until they have resynced."""
+    """Report workers whose state or results have diverged, until they have resynced."""
     for event in view.incidents.diverged.values():
         if event.what in _EVICTION_REASONS:
             reason = (
@@ -87,10 +87,10 @@ def _check_divergence(view: View, _now: float) -> Iterable[Finding]:
 
 
 def _repeated_divergence(view: View, _now: float) -> Iterable[Finding]:
-    """Report nodes on which a worker's results differed from the other workers' more than once in this run."""
+    """Report nodes whose workers have diverged more than once in this run."""
     for node, events in view.incidents.nodes_diverged.items():
         if len(events) >= REPEAT_THRESHOLD:
-            steps = ", ".join(str(e.step) for e in events)
+            steps = ", ".join(str(event.step) for event in events)
             reason = f"workers on {node} diverged {len(events)} times in this run (steps {steps})"
             hint = (
                 f"run `reknit drain {node}`, and then test the node's memory (memtest86+, "
@@ -104,7 +104,7 @@ def _repeated_divergence(view: View, _now: float) -> Iterable[Finding]:
 
 
 def _nondeterministic(view: View, _now: float) -> Iterable[Finding]:
-    """Report that the run is not bitwise reproducible, because workers differ or gradients are nondeterministic."""
+    """Report that different workers or nondeterministic gradients make the run irreproducible."""
     for worker, difference in view.status.inexact.items():
         reason = (
             f"the run is not bitwise reproducible: {describe_nondeterminism(worker, difference)}"
@@ -136,12 +136,14 @@ def _loss_spikes(view: View, _now: float) -> Iterable[Finding]:
 
 
 def _evaluation_mismatch(view: View, _now: float) -> Iterable[Finding]:
-    """Report that two workers computed different results for the same micro-batch of an evaluation."""
+    """Report that two workers computed different results for the same evaluation batch."""
     event = view.incidents.differed
     if event is not None:
-        what = f"{len(event.micro_batches)} micro-batches of an evaluation after step {event.step}"
+        batches = (
+            f"{len(event.micro_batches)} micro-batches of an evaluation after step {event.step}"
+        )
         reason = (
-            f"{event.worker} computed different results for {what}: {event.detail} (expected: "
+            f"{event.worker} computed different results for {batches}: {event.detail} (expected: "
             f"{event.first})"
         )
         hint = (
@@ -156,7 +158,7 @@ def _describe_divergence(event: WorkerDiverged) -> str:
     return f"{summary} ({_DETECTED_BY[event.by]}); no corrupted data was committed"
 
 
-# ---------------------------------------------------------------------------------------------------- Non-finite values
+# -------------------------------------------------------------------------------- Non-finite values
 # Occasional non-finite gradients are normal in mixed precision training, where the `GradScaler`
 # skips those steps.
 
@@ -174,19 +176,19 @@ def _non_finite_loss(view: View, _now: float) -> Iterable[Finding]:
     if status.mode != "ring":
         yield from _non_finite_logged_loss(view)
     elif status.not_finite >= 0:
-        value = "" if status.loss is None or status.loss == status.loss else " (nan)"
+        reason = "the loss has been non-finite"
+        if status.loss is not None and math.isnan(status.loss):
+            reason += " (nan)"
+        reason += f" since step {status.not_finite}"
         events = view.incidents.not_finite
-        first = events[0] if events is not None and events[0].step <= status.not_finite else None
-        reason = (
-            f"the loss has been non-finite{value} since step {status.not_finite}{_origin(first)}"
-        )
-        where = (
-            f"; the latest checkpoint is at step {status.saving.step}"
-            if status.saving.step >= 0
-            else ""
-        )
-        where = where if status.saving.finite else f"; {status.saving.non_finite_warning}"
-        hint = f"stop the job, and check the samples and the learning rate of that step{where}"
+        if events is not None and events.first.step <= status.not_finite:
+            reason += _origin(events.first)
+
+        hint = "stop the job, and check the samples and the learning rate of that step"
+        if not status.saving.finite:
+            hint += f"; {status.saving.non_finite_warning}"
+        elif status.saving.step >= 0:
+            hint += f"; the latest checkpoint is at step {status.saving.step}"
         yield Finding(AlertType.NON_FINITE_LOSS, view.job, reason, hint)
 
 
@@ -196,7 +198,8 @@ def _non_finite_logged_loss(view: View) -> Iterable[Finding]:
     if loss is None or math.isfinite(loss.value):
         return
     is_rolling_back = any(report.ends_attempt for report in status.numerical_faults.latest.values())
-    is_undone = loss.step is not None and loss.step > (status.reported.step or 0)
+    current_step = status.reported.step or 0
+    is_undone = loss.step is not None and loss.step > current_step
     if not is_rolling_back and not is_undone:
         where = "" if loss.step is None else f" in step {loss.step + 1}"
         reason = f"the script has logged a loss of {loss.value}{where}"
@@ -208,7 +211,7 @@ def _non_finite_gradient(view: View, _now: float) -> Iterable[Finding]:
     """Report a NaN or infinite gradient while the loss is finite."""
     events = view.incidents.not_finite
     if events is not None and view.status.not_finite < 0:
-        latest = events[1]
+        latest = events.latest
         reason = f"the gradient of step {latest.step} is not finite{_origin(latest)}"
         hint = (
             "this is normal occasionally with a GradScaler; without one, the weights are now "
@@ -219,19 +222,19 @@ def _non_finite_gradient(view: View, _now: float) -> Iterable[Finding]:
         )
 
 
-def _origin(event: StepNotFinite | None) -> str:
-    if event is None or not event.slots:
+def _origin(event: StepNotFinite) -> str:
+    if not event.slots:
         return ""
-    rest = len(event.slots) - MAX_SLOTS
-    more = f" and {rest} more slots" if rest > 0 else ""
-    step = f" of step {event.step}"
-    return f": it came from {', '.join(_slot(s) for s in event.slots[:MAX_SLOTS])}{more}{step}"
+    slots = ", ".join(_slot(slot) for slot in event.slots[:MAX_SLOTS])
+    if len(event.slots) > MAX_SLOTS:
+        slots += f" and {len(event.slots) - MAX_SLOTS} more slots"
+    return f": it came from {slots} of step {event.step}"
 
 
 def _slot(slot: SlotNotFinite) -> str:
-    ids = ", ".join(map(str, slot.samples[:MAX_SAMPLES])) + (
-        ", …" if len(slot.samples) > MAX_SAMPLES else ""
-    )
+    ids = ", ".join(map(str, slot.samples[:MAX_SAMPLES]))
+    if len(slot.samples) > MAX_SAMPLES:
+        ids += ", …"
     return f"slot {slot.slot} ({slot.worker}, samples {ids})"
 
 

@@ -17,11 +17,9 @@ from reknit.services.monitor.state import View
 from .rule import Rule
 
 STUCK_AFTER = 120.0
-EARLY_WARNING = (
-    # Raise the alert this many seconds before the limit, at which the membership service evicts the
-    # worker.
-    1.0
-)
+MIN_OBSERVATION_SECONDS = 10.0  # The monitor must have received heartbeats for this long.
+# The alert is raised this many seconds before the membership service evicts the worker.
+EARLY_WARNING = 1.0
 USER_CODE_FACTOR = 5.0
 """Multiplies the limit for the first step, for user code between two steps, and for an evaluation
 batch.
@@ -29,7 +27,7 @@ batch.
 
 
 def check_frozen_workers(view: View, _now: float) -> Iterable[Finding]:
-    """Report worker processes that are stopped or in uninterruptible sleep, as observed by their agent."""
+    """Report the worker processes that are stopped or in uninterruptible sleep."""
     for name, worker in view.status.workers.items():
         if worker.stuck and worker.state not in ("dead", "finished"):
             reason = f"{name} (pid {worker.pid} on {worker.node}) is not running: {worker.stuck}"
@@ -42,47 +40,54 @@ def check_frozen_workers(view: View, _now: float) -> Iterable[Finding]:
 
 
 def no_progress(view: View, now: float) -> Iterable[Finding] | None:
-    """Report workers that block the all-reduce for too long, or a job that completes no training steps."""
-    if (
-        view.status.finished is not None
-        or view.status.world is None
-        or view.status.world.status != "running"
-    ):
+    """Report workers that block the all-reduce for too long, or a job that commits no steps."""
+    if not view.status.is_running:
         return ()
     if view.status.mode != "ring":
         return ()  # Restart mode has no steps to watch. See `hung_rank`.
-    if view.heartbeats_stopped(now) or view.seconds_subscribed(now) < STUCK_AFTER / 12:
+    if view.heartbeats_stopped(now) or view.seconds_subscribed(now) < MIN_OBSERVATION_SECONDS:
         return None
+
     limit = _limit(view)
     heartbeats = view.recent_heartbeats(now)
-    threshold = limit - min(EARLY_WARNING, limit / 8)
-    # A long evaluation batch is normal. It counts only once another worker has waited for the whole
-    # limit.
-    blocks_others = any(p.phase == "reduce" and p.in_phase > threshold for p in heartbeats)
-    phases = ("compute", "user", "evaluate") if blocks_others else ("compute", "user")
-    slow = [p for p in heartbeats if p.phase in phases and p.in_phase > threshold]
-    waiting = [p.worker for p in heartbeats if p.phase == "reduce"]
-    findings = [
-        Finding(
-            AlertType.NO_PROGRESS,
-            p.worker,
-            f"{p.worker} has been in phase {p.phase} of step {p.step} for {p.in_phase:.0f} s, "
-            f"blocking {', '.join(w for w in waiting if w != p.worker)}",
-            _suggestion(p.phase),
-        )
-        for p in slow
-        if any(w != p.worker for w in waiting)
-    ]
+    if findings := list(_blocking_workers(heartbeats, limit)):
+        return findings
+
     # If all workers run user code between two steps, none of them blocks another.
-    between_steps = bool(heartbeats) and all(p.phase == "user" for p in heartbeats)
-    return findings or [
+    between_steps = {heartbeat.phase for heartbeat in heartbeats} == {"user"}
+    return [
         *_slow_evaluations(heartbeats, limit * USER_CODE_FACTOR),
         *_job_stalled(view, now, limit, between_steps=between_steps),
     ]
 
 
+def _blocking_workers(heartbeats: list[WorkerHeartbeat], limit: float) -> Iterable[Finding]:
+    """Find the workers that exceed the limit while other workers wait in the all-reduce."""
+    waiting = [heartbeat for heartbeat in heartbeats if heartbeat.phase == "reduce"]
+    if not waiting:
+        return
+
+    threshold = limit - min(EARLY_WARNING, limit / 8)
+    phases = {"compute", "user"}
+    # A long evaluation batch is normal. It counts only once another worker has waited for the whole
+    # limit.
+    if any(heartbeat.in_phase > threshold for heartbeat in waiting):
+        phases.add("evaluate")
+
+    blocked = ", ".join(heartbeat.worker for heartbeat in waiting)
+    for heartbeat in heartbeats:
+        if heartbeat.phase in phases and heartbeat.in_phase > threshold:
+            reason = (
+                f"{heartbeat.worker} has been in phase {heartbeat.phase} of step {heartbeat.step} "
+                f"for {heartbeat.in_phase:.0f} s, blocking {blocked}"
+            )
+            yield Finding(
+                AlertType.NO_PROGRESS, heartbeat.worker, reason, _suggestion(heartbeat.phase)
+            )
+
+
 def _slow_evaluations(heartbeats: Iterable[WorkerHeartbeat], limit: float) -> Iterable[Finding]:
-    """Find workers that are stuck in one micro-batch of an evaluation, although no other worker waits for them."""
+    """Find workers that are stuck in an evaluation batch, although no worker waits for them."""
     for heartbeat in heartbeats:
         if heartbeat.phase == "evaluate" and heartbeat.in_phase > limit:
             reason = (
@@ -94,7 +99,7 @@ def _slow_evaluations(heartbeats: Iterable[WorkerHeartbeat], limit: float) -> It
 
 
 def hung_rank(view: View, now: float) -> Iterable[Finding]:
-    """In restart mode, report that ranks have waited in a collective for longer than `--hang-alert-after`."""
+    """Report that ranks have waited in a collective for longer than `--hang-alert-after`."""
     status = view.status
     if status.spec is None or status.world is None or status.world.mode != "restart":
         return ()
@@ -132,13 +137,14 @@ def _suggestion(phase: str) -> str:
 def _job_stalled(view: View, now: float, limit: float, *, between_steps: bool) -> list[Finding]:
     status = view.status
     assert view.listening is not None
-    first = status.moved is None
-    limit = limit * USER_CODE_FACTOR if first or between_steps else limit
+    is_first_step = status.moved is None
+    if is_first_step or between_steps:
+        limit *= USER_CODE_FACTOR
     # An evaluation counts as progress, so the following step gets the full time limit.
     since = max(status.moved or 0.0, status.began, view.listening, view.evaluated)
     if now - since <= limit or not status.members:
         return []
-    if between_steps and not first:
+    if between_steps and not is_first_step:
         reason = (
             f"all workers have been in user code for more than {limit:.0f} s after step "
             f"{status.committed - 1}"
@@ -148,20 +154,13 @@ def _job_stalled(view: View, now: float, limit: float, *, between_steps: bool) -
             "dump`"
         )
         return [Finding(AlertType.SLOW_USER_CODE, view.job, reason, hint)]
-    what = (
-        "the first step has not been committed"
-        if first
-        else f"no step after step {status.committed - 1} has been committed"
-    )
-    reason = f"{what} for more than {limit:.0f} s"
-    return [
-        Finding(
-            AlertType.NO_PROGRESS,
-            view.job,
-            reason,
-            "check the phase of each worker with `reknit status`",
-        )
-    ]
+
+    problem = f"no step after step {status.committed - 1} has been committed"
+    if is_first_step:
+        problem = "the first step has not been committed"
+    reason = f"{problem} for more than {limit:.0f} s"
+    hint = "check the phase of each worker with `reknit status`"
+    return [Finding(AlertType.NO_PROGRESS, view.job, reason, hint)]
 
 
 def _limit(view: View) -> float:

@@ -15,26 +15,29 @@ from reknit.services.monitor.state import View
 
 
 class Remediation(TypedDict):
-    """The corrective action that an alert proposes, such as draining a node, and the suggestion shown to the user."""
+    """The corrective action that an alert proposes, and the suggestion for the user."""
 
     suggestion: str
     remedy: Remedy
     target: str
 
 
+def suggest(suggestion: str) -> Remediation:
+    """Return the alert fields for a suggestion that only the user can follow."""
+    return Remediation(suggestion=suggestion, remedy="", target="")
+
+
 def replace(view: View, worker: str) -> Remediation:
     """Return the alert fields that propose replacing a worker."""
-    action = (
-        "the worker will be replaced"
-        if view.status.mode == "ring"
-        else "the ranks will be restarted"
-    )
+    action = "the ranks will be restarted"
+    if view.status.mode == "ring":
+        action = "the worker will be replaced"
     suggestion = _suggestion(view, f"reknit drain {worker} --replace", f"{action} automatically")
     return Remediation(suggestion=suggestion, remedy="replace", target=worker)
 
 
 def drain(view: View, node: str, fallback: str = "") -> Remediation:
-    """Return the alert fields that propose draining a node, or the suggestion `fallback` if the job needs the node."""
+    """Propose draining a node, or suggest `fallback` if the job needs the node."""
     automatic = f"{node} will be drained automatically"
     if view.status.spec is not None and can_remove_node(view, node):
         return Remediation(
@@ -48,7 +51,7 @@ def drain(view: View, node: str, fallback: str = "") -> Remediation:
         return Remediation(
             suggestion=_suggestion(view, fallback, postponed), remedy="drain", target=node
         )
-    return Remediation(suggestion=fallback, remedy="", target="")
+    return suggest(fallback)
 
 
 def _suggestion(view: View, manual: str, automatic: str) -> str:
@@ -72,14 +75,13 @@ def can_remove_node(view: View, node: str) -> bool:
     spec = view.status.spec
     if spec is not None and spec.mode == "restart":
         workers = view.status.workers.values()
-        ranks = list(
-            Counter(
-                w.node for w in workers if w.node != node and w.state in ("active", "spare")
-            ).values()
+        ranks_by_node = Counter(
+            worker.node for worker in workers if worker.state in ("active", "spare")
         )
+        ranks = [count for name, count in ranks_by_node.items() if name != node]
         possible = (
             sum(ranks[:nodes]) for nodes in spec.permitted_node_counts if nodes <= len(ranks)
         )
         return any(sizes.is_usable(view.status.size_limits, size) for size in possible)
-    others = {w.node for w in view.status.members if w.state != "leaving"} - {node}
-    return len(others) >= max(1, view.status.spec.min_nodes if view.status.spec else 1)
+    others = {worker.node for worker in view.status.members if worker.state != "leaving"} - {node}
+    return len(others) >= max(1, view.min_nodes)

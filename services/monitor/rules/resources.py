@@ -13,7 +13,7 @@ from reknit.services.monitor.trends import MIN_TREND_SECONDS, Trend, is_exhausti
 from . import remediation
 from .rule import Rule
 
-# --------------------------------------------------------------------------------------------------------------- Memory
+# ------------------------------------------------------------------------------------------- Memory
 
 
 # Raise the alert if memory is predicted to run out within this many seconds.
@@ -28,36 +28,37 @@ PRESSURE_HOLD = 15.0
 
 
 def _memory_growth(view: View, _now: float) -> Iterable[Finding]:
-    """Report nodes that will run out of memory soon, naming the worker whose memory grows fastest."""
+    """Report nodes that will soon run out of memory, naming the worker that grows fastest."""
     trends: dict[str, dict[str, Trend]] = {}
     for worker in view.status.members:
         if trend := view.signals.memory.get(worker.worker):
             trends.setdefault(worker.node, {})[worker.worker] = trend
-    return [
-        f
-        for node, found in trends.items()
-        if node in view.status.nodes
-        for f in _on_node(view, node, found)
-    ]
+    for node, node_trends in trends.items():
+        if node in view.status.nodes:
+            yield from _on_node(view, node, node_trends)
 
 
 def _on_node(view: View, node: str, trends: Mapping[str, Trend]) -> Iterable[Finding]:
     heartbeat = view.status.nodes[node].heartbeat
     if heartbeat is None or heartbeat.memory_free <= 0:
         return
-    slopes = {
-        w: slope
-        for w, t in trends.items()
-        if t.growth >= MIN_MEMORY_GROWTH and (slope := t.slope()) > 0
-    }
+
+    slopes = {}
+    for worker, trend in trends.items():
+        slope = trend.slope() if trend.growth >= MIN_MEMORY_GROWTH else 0.0
+        if slope > 0:
+            slopes[worker] = slope
     if not slopes:
         return
-    fastest = max(slopes, key=lambda w: (slopes[w], w))
-    left = heartbeat.memory_free / sum(slopes.values())
-    if is_exhaustion_imminent(left, trends[fastest].span, MEMORY_HORIZON):
+
+    fastest = max(slopes, key=lambda worker: (slopes[worker], worker))
+    seconds_left = heartbeat.memory_free / sum(slopes.values())
+    if is_exhaustion_imminent(seconds_left, trends[fastest].span, MEMORY_HORIZON):
         rate = slopes[fastest] * 60 / MIB
         free = heartbeat.memory_free // MIB
-        remaining = f"{left / 60:.0f} minutes" if left >= 90 else f"{left:.0f} seconds"
+        remaining = f"{seconds_left:.0f} seconds"
+        if seconds_left >= 90:
+            remaining = f"{seconds_left / 60:.0f} minutes"
         reason = (
             f"the memory use of {fastest} on {node} is growing by {rate:.0f} MiB per minute; the "
             f"node's {free} MiB of free memory will run out in about {remaining}"
@@ -68,19 +69,17 @@ def _on_node(view: View, node: str, trends: Mapping[str, Trend]) -> Iterable[Fin
             fastest,
             reason,
             **action,
-            hold=min(HOLD, left / 10),
+            hold=min(HOLD, seconds_left / 10),
             release=RELEASE,
         )
 
 
 def _memory_pressure(view: View, _now: float) -> Iterable[Finding]:
-    """Report nodes that are frequently stalled on memory, which often precedes an out-of-memory kill."""
+    """Report nodes that are often stalled on memory, which can precede an out-of-memory kill."""
     for name, node in view.status.nodes.items():
-        share = (
-            node.heartbeat.pressure.get("memory", 0.0)
-            if node.up and node.heartbeat is not None
-            else 0.0
-        )
+        if not node.up or node.heartbeat is None:
+            continue
+        share = node.heartbeat.pressure.get("memory", 0.0)
         if share >= PRESSURE_THRESHOLD:
             reason = f"{name} is stalled on memory {share:.0%} of the time"
             action = remediation.drain(
@@ -96,7 +95,7 @@ def _memory_pressure(view: View, _now: float) -> Iterable[Finding]:
             )
 
 
-# ----------------------------------------------------------------------------------------------------------- Disk space
+# --------------------------------------------------------------------------------------- Disk space
 
 
 # Raise the alert if the disk is predicted to be full within this many seconds.
@@ -111,32 +110,32 @@ def _disk_space_low(view: View, _now: float) -> Iterable[Finding]:
 
     If all nodes are affected, they may share a disk, so none is drained.
     """
-    found = {name: why for name in view.status.nodes if (why := _full_soon(view, name))}
-    others = {w.node for w in view.status.members} - found.keys()
-    for node, reason in found.items():
+    reasons = {}
+    for node in view.status.nodes:
+        if reason := _describe_full_disk(view, node):
+            reasons[node] = reason
+
+    unaffected = {worker.node for worker in view.status.members} - reasons.keys()
+    for node, reason in reasons.items():
         hint = f"free up space on the log disk of {node}, or keep fewer checkpoints there"
-        action = remediation.drain(view, node, hint)
-        if not others:
-            action = remediation.Remediation(suggestion=hint, remedy="", target="")
+        action = remediation.drain(view, node, hint) if unaffected else remediation.suggest(hint)
         yield Finding(AlertType.DISK_SPACE_LOW, node, reason, **action, hold=HOLD, release=RELEASE)
 
 
-def _full_soon(view: View, node: str) -> str:
+def _describe_full_disk(view: View, node: str) -> str | None:
     heartbeat = view.status.nodes[node].heartbeat
     trend = view.signals.disks.get(node)
-    if (
-        heartbeat is None
-        or trend is None
-        or heartbeat.disk_free <= 0
-        or not view.status.nodes[node].up
-    ):
-        return ""
+    if heartbeat is None or trend is None:
+        return None
+    if heartbeat.disk_free <= 0 or not view.status.nodes[node].up:
+        return None
+
     free = heartbeat.disk_free
     if free < MIN_FREE_BYTES:
         return f"the log disk of {node} has {free // MIB} MiB left"
     slope = trend.slope() if trend.growth >= MIN_DISK_GROWTH else 0.0
     if slope <= 0 or not is_exhaustion_imminent(free / slope, trend.span, DISK_HORIZON):
-        return ""
+        return None
     return (
         f"the log disk of {node} is filling at {slope * 60 / MIB:.0f} MiB per minute; the "
         f"remaining {free // MIB} MiB will run out in about {free / slope / 60:.0f} minutes"
@@ -148,13 +147,12 @@ def _state_directory_failing(view: View, _now: float) -> Iterable[Finding]:
 
     They usually share it, so they share an alert.
     """
-    problems = {
-        name: node.heartbeat.state_directory_problem
-        for name, node in view.status.nodes.items()
-        if node.up
-        and node.heartbeat is not None
-        and node.heartbeat.state_directory_problem is not None
-    }
+    problems = {}
+    for name, node in view.status.nodes.items():
+        if not node.up or node.heartbeat is None:
+            continue
+        if node.heartbeat.state_directory_problem is not None:
+            problems[name] = node.heartbeat.state_directory_problem
     if problems:
         nodes = sorted(problems)
         reason = f"on {format_names(nodes, 4)}, {problems[nodes[0]]}"

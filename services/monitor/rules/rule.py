@@ -29,12 +29,14 @@ class Rule:
     heartbeat_seconds: float | None = None
 
     def evaluate(self, view: View, now: float) -> Iterable[Finding] | None:
-        """Run the alert rule on a job, and return the problems found, or None if there is not enough data to decide."""
+        """Return the problems that the rule finds in a job, or None if it lacks data."""
         if self.clears_at_end and view.status.finished is not None:
             return ()
-        needed = self.heartbeat_seconds
-        if needed is not None and (
-            view.heartbeats_stopped(now) or view.seconds_subscribed(now) < needed
-        ):
+        if self._lacks_heartbeats(view, now):
             return None
         return self.check(view, now)
+
+    def _lacks_heartbeats(self, view: View, now: float) -> bool:
+        if self.heartbeat_seconds is None:
+            return False
+        return view.heartbeats_stopped(now) or view.seconds_subscribed(now) < self.heartbeat_seconds

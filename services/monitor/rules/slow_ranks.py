@@ -35,7 +35,7 @@ class Delay:
     waiting: float  # The fraction of their time that they spend in collectives, for any reason.
 
     def exceeds(self, limit: float) -> bool:
-        """Return whether the loss reaches a fraction of the time, and is spread over all windows."""
+        """Return whether the loss reaches a fraction of the time, and affects all windows."""
         return self.lost >= limit and self.least >= limit / 2
 
 
@@ -47,13 +47,13 @@ def find_delays(waits: Mapping[int, Waits]) -> dict[int, Delay]:
     Ranks that ran no collective in some window are left out, because they hang or do not take part
     in training.
     """
-    windows = {
-        rank: report.windows
-        for rank, report in waits.items()
-        if all(w.active for w in report.windows)
-    }
+    windows = {}
+    for rank, report in waits.items():
+        if all(window.active for window in report.windows):
+            windows[rank] = report.windows
     if len(windows) < 2:
         return {}
+
     columns = list(zip(*windows.values(), strict=False))
     ordered = [sorted(window.waiting for window in column) for column in columns]
     delays = {}
@@ -66,9 +66,8 @@ def find_delays(waits: Mapping[int, Waits]) -> dict[int, Delay]:
         if rank == 0:  # Scripts evaluate and save on rank 0, so its additional pauses are intended.
             for index, column in enumerate(columns):
                 paused = own[index].paused
-                lost[index] -= max(
-                    paused - median_without(sorted(window.paused for window in column), paused), 0.0
-                )
+                usual = median_without(sorted(window.paused for window in column), paused)
+                lost[index] -= max(paused - usual, 0.0)
         delays[rank] = Delay(statistics.fmean(lost), min(lost), statistics.fmean(others))
     return delays
 
@@ -85,19 +84,19 @@ def _slow_ranks(view: View, now: float) -> Iterable[Finding]:
         (heartbeat.worker, heartbeat.incarnation): heartbeat.waits
         for heartbeat in view.recent_heartbeats(now)
     }
-    waits = {
-        rank: report
-        for rank, m in enumerate(world.members)
-        if (report := reports.get((m.worker, m.incarnation)))
-    }
+    waits = {}
+    for rank, member in enumerate(world.members):
+        if report := reports.get((member.worker, member.incarnation)):
+            waits[rank] = report
+
     delays = find_delays(waits)
     stragglers: dict[str, list[int]] = {}
     for rank, delay in delays.items():
         node = world.members[rank].node
-        if delay.exceeds(
-            CLEAR_AT if (AlertType.SLOW_RANK.value.name, node) in view.raised else RAISE_AT
-        ):
+        limit = CLEAR_AT if view.is_raised(AlertType.SLOW_RANK, node) else RAISE_AT
+        if delay.exceeds(limit):
             stragglers.setdefault(node, []).append(rank)
+
     for node, ranks in stragglers.items():
         rank = max(ranks, key=lambda rank: (bool(waits[rank].stack), delays[rank].lost))
         delay = delays[rank]
@@ -106,7 +105,8 @@ def _slow_ranks(view: View, now: float) -> Iterable[Finding]:
             f"{WAIT_WINDOWS * WAIT_WINDOW_SECONDS:.0f} s waiting for it, "
             f"which is {delay.lost / delay.waiting:.0%} of their time in collectives"
         )
-        if others := [f"rank {other}" for other in ranks if other != rank]:
+        others = [f"rank {other}" for other in ranks if other != rank]
+        if others:
             reason += f"; also slow on this node: {format_names(others, 8)}"
         hint = (
             f"the stack shows where rank {rank} was most often found outside collectives; check "

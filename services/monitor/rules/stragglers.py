@@ -43,37 +43,38 @@ def _compute_times(view: View, now: float) -> dict[str, tuple[float, float]]:
     nodes.
     """
     seconds = _seconds_per_micro_batch(view, now)
-    speeds = {w: _declared_speed(view, w) for w in seconds}
-    ordered = sorted(actual * speeds[w] for w, actual in seconds.items())
+    speeds = {worker: _declared_speed(view, worker) for worker in seconds}
+    ordered = sorted(actual * speeds[worker] for worker, actual in seconds.items())
     if len(ordered) < 2:
         return {}
     return {
-        w: (actual, median_without(ordered, actual * speeds[w]) / speeds[w])
-        for w, actual in seconds.items()
+        worker: (actual, median_without(ordered, actual * speeds[worker]) / speeds[worker])
+        for worker, actual in seconds.items()
     }
 
 
 def slowness(view: View, now: float) -> dict[str, float]:
-    """Return the ratio of actual to expected compute time for each worker, or 1 if the difference is only noise."""
-    times = _compute_times(view, now)
-    return {
-        w: actual / expected if actual - expected >= NOISE_SECONDS else 1.0
-        for w, (actual, expected) in times.items()
-    }
+    """Return each worker's ratio of actual to expected compute time, or 1 within the noise."""
+    ratios = {}
+    for worker, (actual, expected) in _compute_times(view, now).items():
+        ratios[worker] = actual / expected if actual - expected >= NOISE_SECONDS else 1.0
+    return ratios
 
 
 def _straggler(view: View, now: float) -> Iterable[Finding]:
     """Report workers that compute much more slowly than the others."""
     for worker, (actual, expected) in _compute_times(view, now).items():
-        limit = CLEAR_AT if (AlertType.STRAGGLER.value.name, worker) in view.raised else RAISE_AT
+        limit = CLEAR_AT if view.is_raised(AlertType.STRAGGLER, worker) else RAISE_AT
         if actual <= limit * expected or actual - expected < NOISE_SECONDS:
             continue
         node = view.status.workers[worker].node
         speed = _declared_speed(view, worker)
+        comparison = f"{actual / expected:.1f} times as long"
+        if speed != 1:
+            comparison += f" as expected for speed={speed:g}"
         reason = (
             f"{worker} on {node} takes {actual * 1e3:.0f} ms per micro-batch, and the other "
-            f"workers take {expected * speed * 1e3:.0f} ms ({actual / expected:.1f} times as "
-            f"long{f' as expected for speed={speed:g}' if speed != 1 else ''})"
+            f"workers take {expected * speed * 1e3:.0f} ms ({comparison})"
         )
         hint = (
             f"check what else runs on {node}; the worker is assigned fewer micro-batches in the "
@@ -84,71 +85,77 @@ def _straggler(view: View, now: float) -> Iterable[Finding]:
 
 
 def _seconds_per_micro_batch(view: View, now: float) -> dict[str, float]:
-    """Return the compute time per micro-batch, in seconds, of each worker that is assigned micro-batches."""
+    """Return the compute time per micro-batch of each worker that computes any."""
     return {
-        p.worker: p.compute_seconds
-        for p in view.recent_heartbeats(now)
-        if p.slots > 0 and p.compute_seconds > 0
+        heartbeat.worker: heartbeat.compute_seconds
+        for heartbeat in view.recent_heartbeats(now)
+        if heartbeat.slots > 0 and heartbeat.compute_seconds > 0
     }
 
 
 def _declared_speed(view: View, worker: str) -> float:
-    """Return the relative speed that a worker's node declares in its `speed` label, or 1 by default."""
+    """Return the relative speed in the `speed` label of a worker's node, or 1 by default."""
     node = view.status.nodes.get(view.status.workers[worker].node)
-    return speed_of(node.labels) or 1.0 if node else 1.0
+    if node is None:
+        return 1.0
+    return speed_of(node.labels) or 1.0
+
+
+def _split_factor(
+    slots: int, samples: int, durations: list[float], target_seconds: float
+) -> int | None:
+    """Return into how many parts a micro-batch must be split to reach a step time, if possible."""
+    if not samples:
+        return None
+    for factor in SLOT_FACTORS:
+        if samples % factor:
+            continue
+        if optimal_step_seconds(factor * slots, durations) / factor < target_seconds:
+            return factor
+    return None
 
 
 def _load_imbalance(view: View, now: float) -> Iterable[Finding]:
-    """Report that workers are often idle, if smaller micro-batches or removing the slowest worker would help."""
+    """Report idle workers, if smaller micro-batches or draining the slowest worker would help."""
     seconds = _seconds_per_micro_batch(view, now)
     slots = view.status.slots
     terms = view.status.terms
-    if (
-        len(seconds) < 2
-        or terms is None
-        or sum(p.slots for p in view.recent_heartbeats(now)) != slots
-    ):
-        return  # The heartbeats of some workers are missing.
-    each = list(seconds.values())
-    step_seconds = optimal_step_seconds(slots, each)
-    ideal = slots / sum(1 / took for took in each)
-    wasted = (
-        IDLE_FRACTION
-        if (AlertType.LOAD_IMBALANCE.value.name, view.job) not in view.raised
-        else IDLE_FRACTION / 2
-    )
-    if step_seconds - ideal < max(MIN_IDLE_SECONDS, wasted * step_seconds):
+    if len(seconds) < 2 or terms is None:
         return
-    enough = (step_seconds + ideal) / 2
+    if sum(heartbeat.slots for heartbeat in view.recent_heartbeats(now)) != slots:
+        return  # The heartbeats of some workers are missing.
+
+    durations = list(seconds.values())
+    step_seconds = optimal_step_seconds(slots, durations)
+    ideal = slots / sum(1 / duration for duration in durations)
+    idle_limit = IDLE_FRACTION
+    if view.is_raised(AlertType.LOAD_IMBALANCE, view.job):
+        idle_limit /= 2
+    if step_seconds - ideal < max(MIN_IDLE_SECONDS, idle_limit * step_seconds):
+        return
+
     samples = terms.micro_batch
-    finer = next(
-        (
-            n
-            for n in SLOT_FACTORS
-            if samples and samples % n == 0 and optimal_step_seconds(n * slots, each) / n < enough
-        ),
-        0,
-    )
+    factor = _split_factor(slots, samples, durations, target_seconds=(step_seconds + ideal) / 2)
     slowest = max(seconds, key=lambda worker: (seconds[worker], worker))
-    without = optimal_step_seconds(
-        slots, [took for worker, took in seconds.items() if worker != slowest]
+    drained_seconds = optimal_step_seconds(
+        slots, [duration for worker, duration in seconds.items() if worker != slowest]
     )
     hints = []
-    if finer:
-        size = f"a micro-batch size of {samples // finer} instead of {samples}"
+    if factor:
+        size = f"a micro-batch size of {samples // factor} instead of {samples}"
         hints.append(
-            f"split the same batch into smaller micro-batches: use --slots {finer * slots} and "
+            f"split the same batch into smaller micro-batches: use --slots {factor * slots} and "
             f"{size}"
         )
-    if without < DRAIN_THRESHOLD * step_seconds:
+    if drained_seconds < DRAIN_THRESHOLD * step_seconds:
         hints.append(
             f"run `reknit drain {slowest}`, which would reduce the compute time to "
-            f"{without * 1e3:.0f} ms"
+            f"{drained_seconds * 1e3:.0f} ms"
         )
     if hints:
         reason = (
             f"{format_count(slots, 'slot')} cannot be balanced across these "
-            f"{format_count(len(each), 'worker')}, which are idle for "
+            f"{format_count(len(durations), 'worker')}, which are idle for "
             f"{1 - ideal / step_seconds:.0%} of the {step_seconds * 1e3:.0f} ms of compute time "
             "per step"
         )
@@ -163,17 +170,17 @@ def _load_imbalance(view: View, now: float) -> Iterable[Finding]:
 
 
 def median_without(ordered: list[float], value: float) -> float:
-    """Return the median of a sorted list of at least two values, excluding one occurrence of `value`."""
-    at = bisect.bisect_left(ordered, value)
-    left = len(ordered) - 1
+    """Return the median of at least two sorted values, excluding one occurrence of `value`."""
+    excluded = bisect.bisect_left(ordered, value)
+    count = len(ordered) - 1
 
     def nth(i: int) -> float:
-        return ordered[i if i < at else i + 1]
+        return ordered[i] if i < excluded else ordered[i + 1]
 
-    return (nth((left - 1) // 2) + nth(left // 2)) / 2
+    return (nth((count - 1) // 2) + nth(count // 2)) / 2
 
 
-# ------------------------------------------------------------------------------------------------- Worsening stragglers
+# ----------------------------------------------------------------------------- Worsening stragglers
 
 
 MIN_SLOWDOWN = 3.0  # Minimum ratio of the worker's compute time to that of the others.
@@ -186,29 +193,26 @@ WORSENING_RELEASE = 10.0
 def _check_worsening_stragglers(view: View, _now: float) -> Iterable[Finding]:
     """Report slow workers whose compute time continues to increase."""
     for worker, trend in view.signals.slowness.items():
-        known = view.status.workers.get(worker)
+        worker_status = view.status.workers.get(worker)
         values = [value for _, value in trend.samples]
         third = len(values) // 3
-        if known is None or trend.span < MIN_WORSENING_SECONDS or trend.slope() <= 0:
+        if worker_status is None or trend.span < MIN_WORSENING_SECONDS or trend.slope() <= 0:
             continue
         first = sum(values[:third]) / third
         last = sum(values[-third:]) / third
         if last < MIN_SLOWDOWN or last < MIN_WORSENING * first:
             continue
         reason = (
-            f"{worker} on {known.node} is slowing down: it takes {last:.1f} times as long per "
-            f"micro-batch as the other workers, up from {first:.1f} times {trend.span / 60:.0f} "
-            "minutes ago"
+            f"{worker} on {worker_status.node} is slowing down: it takes {last:.1f} times as long "
+            f"per micro-batch as the other workers, up from {first:.1f} times "
+            f"{trend.span / 60:.0f} minutes ago"
         )
-        hint = f"check what else runs on {known.node}, and whether its CPU is overheating"
-        first_time = (
-            known.node not in view.signals.replaced
-        )  # If a replacement also slowed down, the machine is at fault.
-        action = (
-            remediation.replace(view, worker)
-            if first_time
-            else remediation.drain(view, known.node, hint)
-        )
+        hint = f"check what else runs on {worker_status.node}, and whether its CPU is overheating"
+        if worker_status.node in view.signals.replaced:
+            # A replacement has also slowed down, so the machine is at fault.
+            action = remediation.drain(view, worker_status.node, hint)
+        else:
+            action = remediation.replace(view, worker)
         yield Finding(
             AlertType.STRAGGLER_WORSENING,
             worker,

@@ -1,4 +1,4 @@
-"""Summarizes the progress of leased work items for `reknit status`, the dashboard and a run's final summary."""
+"""Summarizes the progress of leases for `reknit status`, the dashboard and the final summary."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from . import ranges
 from .state import Leases
 
 
-def progress_of(known: Leases) -> list[dict[str, Any]]:
+def progress_of(leases: Leases) -> list[dict[str, Any]]:
     """Return how many items of each work queue are completed, in progress, unassigned or failed."""
     return [
         {
@@ -22,12 +22,12 @@ def progress_of(known: Leases) -> list[dict[str, Any]]:
             "workers": len({held.holder for held in lease.held} | lease.requests.keys()),
             "late": lease.late,
         }
-        for name, lease in known.current_leases.items()
+        for name, lease in leases.current_leases.items()
     ]
 
 
 def describe_resumed(before: Leases, now: Leases) -> str:
-    """Return a message about each newly opened set of work items that an earlier run has partly completed, if any."""
+    """Describe the newly opened leases that an earlier run has partly completed, if any."""
     opened = [
         f"resuming lease {entry['lease']}: an earlier run completed {entry['done']:,} of "
         f"{entry['shards']:,} shards"
@@ -47,14 +47,13 @@ def short_summaries(progress: Sequence[dict[str, Any]]) -> list[str]:
 
 
 def summary_lines(progress: Sequence[dict[str, Any]]) -> list[str]:
-    """Return one line for each work queue with the numbers of completed, in-progress and failed items."""
-    return [
-        f"{entry['lease']}: {entry['done']:,} of {entry['shards']:,} shards done"
-        + (f", {entry['held']:,} held by {entry['workers']} workers" if entry["held"] else "")
-        + (
-            f", {entry['failed_shards']:,} failed (see reknit shards show {entry['lease']})"
-            if entry["failed_shards"]
-            else ""
-        )
-        for entry in progress
-    ]
+    """Return a line for each lease with its numbers of completed, held and failed shards."""
+    lines = []
+    for entry in progress:
+        line = f"{entry['lease']}: {entry['done']:,} of {entry['shards']:,} shards done"
+        if entry["held"]:
+            line += f", {entry['held']:,} held by {entry['workers']} workers"
+        if entry["failed_shards"]:
+            line += f", {entry['failed_shards']:,} failed (see reknit shards show {entry['lease']})"
+        lines.append(line)
+    return lines

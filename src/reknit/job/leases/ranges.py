@@ -9,6 +9,7 @@ exclusive ends and without empty or adjacent ranges.
 from __future__ import annotations
 
 import bisect
+import itertools
 import sys
 from collections.abc import Iterable, Iterator
 
@@ -27,8 +28,8 @@ def size(spans: Spans) -> int:
 
 def contains(spans: Spans, number: int) -> bool:
     """Return whether a sorted tuple of half-open ranges contains an integer."""
-    place = bisect.bisect_right(spans, (number, sys.maxsize)) - 1
-    return place >= 0 and number < spans[place][1]
+    index = bisect.bisect_right(spans, (number, sys.maxsize)) - 1
+    return index >= 0 and number < spans[index][1]
 
 
 def numbers(spans: Spans) -> Iterator[int]:
@@ -43,7 +44,9 @@ def union(*sets: Spans) -> Spans:
     The input ranges may overlap and be in any order.
     """
     merged: list[tuple[int, int]] = []
-    for first, end in sorted(span for spans in sets for span in spans if span[0] < span[1]):
+    for first, end in sorted(itertools.chain.from_iterable(sets)):
+        if first >= end:
+            continue
         if merged and first <= merged[-1][1]:
             merged[-1] = (merged[-1][0], max(end, merged[-1][1]))
         else:
@@ -51,40 +54,40 @@ def union(*sets: Spans) -> Spans:
     return tuple(merged)
 
 
-def intersection(one: Spans, other: Spans) -> Spans:
+def intersection(spans: Spans, other: Spans) -> Spans:
     """Return the intersection of two sets of integer ranges."""
-    found = []
+    common = []
     i = 0
     j = 0
-    while i < len(one) and j < len(other):
-        first = max(one[i][0], other[j][0])
-        end = min(one[i][1], other[j][1])
+    while i < len(spans) and j < len(other):
+        first = max(spans[i][0], other[j][0])
+        end = min(spans[i][1], other[j][1])
         if first < end:
-            found.append((first, end))
-        if one[i][1] <= other[j][1]:
+            common.append((first, end))
+        if spans[i][1] <= other[j][1]:
             i += 1
         else:
             j += 1
-    return tuple(found)
+    return tuple(common)
 
 
-def subtract(one: Spans, other: Spans) -> Spans:
-    """Return the ranges of integers that are in `one` but not in `other`."""
-    left = []
+def subtract(spans: Spans, other: Spans) -> Spans:
+    """Return the ranges of integers that are in `spans` but not in `other`."""
+    remaining = []
     j = 0
-    for begin, end in one:
-        first = begin
+    for start, end in spans:
+        first = start
         while j < len(other) and other[j][1] <= first:
             j += 1
         k = j
         while k < len(other) and other[k][0] < end:
             if first < other[k][0]:
-                left.append((first, other[k][0]))
+                remaining.append((first, other[k][0]))
             first = other[k][1]
             k += 1
         if first < end:
-            left.append((first, end))
-    return tuple(left)
+            remaining.append((first, end))
+    return tuple(remaining)
 
 
 def take_lowest(spans: Spans, count: int) -> Spans:

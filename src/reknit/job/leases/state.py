@@ -58,7 +58,7 @@ Holder = tuple[str, int]
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Assignment:
-    """Work items (shards) that were assigned to a worker, which has not yet completed or returned them."""
+    """Shards that were assigned to a worker, which has not yet completed or returned them."""
 
     holder: Holder
     token: int
@@ -69,7 +69,7 @@ class Assignment:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Lease:
-    """A named queue of work items (shards) that are distributed among workers, with the status of each item.
+    """A named queue of work items (shards) that are distributed among workers.
 
     Shards are assigned in this order: returned shards (`again`), new shards (`todo`), shards of
     unresponsive workers, and failed shards that are retried (`later`).
@@ -100,7 +100,7 @@ class Lease:
 
     @property
     def free(self) -> tuple[Spans, ...]:
-        """The work items (shards) that can be assigned to a worker now, as sets of ranges in order of priority."""
+        """The shards that can be assigned now, as sets of ranges in order of priority."""
         return (
             self.again,
             self.todo,
@@ -120,8 +120,8 @@ def _new_lease(opened: WorkerLeasing) -> Lease:
 
 
 def difference(opened: WorkerLeasing, other: WorkerLeasing) -> str:
-    """Describe how a worker's work items differ from those already registered under that name; empty if equal."""
-    for name, what in (
+    """Describe how a worker's items differ from those of the open lease; empty if they match."""
+    for name, unit in (
         ("items", "items"),
         ("size", "items per shard"),
         ("epochs", "epochs"),
@@ -129,7 +129,7 @@ def difference(opened: WorkerLeasing, other: WorkerLeasing) -> str:
     ):
         if getattr(opened, name) != getattr(other, name):
             return (
-                f"the lease has {getattr(opened, name)} {what}, but this worker has "
+                f"the lease has {getattr(opened, name)} {unit}, but this worker has "
                 f"{getattr(other, name)}"
             )
     if opened.source and other.source and opened.source != other.source:
@@ -138,7 +138,7 @@ def difference(opened: WorkerLeasing, other: WorkerLeasing) -> str:
 
 
 def _apply_grant(lease: Lease, grant: Grant, token: int) -> Lease:
-    """Record that work items were assigned to a worker, unless they are already taken or the worker has left."""
+    """Assign shards to a worker, unless they are already taken or the worker has left."""
     holder = grant.worker, grant.incarnation
     if holder not in lease.requests and holder not in lease.ahead:
         return lease
@@ -146,21 +146,23 @@ def _apply_grant(lease: Lease, grant: Grant, token: int) -> Lease:
     taken = ranges.intersection(grant.shards, ranges.union(*lease.free))
     if not taken:
         return lease
-    others = (
-        dataclasses.replace(h, shards=ranges.subtract(h.shards, taken)) if h.lapsed else h
-        for h in lease.held
-    )
+
+    others = []
+    for held in lease.held:
+        remaining = ranges.subtract(held.shards, taken) if held.lapsed else held.shards
+        if remaining:
+            others.append(dataclasses.replace(held, shards=remaining))
     return dataclasses.replace(
         lease,
         again=ranges.subtract(lease.again, taken),
         todo=ranges.subtract(lease.todo, taken),
         later=ranges.subtract(lease.later, taken),
-        held=(*(h for h in others if h.shards), Assignment(holder, token, taken)),
+        held=(*others, Assignment(holder, token, taken)),
     )
 
 
 def _apply_report(lease: Lease, event: ShardsReported) -> Lease:
-    """Record the work items that a worker has completed, returned or failed, and its request for more.
+    """Record the shards that a worker has completed, returned or failed, and its next request.
 
     Items that are no longer assigned to the worker under the reported fencing token are ignored.
     """
@@ -169,7 +171,11 @@ def _apply_report(lease: Lease, event: ShardsReported) -> Lease:
     lease = _mark_lapsed(lease, lambda other: other == holder, lapsed=False)
     for part in event.done:
         lease, accepted = _release(lease, holder, part.token, part.shards)
-        failures = {n: why for n, why in lease.failures.items() if not ranges.contains(accepted, n)}
+        failures = {
+            number: reason
+            for number, reason in lease.failures.items()
+            if not ranges.contains(accepted, number)
+        }
         late = lease.late + ranges.size(part.shards) - ranges.size(accepted)
         done = ranges.union(lease.done, accepted)
         moved = lease.moved or bool(accepted)
@@ -194,7 +200,7 @@ def _apply_report(lease: Lease, event: ShardsReported) -> Lease:
 
 
 def _release(lease: Lease, holder: Holder, token: int, shards: Spans) -> tuple[Lease, Spans]:
-    """Remove work items from a worker's assignment, and return the updated work queue and the removed items.
+    """Remove shards from a worker's assignment, and return the lease and the removed shards.
 
     Only items that were assigned to the worker with the fencing token `token` are removed.
     """
@@ -203,33 +209,29 @@ def _release(lease: Lease, holder: Holder, token: int, shards: Spans) -> tuple[L
             left = ranges.subtract(held.shards, shards)
             accepted = ranges.intersection(held.shards, shards)
             rest = (dataclasses.replace(held, shards=left),) if left else ()
-            return dataclasses.replace(
-                lease, held=(*lease.held[:i], *rest, *lease.held[i + 1 :])
-            ), accepted
+            assignments = (*lease.held[:i], *rest, *lease.held[i + 1 :])
+            return dataclasses.replace(lease, held=assignments), accepted
     return lease, ()
 
 
 def _return_to_queue(lease: Lease, shards: Spans) -> Lease:
-    """Return work items (shards) to the front of the queue, so that they are assigned to another worker next."""
+    """Return shards to the front of the queue, so that they are assigned next."""
     return _defer_failed(dataclasses.replace(lease, again=ranges.union(lease.again, shards)))
 
 
-def _count_failure(lease: Lease, number: int, why: str) -> Lease:
+def _count_failure(lease: Lease, number: int, reason: str) -> Lease:
     """Record a failed attempt to process a work item (shard).
 
     A worker that is processing it keeps it.
     """
     if ranges.contains(lease.done, number):
         return lease
-    return _defer_failed(
-        dataclasses.replace(
-            lease, failures={**lease.failures, number: (*lease.failures.get(number, ()), why)}
-        )
-    )
+    reasons = (*lease.failures.get(number, ()), reason)
+    return _defer_failed(dataclasses.replace(lease, failures={**lease.failures, number: reasons}))
 
 
 def _defer_failed(lease: Lease) -> Lease:
-    """Move failed work items to the end of the queue, and stop retrying those that have failed too often."""
+    """Move failed shards to the end of the queue, or out of it if they have failed too often."""
     failed = ranges.intersection(
         ranges.from_numbers(lease.failures), ranges.union(lease.again, lease.todo, lease.later)
     )
@@ -238,7 +240,9 @@ def _defer_failed(lease: Lease) -> Lease:
     tries = lease.opened.tries
     exhausted = ranges.intersection(
         failed,
-        ranges.from_numbers(n for n, reasons in lease.failures.items() if len(reasons) >= tries),
+        ranges.from_numbers(
+            number for number, reasons in lease.failures.items() if len(reasons) >= tries
+        ),
     )
     return dataclasses.replace(
         lease,
@@ -268,35 +272,40 @@ def _release_holders(
         held=tuple(held for held in lease.held if not gone(held.holder)),
         requests={holder: want for holder, want in lease.requests.items() if not gone(holder)},
         ahead=frozenset(holder for holder in lease.ahead if not gone(holder)),
-        refused={holder: why for holder, why in lease.refused.items() if not gone(holder)},
+        refused={holder: reason for holder, reason in lease.refused.items() if not gone(holder)},
     )
     return _return_to_queue(lease, freed), in_progress
 
 
 def _mark_lapsed(lease: Lease, matches: Callable[[Holder], bool], *, lapsed: bool) -> Lease:
-    """Make the work items of unresponsive workers available to others, or revert this when the workers reconnect.
+    """Make the shards of unresponsive workers available, or revert this when they reconnect.
 
     An unresponsive worker's pending request is dropped. The worker repeats the request after
     reconnecting.
     """
-    held = tuple(
-        dataclasses.replace(h, lapsed=lapsed) if matches(h.holder) else h for h in lease.held
-    )
-    requests = {
-        holder: want for holder, want in lease.requests.items() if not (lapsed and matches(holder))
-    }
-    ahead = frozenset(holder for holder in lease.ahead if not (lapsed and matches(holder)))
-    return dataclasses.replace(lease, held=held, requests=requests, ahead=ahead)
+    held = list(lease.held)
+    for index, assignment in enumerate(held):
+        if matches(assignment.holder):
+            held[index] = dataclasses.replace(assignment, lapsed=lapsed)
+    lease = dataclasses.replace(lease, held=tuple(held))
+    if not lapsed:
+        return lease
+
+    requests = {holder: want for holder, want in lease.requests.items() if not matches(holder)}
+    ahead = frozenset(holder for holder in lease.ahead if not matches(holder))
+    return dataclasses.replace(lease, requests=requests, ahead=ahead)
 
 
 def _requeue(lease: Lease, numbers: tuple[int, ...]) -> Lease:
-    """Requeue the given permanently failed work items (shards), or all of them if `numbers` is empty."""
-    wanted = (
-        ranges.intersection(lease.failed_shards, ranges.from_numbers(numbers))
-        if numbers
-        else lease.failed_shards
-    )
-    failures = {n: why for n, why in lease.failures.items() if not ranges.contains(wanted, n)}
+    """Requeue the given permanently failed shards, or all of them if `numbers` is empty."""
+    wanted = lease.failed_shards
+    if numbers:
+        wanted = ranges.intersection(wanted, ranges.from_numbers(numbers))
+    failures = {
+        number: reason
+        for number, reason in lease.failures.items()
+        if not ranges.contains(wanted, number)
+    }
     lease = dataclasses.replace(
         lease, failed_shards=ranges.subtract(lease.failed_shards, wanted), failures=failures
     )
@@ -304,9 +313,14 @@ def _requeue(lease: Lease, numbers: tuple[int, ...]) -> Lease:
 
 
 def failed_shards(lease: Lease, limit: int | None = None) -> tuple[FailedShard, ...]:
-    """Return the work items (shards) that failed too often to be retried, each with its last error."""
-    some = lease.failed_shards if limit is None else ranges.take_lowest(lease.failed_shards, limit)
-    return tuple(FailedShard(number=n, reason=lease.failures[n][-1]) for n in ranges.numbers(some))
+    """Return the shards that failed too often to be retried, each with its last error."""
+    listed = (
+        lease.failed_shards if limit is None else ranges.take_lowest(lease.failed_shards, limit)
+    )
+    return tuple(
+        FailedShard(number=number, reason=lease.failures[number][-1])
+        for number in ranges.numbers(listed)
+    )
 
 
 def _without(requests: Mapping[Holder, int], holder: Holder) -> Mapping[Holder, int]:
@@ -315,7 +329,7 @@ def _without(requests: Mapping[Holder, int], holder: Holder) -> Mapping[Holder, 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Leases:
-    """All work queues (leases) of a job's latest run, including those carried over from earlier runs."""
+    """All leases of a job's latest run, including those carried over from earlier runs."""
 
     run: str = ""
     outcome: str = ""  # The run's outcome; empty until the run ends.
@@ -335,156 +349,163 @@ class Leases:
         return {name: lease for name, lease in self.leases.items() if lease.opened.run == self.run}
 
 
-def apply_event(known: Leases, event: Event) -> Leases:  # noqa: C901, PLR0911, PLR0912 - one case per event type
-    """Return the state of a job's leased work items after one event, or the same object if it has no effect."""
+def apply_event(state: Leases, event: Event) -> Leases:  # noqa: C901, PLR0911, PLR0912 - one case per event type
+    """Return a job's leases after one event, or the same object if the event has no effect."""
     match event:
-        case JobSubmitted() if lifecycle.is_run_start(event, known.run, over=bool(known.outcome)):
-            return _reset_for_new_run(known, event)
-        case JobFinished() if lifecycle.is_run_end(event, known.run, over=bool(known.outcome)):
-            return dataclasses.replace(known, outcome=event.outcome)
+        case JobSubmitted() if lifecycle.is_run_start(event, state.run, over=bool(state.outcome)):
+            return _reset_for_new_run(state, event)
+        case JobFinished() if lifecycle.is_run_end(event, state.run, over=bool(state.outcome)):
+            return dataclasses.replace(state, outcome=event.outcome)
         # The run is unknown after a log loss.
-        case WorkerLeasing() if event.run == known.run or not known.run:
-            return (
-                known if event.over else _opened(dataclasses.replace(known, run=event.run), event)
-            )
+        case WorkerLeasing() if event.run == state.run or not state.run:
+            if event.over:
+                return state
+            return _opened(dataclasses.replace(state, run=event.run), event)
         case LeaseGranted():  # A grant from an earlier run also consumes its token.
-            return _granted(known, event)
-    if not known.leases:
-        return known
+            return _granted(state, event)
+    if not state.leases:
+        return state
     match event:
-        case ShardsReported() if event.run == known.run and event.lease in known.leases:
-            return _reported(known, event)
-        case ShardsRequeued() if event.lease in known.leases:
-            return _with(known, event.lease, _requeue(known.leases[event.lease], event.shards))
+        case ShardsReported() if event.run == state.run and event.lease in state.leases:
+            return _reported(state, event)
+        case ShardsRequeued() if event.lease in state.leases:
+            return _with(state, event.lease, _requeue(state.leases[event.lease], event.shards))
         case WorkerFailed():
             return _record_item_failure(
-                _freed(known, event.worker, event.incarnation), event.worker, event.error
+                _freed(state, event.worker, event.incarnation), event.worker, event.error
             )
         case WorkerDying():
-            return _release_dead_worker(known, event.worker, event.incarnation)
+            return _release_dead_worker(state, event.worker, event.incarnation)
         case WorkerExited():
             return _record_item_failure(
-                _release_dead_worker(known, event.worker, event.incarnation),
+                _release_dead_worker(state, event.worker, event.incarnation),
                 event.worker,
                 _describe_worker_failure(event),
             )
         case WorkerStarted():
-            return _release_dead_worker(known, event.worker, event.incarnation - 1)
+            return _release_dead_worker(state, event.worker, event.incarnation - 1)
         case WorkerStuck() if event.state[:1] in ("T", "R"):
             return _lapse(
-                known, lambda holder: holder[0] == event.worker, lapsed=event.state[:1] == "T"
+                state, lambda holder: holder[0] == event.worker, lapsed=event.state[:1] == "T"
             )
         case AgentLeft() | AgentJoined(again=0):
             return _lapse(
-                known, lambda holder: known.nodes.get(holder[0]) == event.node, lapsed=True
+                state, lambda holder: state.nodes.get(holder[0]) == event.node, lapsed=True
             )
         case WorldChanged(mode="ring") if event.removed:
-            return _lapse(known, lambda holder: holder[0] in event.removed, lapsed=True)
-    return known
+            return _lapse(state, lambda holder: holder[0] in event.removed, lapsed=True)
+    return state
 
 
-def _with(known: Leases, name: str, lease: Lease) -> Leases:
-    return dataclasses.replace(known, leases={**known.leases, name: lease})
+def _with(state: Leases, name: str, lease: Lease) -> Leases:
+    return dataclasses.replace(state, leases={**state.leases, name: lease})
 
 
-def _reset_for_new_run(known: Leases, event: JobSubmitted) -> Leases:
+def _reset_for_new_run(state: Leases, event: JobSubmitted) -> Leases:
     """Reset the work queues for a new run.
 
     A resumed run keeps the completed items and retries the failed ones.
     """
-    resumes = not event.fresh and (known.outcome != "completed" or event.resume)
+    has_work_to_resume = state.outcome != "completed" or event.resume
+    if event.fresh or not has_work_to_resume:
+        return Leases(event.run, token=state.token)
+
     kept = {}
-    for name, lease in known.leases.items() if resumes else ():
+    for name, lease in state.leases.items():
         free, _ = _release_holders(lease, lambda _holder: True)
         # If some shards succeeded, the script itself works.
         moved = bool(lease.done and lease.failures)
         kept[name] = dataclasses.replace(_requeue(free, ()), failures={}, moved=moved)
-    return Leases(event.run, leases=kept, token=known.token)
+    return Leases(event.run, leases=kept, token=state.token)
 
 
-def _opened(known: Leases, event: WorkerLeasing) -> Leases:
-    lease = known.leases.get(event.lease)
+def _opened(state: Leases, event: WorkerLeasing) -> Leases:
+    lease = state.leases.get(event.lease)
     holder = (event.worker, event.incarnation)
-    known = dataclasses.replace(
-        known,
-        nodes={**known.nodes, event.worker: event.node},
-        in_progress=_clear_in_progress(known, event),
+    state = dataclasses.replace(
+        state,
+        nodes={**state.nodes, event.worker: event.node},
+        in_progress=_clear_in_progress(state, event),
     )
-    differs = difference(lease.opened, event) if lease is not None else ""
-    if lease is None or (differs and lease.opened.run != event.run):
-        lease = _new_lease(event)
-    elif differs:
-        lease = dataclasses.replace(lease, refused={**lease.refused, holder: differs})
-    elif lease.opened.run != event.run:
-        lease = dataclasses.replace(lease, opened=event)
-    return _with(known, event.lease, lease)
+    if lease is None:
+        return _with(state, event.lease, _new_lease(event))
+
+    mismatch = difference(lease.opened, event)
+    if lease.opened.run != event.run:
+        lease = _new_lease(event) if mismatch else dataclasses.replace(lease, opened=event)
+    elif mismatch:
+        lease = dataclasses.replace(lease, refused={**lease.refused, holder: mismatch})
+    return _with(state, event.lease, lease)
 
 
-def _granted(known: Leases, event: LeaseGranted) -> Leases:
-    leases = dict(known.leases)
-    for grant in event.grants if event.run == known.run else ():
-        if grant.lease in leases and grant.incarnation > known.gone.get(grant.worker, 0):
+def _granted(state: Leases, event: LeaseGranted) -> Leases:
+    leases = dict(state.leases)
+    grants = event.grants if event.run == state.run else ()
+    for grant in grants:
+        if grant.lease in leases and grant.incarnation > state.gone.get(grant.worker, 0):
             leases[grant.lease] = _apply_grant(leases[grant.lease], grant, event.token)
-    return dataclasses.replace(known, leases=leases, token=max(known.token, event.token))
+    return dataclasses.replace(state, leases=leases, token=max(state.token, event.token))
 
 
-def _reported(known: Leases, event: ShardsReported) -> Leases:
-    if event.incarnation <= known.gone.get(event.worker, 0):
-        return known  # The worker is dead, and its shards have been released.
+def _reported(state: Leases, event: ShardsReported) -> Leases:
+    if event.incarnation <= state.gone.get(event.worker, 0):
+        return state  # The worker is dead, and its shards have been released.
     holder = event.worker, event.incarnation
-    known = dataclasses.replace(known, in_progress=_clear_in_progress(known, event))
-    lease = _apply_report(known.leases[event.lease], event)
+    state = dataclasses.replace(state, in_progress=_clear_in_progress(state, event))
+    lease = _apply_report(state.leases[event.lease], event)
     if event.left:
         lease, in_progress = _release_holders(lease, lambda other: other == holder)
         if holder in in_progress:
-            known = dataclasses.replace(
-                known,
-                in_progress={**known.in_progress, event.worker: (event.lease, in_progress[holder])},
+            state = dataclasses.replace(
+                state,
+                in_progress={**state.in_progress, event.worker: (event.lease, in_progress[holder])},
             )
-    return _with(known, event.lease, lease)
+    return _with(state, event.lease, lease)
 
 
 def _clear_in_progress(
-    known: Leases, event: WorkerLeasing | ShardsReported
+    state: Leases, event: WorkerLeasing | ShardsReported
 ) -> Mapping[str, tuple[str, int]]:
-    """Clear the record of the work item that a worker was processing when it stopped, because it is running again."""
+    """Forget the shard that a worker was processing when it stopped, because it runs again."""
     return {
         worker: in_progress
-        for worker, in_progress in known.in_progress.items()
+        for worker, in_progress in state.in_progress.items()
         if worker != event.worker
     }
 
 
-def _release_dead_worker(known: Leases, worker: str, incarnation: int) -> Leases:
+def _release_dead_worker(state: Leases, worker: str, incarnation: int) -> Leases:
     """Requeue a dead worker's work items, and ignore any further reports from that process."""
-    if worker not in known.nodes or incarnation <= known.gone.get(worker, 0):
-        return known
+    if worker not in state.nodes or incarnation <= state.gone.get(worker, 0):
+        return state
     return dataclasses.replace(
-        _freed(known, worker, incarnation), gone={**known.gone, worker: incarnation}
+        _freed(state, worker, incarnation), gone={**state.gone, worker: incarnation}
     )
 
 
-def _freed(known: Leases, worker: str, incarnation: int) -> Leases:
+def _freed(state: Leases, worker: str, incarnation: int) -> Leases:
     leases = {}
-    in_progress = dict(known.in_progress)
-    for name, lease in known.leases.items():
+    in_progress = dict(state.in_progress)
+    for name, lease in state.leases.items():
         leases[name], unfinished = _release_holders(
             lease, lambda holder: holder[0] == worker and holder[1] <= incarnation
         )
         if unfinished:
             in_progress[worker] = name, next(iter(unfinished.values()))
-    return dataclasses.replace(known, leases=leases, in_progress=in_progress)
+    return dataclasses.replace(state, leases=leases, in_progress=in_progress)
 
 
-def _record_item_failure(known: Leases, worker: str, why: str) -> Leases:
-    """Count a worker's failure as a failed attempt of the work item that it was processing, unless `why` is empty."""
-    if worker not in known.in_progress:
-        return known
-    name, shard = known.in_progress[worker]
-    known = dataclasses.replace(
-        known, in_progress={key: value for key, value in known.in_progress.items() if key != worker}
+def _record_item_failure(state: Leases, worker: str, reason: str) -> Leases:
+    """Count a failed attempt of the shard that a worker was processing, if there is a reason."""
+    if worker not in state.in_progress:
+        return state
+    name, shard = state.in_progress[worker]
+    state = dataclasses.replace(
+        state, in_progress={key: value for key, value in state.in_progress.items() if key != worker}
     )
-    return _with(known, name, _count_failure(known.leases[name], shard, why)) if why else known
+    if not reason:
+        return state
+    return _with(state, name, _count_failure(state.leases[name], shard, reason))
 
 
 def _describe_worker_failure(event: WorkerExited) -> str:
@@ -498,11 +519,11 @@ def _describe_worker_failure(event: WorkerExited) -> str:
     return f"exit code {event.code}" if event.code > 0 else ""
 
 
-def _lapse(known: Leases, matches: Callable[[Holder], bool], *, lapsed: bool) -> Leases:
+def _lapse(state: Leases, matches: Callable[[Holder], bool], *, lapsed: bool) -> Leases:
     leases = {
-        name: _mark_lapsed(lease, matches, lapsed=lapsed) for name, lease in known.leases.items()
+        name: _mark_lapsed(lease, matches, lapsed=lapsed) for name, lease in state.leases.items()
     }
-    return dataclasses.replace(known, leases=leases)
+    return dataclasses.replace(state, leases=leases)
 
 
 def results_of(log: Iterable[Logged], lease: str) -> tuple[dict[int, bytes], int]:
@@ -518,35 +539,38 @@ def results_of(log: Iterable[Logged], lease: str) -> tuple[dict[int, bytes], int
     Raises:
         StateError: If results are missing from the event log.
     """
-    known = Leases()
-    given = dict[Holder, list[ShardResult]]()
-    found = dict[int, bytes]()
+    state = Leases()
+    published = dict[Holder, list[ShardResult]]()
+    results = dict[int, bytes]()
     for logged in log:
         event = logged.event
         if isinstance(event, ResultsPublished):
             if event.lease == lease:
-                given.setdefault((event.worker, event.incarnation), []).extend(event.results)
+                published.setdefault((event.worker, event.incarnation), []).extend(event.results)
             continue
-        before = known.leases[lease].done if lease in known.leases else ()
-        known = apply_event(known, event)
-        after = known.leases[lease].done if lease in known.leases else ()
+        before = state.leases[lease].done if lease in state.leases else ()
+        state = apply_event(state, event)
+        after = state.leases[lease].done if lease in state.leases else ()
         if isinstance(event, ShardsReported) and event.lease == lease:
-            received = given.pop((event.worker, event.incarnation), [])
+            received = published.pop((event.worker, event.incarnation), [])
             accepted = ranges.subtract(after, before)
             if accepted and len(received) != event.results:
                 raise StateError(
                     f"cannot collect the results of reknit.lease({lease!r}): {event.worker} "
                     f"published {event.results} results, but some are missing from the event log"
                 )
-            found |= {
+            results |= {
                 result.number: result.value
                 for result in received
                 if ranges.contains(accepted, result.number)
             }
         elif isinstance(event, JobSubmitted | WorkerLeasing) and ranges.subtract(before, after):
             # The lease was reset.
-            found = {
-                number: value for number, value in found.items() if ranges.contains(after, number)
+            results = {
+                number: value for number, value in results.items() if ranges.contains(after, number)
             }
-    one = known.leases.get(lease)
-    return found, ranges.size(one.done) + ranges.size(one.failed_shards) if one is not None else 0
+
+    final = state.leases.get(lease)
+    if final is None:
+        return results, 0
+    return results, ranges.size(final.done) + ranges.size(final.failed_shards)

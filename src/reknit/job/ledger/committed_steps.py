@@ -1,4 +1,4 @@
-"""Stores the history of a run's committed training steps, and detects conflicting reports of the same step.
+"""Stores a run's committed training steps, and detects conflicting reports of the same step.
 
 Workers report committed steps in `shards.committed` events, which this module calls records. The
 `exactly_once` module describes how records are combined.
@@ -20,42 +20,48 @@ from reknit.job.sampling.sample_order import SampleSchedule
 
 @functools.lru_cache(maxsize=8)  # The records of one generation usually have equal ranges.
 def owners_of(ranges: tuple[Range, ...]) -> tuple[tuple[str, int, int], ...]:
-    """Return the micro-batch range `(worker, first, end)` of each worker, merging adjacent and dropping empty ones."""
+    """Return each worker's slots `(worker, first, end)`, without empty or adjacent ranges."""
     owners: list[tuple[str, int, int]] = []
-    for r in ranges:
-        if r.first == r.end:
+    for assigned in ranges:
+        if assigned.first == assigned.end:
             continue
-        if owners and owners[-1][0] == r.worker and owners[-1][2] == r.first:
-            owners[-1] = (r.worker, owners[-1][1], r.end)
+        if owners and owners[-1][0] == assigned.worker and owners[-1][2] == assigned.first:
+            owners[-1] = (assigned.worker, owners[-1][1], assigned.end)
         else:
-            owners.append((r.worker, r.first, r.end))
+            owners.append((assigned.worker, assigned.first, assigned.end))
     return tuple(owners)
 
 
 @functools.lru_cache(maxsize=8)
 def coverage_fault(ranges: tuple[Range, ...], slots: int) -> str:
-    """Check that each micro-batch of a step is assigned to exactly one worker, and describe any violation.
+    """Describe any micro-batch of a step that is not assigned to exactly one worker.
 
     Returns an empty string if the ranges cover `[0, slots)` exactly once.
     """
-    at = 0
+    covered = 0
     before = ""
     for worker, first, end in owners_of(ranges):
         if end < first:
             return f"{worker}'s range {first}..{end} ends before it starts"
-        if first < at:
-            return f"slots {first}..{min(at, end) - 1} are assigned to both {before} and {worker}"
-        if first > at:
-            return f"slots {at}..{first - 1} are not assigned to any worker"
-        at = end
+        if first < covered:
+            return (
+                f"slots {first}..{min(covered, end) - 1} are assigned to both {before} and {worker}"
+            )
+        if first > covered:
+            return f"slots {covered}..{first - 1} are not assigned to any worker"
+        covered = end
         before = worker
-    if at < slots:
-        return f"slots {at}..{slots - 1} are not assigned to any worker"
-    return f"slots {slots}..{at - 1} do not exist; a step has {slots} slots" if at > slots else ""
+    if covered < slots:
+        return f"slots {covered}..{slots - 1} are not assigned to any worker"
+    return (
+        f"slots {slots}..{covered - 1} do not exist; a step has {slots} slots"
+        if covered > slots
+        else ""
+    )
 
 
 def record_fault(record: StepsCommitted, schedule: SampleSchedule | None) -> str:
-    """Validate a `StepsCommitted` event, and return a description of the problem or an empty string."""
+    """Describe what is invalid about a `StepsCommitted` event; empty if it is valid."""
     if record.first < 0 or record.last < record.first:
         return f"invalid step range {record.first}..{record.last}"
     if schedule is not None and record.slots != schedule.slots:
@@ -75,19 +81,24 @@ def record_fault(record: StepsCommitted, schedule: SampleSchedule | None) -> str
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Restore:
-    """A rollback to a checkpoint, which discards the steps from `step` onward that earlier generations committed."""
+    """A rollback, which discards the steps of earlier generations from `step` onward."""
 
     generation: int
     step: int
 
     def fences(self, generation: int, step: int) -> bool:
-        """Return whether this rollback to a checkpoint discards a step that was committed in the given generation."""
+        """Return whether this rollback discards a step that the given generation committed."""
         return generation < self.generation and step >= self.step
 
 
 def end_after_restores(record: StepsCommitted, restores: Iterable[Restore]) -> int:
-    """Return the end of a record's steps, without those that the given rollbacks to a checkpoint have discarded."""
-    return min([record.last + 1, *(r.step for r in restores if record.generation < r.generation)])
+    """Return the end of a record's steps, without those that rollbacks have discarded."""
+    return min(
+        [
+            record.last + 1,
+            *(restore.step for restore in restores if record.generation < restore.generation),
+        ]
+    )
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -104,7 +115,7 @@ class Contradiction:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Span:
-    """The consecutive training steps `[first, end)`, computed by the same workers with the same micro-batch split."""
+    """The consecutive steps `[first, end)`, all computed with the same micro-batch assignment."""
 
     first: int
     end: int
@@ -118,7 +129,7 @@ class Span:
     dead: int = 0
 
     def part(self, first: int, end: int) -> Span:
-        """Return a copy of this range of committed training steps, restricted to the steps `[first, end)`."""
+        """Return a copy of this span that is restricted to the steps `[first, end)`."""
         dropped = self.end - len(self.chains)
         chains = self.chains[max(first - dropped, 0) : max(end - dropped, 0)]
         return dataclasses.replace(self, first=first, end=end, chains=chains)
@@ -133,7 +144,7 @@ class Inherited:
 
 
 class StepHistory:
-    """The history of a run's committed training steps, including which workers computed which micro-batches.
+    """A run's committed training steps, including which workers computed which micro-batches.
 
     The steps are stored as ordered, non-overlapping ranges (`Span`). Each step has a rolling hash,
     which summarizes the results of all steps so far. To limit memory use, only the latest `recent`
@@ -155,12 +166,18 @@ class StepHistory:
         self.missed: set[tuple[int, int]] = set()
         self.known_owners: list[tuple[tuple[str, int, int], ...]] = []
         self._owner_numbers: dict[tuple[tuple[str, int, int], ...], int] = {}
-        self._recent, self._keep = recent, tuple(keep)
+        self._recent = recent
+        self._keep = tuple(keep)
         self._full = 2 * recent  # Number of spans at which old spans are merged.
         self.restores: list[Restore] = []
         # The order that the script's sampler drew, by epoch.
         self.orders: dict[int, OrderDrawn] = {}
-        self.rollbacks = self.lost_steps = self.computed_again = self.duplicates = self.compared = 0
+        # `report.Proof` describes these counters.
+        self.rollbacks = 0
+        self.lost_steps = 0
+        self.computed_again = 0
+        self.duplicates = 0
+        self.compared = 0
         self.before = 0  # Number of steps in a state that the script loaded itself.
         # Number of steps, from step 0 on, that a restored checkpoint records as verified.
         self.verified = 0
@@ -174,7 +191,7 @@ class StepHistory:
 
     @property
     def end(self) -> int:
-        """The index of the next training step, which is one more than that of the latest committed step."""
+        """The index of the step that follows the latest committed step."""
         return self.spans[-1].end if self.spans else 0
 
     def commit(self, record: StepsCommitted, seq: int) -> None:
@@ -187,11 +204,9 @@ class StepHistory:
             return
         fault = record_fault(record, self.schedule)
         if fault:
-            steps = (
-                f"{record.first}"
-                if record.first == record.last
-                else f"{record.first}..{record.last}"
-            )
+            steps = str(record.first)
+            if record.last != record.first:
+                steps += f"..{record.last}"
             self.problems.append(
                 f"record {seq} (step {steps}, generation {record.generation}): {fault}"
             )
@@ -203,24 +218,23 @@ class StepHistory:
             return  # A rollback has discarded these steps.
         owner = self._owner(owners_of(record.ranges))
         chains = array("Q", record.chains[: end - record.first])
-        if self._put(
-            Span(record.first, end, record.generation, owner, seq, seq, chains, record.dead)
-        ):
+        span = Span(record.first, end, record.generation, owner, seq, seq, chains, record.dead)
+        if self._put(span):
             self._stepped = True
             self.computed_again += record.computed_again
             self.compared += record.compared
 
     def drew(self, event: OrderDrawn, seq: int) -> None:
-        """Record the sample order that a worker's sampler produced for an epoch, and check that all workers agree."""
-        known = self.orders.setdefault(event.epoch, event)
-        if known.digest != event.digest:
+        """Record the order that a sampler produced for an epoch, and check that workers agree."""
+        first_order = self.orders.setdefault(event.epoch, event)
+        if first_order.digest != event.digest:
             self.problems.append(
-                f"record {seq}: the samplers of {event.worker} and {known.worker} produced "
+                f"record {seq}: the samplers of {event.worker} and {first_order.worker} produced "
                 f"different orders for epoch {event.epoch + 1}"
             )
 
     def _put(self, new: Span) -> bool:
-        """Insert a range of committed steps into the run's history, and return whether the history changed."""
+        """Insert a range of committed steps, and return whether the history changed."""
         self.begun = True
         if new.first >= self.end:
             self.spans.append(new)
@@ -230,7 +244,7 @@ class StepHistory:
         start = bisect.bisect_right(self.spans, new.first, key=lambda span: span.end)
         end = bisect.bisect_left(self.spans, new.end, key=lambda span: span.first)
         overlapping = self.spans[start:end]
-        found = []
+        resolved = []
         changed = False
         cuts = {new.first, new.end}
         for old in overlapping:
@@ -241,34 +255,38 @@ class StepHistory:
                 for span in (*overlapping, new)
                 if span.first <= first < span.end
             ]
-            span, replaced = (
-                self._resolve(*parts)
-                if len(parts) > 1
-                else (parts[0], new.first <= first < new.end)
-            )
-            found.append(span)
+            if len(parts) > 1:
+                span, replaced = self._resolve(*parts)
+            else:
+                span = parts[0]
+                replaced = new.first <= first < new.end
+            resolved.append(span)
             changed |= replaced
-        self.spans[start:end] = found
+        self.spans[start:end] = resolved
         return changed
 
     def _first_difference(self, old: Span, new: Span) -> int:
-        """Return the first step at which two reports of the same steps have different rolling hashes.
+        """Return the first step at which two overlapping spans have different rolling hashes.
 
         If no hash differs, the result is the end of the steps that both reports cover.
         """
         first = max(old.first, new.first)
         end = min(old.end, new.end)
-        a = old.part(first, end).chains
-        b = new.part(first, end).chains
-        known = min(len(a), len(b))
+        old_hashes = old.part(first, end).chains
+        new_hashes = new.part(first, end).chains
+        comparable = min(len(old_hashes), len(new_hashes))
         # A merged span has lost the details.
-        if known < end - first or old.record != old.last_record:
+        if comparable < end - first or old.record != old.last_record:
             self.missed.add((first, end))
-        pairs = zip(a[len(a) - known :], b[len(b) - known :], strict=True)
-        return next((step for step, (x, y) in enumerate(pairs, end - known) if x != y), end)
+
+        # A span keeps the hashes of its last steps, so they are aligned at the end.
+        for offset in range(-comparable, 0):
+            if old_hashes[offset] != new_hashes[offset]:
+                return end + offset
+        return end
 
     def _resolve(self, old: Span, new: Span) -> tuple[Span, bool]:
-        """Choose which of two reports of the same training steps to keep, and record any conflict between them.
+        """Choose which of two reports of the same steps to keep, and record any conflict.
 
         Returns the chosen report and whether it changes the history.
         """
@@ -276,30 +294,31 @@ class StepHistory:
         if same and old.owner == new.owner:
             self.duplicates += old.end - old.first
             return dataclasses.replace(old, generation=min(old.generation, new.generation)), False
-        newer = (new.generation, new.dead) > (old.generation, old.dead)
-        if (
-            same
-            and old.chains
-            and new.chains
-            and (old.generation, old.dead) != (new.generation, new.dead)
-        ):
-            return (new, True) if newer else (old, False)
-        what = (
-            "the same workers but different results"
-            if new.owner == old.owner
-            else "different workers"
-        )
-        one = new.end - new.first == 1
-        steps = f"step {new.first} is" if one else f"steps {new.first}..{new.end - 1} are"
-        text = f"{steps} recorded twice with {what}: {self._name(old)} and {self._name(new)}"
-        self.contradictions.append(
-            Contradiction(new.first, min(new.generation, old.generation), text)
-        )
+
+        is_newer = (new.generation, new.dead) > (old.generation, old.dead)
+        latest = new if is_newer else old
+        has_equal_hashes = same and bool(old.chains) and bool(new.chains)
+        is_same_ring = (old.generation, old.dead) == (new.generation, new.dead)
+        if has_equal_hashes and not is_same_ring:
+            return latest, is_newer
+
+        self._record_contradiction(old, new)
         # A later restore event may still resolve the conflict in favor of the newer span.
-        return new if newer else old, False
+        return latest, False
+
+    def _record_contradiction(self, old: Span, new: Span) -> None:
+        difference = "different workers"
+        if new.owner == old.owner:
+            difference = "the same workers but different results"
+        steps = f"step {new.first} is"
+        if new.end - new.first > 1:
+            steps = f"steps {new.first}..{new.end - 1} are"
+        text = f"{steps} recorded twice with {difference}: {self._name(old)} and {self._name(new)}"
+        generation = min(new.generation, old.generation)
+        self.contradictions.append(Contradiction(new.first, generation, text))
 
     def join(self, recent: int) -> None:
-        """Reduce the memory use of the step history by merging old step ranges and discarding their hashes.
+        """Save memory by merging old step ranges and discarding their hashes.
 
         Only adjacent ranges with the same micro-batch assignment are merged. The latest `recent`
         ranges are kept.
@@ -311,38 +330,42 @@ class StepHistory:
         after_kept = True
         for span in old:
             kept = any(first < span.end and span.first < end for first, end in self._keep)
-            last = span if kept or after_kept else joined[-1]  # A span never merges with itself.
+            may_merge = not kept and not after_kept
+            last = joined[-1] if may_merge else span  # A span never merges with itself.
             if (last.end, last.generation, last.owner) == (span.first, span.generation, span.owner):
                 joined[-1] = dataclasses.replace(
                     last, end=span.end, last_record=span.last_record, chains=span.chains[-1:]
                 )
+            elif kept:
+                joined.append(span)
             else:
-                joined.append(span if kept else dataclasses.replace(span, chains=span.chains[-1:]))
+                joined.append(dataclasses.replace(span, chains=span.chains[-1:]))
             after_kept = kept
         self.spans = joined + self.spans
         self._full = len(self.spans) + self._recent
 
     def restore(self, event: CheckpointRestored, seq: int) -> None:
-        """Record that training resumed from a checkpoint, and discard the steps that had been committed after it."""
+        """Record that training resumed from a checkpoint, and discard the steps after it."""
         restore = Restore(event.generation, event.step)
         self.restores.append(restore)
         self.verified = max(min(self.verified, event.step), event.verified_steps)
         kept: list[Span] = []
         for span in self.spans:
-            cut = (
-                max(span.first, event.step)
-                if restore.fences(span.generation, span.end - 1)
-                else span.end
-            )
+            cut = span.end
+            if restore.fences(span.generation, span.end - 1):
+                cut = max(span.first, event.step)
             self.lost_steps += span.end - cut
             if cut > span.first:
                 kept.append(span.part(span.first, cut))
         self.spans = kept
         if self.inherited is not None:
             self.inherited = Inherited(self.inherited.line, min(self.inherited.step, event.step))
-        self.rollbacks += self._stepped
+        if self._stepped:
+            self.rollbacks += 1
         self.contradictions = [
-            c for c in self.contradictions if not restore.fences(c.generation, c.step)
+            conflict
+            for conflict in self.contradictions
+            if not restore.fences(conflict.generation, conflict.step)
         ]
         before = self.chain_before(event.step) if event.chain else 0
         last = self.at(event.step - 1)
@@ -354,37 +377,36 @@ class StepHistory:
             )
 
     def at(self, step: int) -> Span | None:
-        """Return the range of committed steps that contains a training step, or None if the step is not committed."""
+        """Return the span that contains a step, or None if the step is not committed."""
         place = bisect.bisect_right(self.spans, step, key=lambda span: span.end)
-        return (
-            self.spans[place]
-            if place < len(self.spans) and self.spans[place].first <= step
-            else None
-        )
+        if place < len(self.spans) and self.spans[place].first <= step:
+            return self.spans[place]
+        return None
 
     def chain_before(self, step: int) -> int:
-        """Return the rolling hash that summarizes training up to and including step `step - 1`, or 0 if unknown."""
+        """Return the rolling hash of all steps before `step`, or 0 if it is unknown."""
         span = self.at(step - 1)
         if span is None:
             return 0
         chains = span.part(step - 1, step).chains
         if not chains:
             self.missed.add((step - 1, step))
-        return chains[0] if chains else 0
+            return 0
+        return chains[0]
 
     def inherit(self, earlier: StepHistory, step: int, counted: int) -> None:
-        """Initialize this history with the steps of the earlier run from whose checkpoint this run resumed.
+        """Copy the steps of the earlier run from whose checkpoint this run resumed.
 
         `counted` is the checkpoint's step number in the earlier run, and `step` is the
         corresponding step number in this run. The two can differ if the global batch size has
         changed.
         """
-        self.begun, self.inherited = True, Inherited(earlier, step)
+        self.begun = True
+        self.inherited = Inherited(earlier, step)
         self.orders = earlier.orders | self.orders
-        self.known_owners, self._owner_numbers = (
-            list(earlier.known_owners),
-            dict(earlier._owner_numbers),
-        )
+        self.known_owners = list(earlier.known_owners)
+        self._owner_numbers = dict(earlier._owner_numbers)
+
         inherited_spans = [
             span.part(span.first, min(span.end, counted))
             for span in earlier.spans
@@ -409,9 +431,9 @@ class StepHistory:
 
     def _name(self, span: Span) -> str:
         assignment = ", ".join(
-            f"{w} {first}..{end - 1}" for w, first, end in self.known_owners[span.owner]
+            f"{worker} {first}..{end - 1}" for worker, first, end in self.known_owners[span.owner]
         )
+        chain = span.chains[0] if span.chains else 0
         return (
-            f"record {span.record} (generation {span.generation}, {assignment}, hash "
-            f"{(span.chains or [0])[0]:016x})"
+            f"record {span.record} (generation {span.generation}, {assignment}, hash {chain:016x})"
         )

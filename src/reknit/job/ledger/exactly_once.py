@@ -1,4 +1,4 @@
-"""The sample ledger, which verifies from the event log that each sample was used exactly once per epoch.
+"""The sample ledger, which verifies that each sample was used exactly once per epoch.
 
 Example::
 
@@ -72,15 +72,16 @@ class Ledger:
     def __init__(self, recent: int = sys.maxsize, keep: Iterable[tuple[int, int]] = ()) -> None:
         self.lines: dict[str, StepHistory] = {}
         self._terms: dict[tuple[str, int], Terms] = {}
-        self._recent, self._keep = recent, tuple(keep)
+        self._recent = recent
+        self._keep = tuple(keep)
 
     @property
     def missed(self) -> set[tuple[int, int]]:
-        """The step ranges whose hashes were needed for verification but had been discarded to save memory.
+        """The step ranges whose hashes were needed, but had been discarded to save memory.
 
         If there are any, read the event log again and pass them as `keep`.
         """
-        return {steps for line in self.lines.values() for steps in line.missed}
+        return {steps for history in self.lines.values() for steps in history.missed}
 
     def line(self, run: str = "") -> StepHistory | None:
         """Return the history of a run, by default the latest, or None if the event log has no runs.
@@ -93,10 +94,12 @@ class Ledger:
                 f"the event log has no run {run!r}",
                 hint=f"available runs: {', '.join(self.lines) or 'none'}",
             )
-        return self.lines[run or next(reversed(self.lines))] if self.lines else None
+        if run:
+            return self.lines[run]
+        return next(reversed(self.lines.values()), None)
 
     def add(self, event: Event, seq: int) -> None:
-        """Update the history of committed training steps with the next event, ignoring unrelated events."""
+        """Apply the next event of the log. Unrelated events are ignored."""
         match event:
             case JobSubmitted(run=run):
                 self._of(run).restart = event.mode != "ring"
@@ -104,7 +107,9 @@ class Ledger:
                 self._terms[event.worker, event.incarnation] = event.terms
                 self._adopt(self._of(event.run), event.terms)
             case WorldChanged(mode="ring", run=run, status="running", members=members):
-                self._adopt_from_world(self._of(run), [(m.worker, m.incarnation) for m in members])
+                self._adopt_from_world(
+                    self._of(run), [(member.worker, member.incarnation) for member in members]
+                )
             case StepsCommitted():
                 self._of(event.run).commit(event, seq)
             case CheckpointRestored():
@@ -119,42 +124,45 @@ class Ledger:
             self.lines[run] = StepHistory(run, self._recent, self._keep)
         return self.lines[run]
 
-    def _adopt(self, line: StepHistory, terms: Terms) -> None:
-        if line.schedule is None:
+    def _adopt(self, history: StepHistory, terms: Terms) -> None:
+        if history.schedule is None:
             try:
-                line.schedule = schedule_of(terms)
+                history.schedule = schedule_of(terms)
             except UsageError as error:
-                line.problems.append(f"the run configuration is invalid: {error}")
+                history.problems.append(f"the run configuration is invalid: {error}")
 
-    def _adopt_from_world(self, line: StepHistory, members: list[tuple[str, int]]) -> None:
+    def _adopt_from_world(self, history: StepHistory, members: list[tuple[str, int]]) -> None:
         # The first worker to register may have been rejected, so use the configuration of an
         # admitted worker.
-        if not line.begun:
-            terms = next((self._terms[m] for m in members if m in self._terms), None)
+        if not history.begun:
+            terms = next((self._terms[member] for member in members if member in self._terms), None)
             if terms is not None:
-                line.schedule = None
-                self._adopt(line, terms)
+                history.schedule = None
+                self._adopt(history, terms)
 
     def _restore(self, event: CheckpointRestored, seq: int) -> None:
-        line = self._of(event.run)
-        if event.step > 0 and not event.memory and not line.begun:
-            donor = self._donor(line, event)
+        history = self._of(event.run)
+        if event.step > 0 and not event.memory and not history.begun:
+            donor = self._donor(history, event)
             if donor is not None:
-                line.inherit(donor, event.step, _original_step(event))
+                history.inherit(donor, event.step, _original_step(event))
             elif not event.checkpoint:
-                line.before = event.step
-        line.restore(event, seq)
+                history.before = event.step
+        history.restore(event, seq)
 
-    def _donor(self, line: StepHistory, event: CheckpointRestored) -> StepHistory | None:
-        earlier = [other for other in reversed(self.lines.values()) if other is not line]
+    def _donor(self, history: StepHistory, event: CheckpointRestored) -> StepHistory | None:
+        earlier = [other for other in reversed(self.lines.values()) if other is not history]
         before = _original_step(event)
         compatible = [
             other
             for other in earlier
-            if _is_continuation(line.schedule, other.schedule, event) and other.chain_before(before)
+            if _is_continuation(history.schedule, other.schedule, event)
+            and other.chain_before(before)
         ]
-        same_chain = [other for other in compatible if other.chain_before(before) == event.chain]
-        return next(iter(same_chain or compatible), None)
+        for other in compatible:
+            if other.chain_before(before) == event.chain:
+                return other
+        return compatible[0] if compatible else None
 
 
 def _original_step(event: CheckpointRestored) -> int:
@@ -165,7 +173,7 @@ def _original_step(event: CheckpointRestored) -> int:
 def _is_continuation(
     schedule: SampleSchedule | None, earlier: SampleSchedule | None, event: CheckpointRestored
 ) -> bool:
-    """Return whether a resumed run starts with the first sample that the earlier run's checkpoint had not used.
+    """Return whether a resumed run starts with the first sample after its checkpoint.
 
     Changing the number of epochs or the batch size does not change the sample order.
     """
@@ -180,7 +188,7 @@ def _is_continuation(
 async def read(
     log: Callable[[Callable[[Logged], None]], Awaitable[object]], recent: int = RECENT
 ) -> Ledger:
-    """Build the history of committed training steps from an event log of any length, in bounded memory.
+    """Build the ledger from an event log of any length, in bounded memory.
 
     `log(sink)` must pass all events to `sink` in order. In rare cases it is called more than once.
     """
@@ -217,62 +225,69 @@ def verify(
     return prove(ledger.line(run), max_counted)
 
 
-def prove(line: StepHistory | None, max_counted: int = MAX_COUNTED) -> Proof:
-    """Verify from a run's history of committed steps that each sample was used exactly once per epoch.
+def prove(history: StepHistory | None, max_counted: int = MAX_COUNTED) -> Proof:
+    """Verify from a run's committed steps that each sample was used exactly once per epoch.
 
-    `line` is the history, or None if the event log has no runs.
+    `history` is None if the event log has no runs.
     """
-    if line is None:
+    if history is None:
         return Proof()
-    problems = line.problems + [c.text for c in line.contradictions]
-    problems += [*_find_gaps(line), *_find_stale_records(line)]
+    problems = history.problems + [conflict.text for conflict in history.contradictions]
+    problems += [*_find_gaps(history), *_find_stale_records(history)]
     missing = ""
     epochs: tuple[EpochProof, ...] = ()
-    schedule = line.schedule
-    spans = _proven_spans(line)
+    schedule = history.schedule
+    spans = _proven_spans(history)
     steps = sum(span.end - span.first for span in spans)
+    total_steps = 0
     if schedule is not None:
+        if not schedule.open_ended:
+            total_steps = schedule.steps
         if schedule.order == "drawn":
-            epochs = _drawn_epochs(line, schedule)
+            epochs = _drawn_epochs(history, schedule)
         elif schedule.order != "stream" and not schedule.endless:
             # Otherwise the sample count is unknown.
             epochs = _epochs(schedule, spans, max_counted)
-            repeats = [e.epoch for e in epochs if e.steps == e.of and not e.once]
+            repeats = [
+                proof.epoch for proof in epochs if proof.steps == proof.of and not proof.once
+            ]
             problems += [f"epoch {epoch + 1}: the order repeats a sample" for epoch in repeats]
-        ended, missing = _check_completion(line, schedule)
+        ended, missing = _check_completion(history, schedule)
         problems += ended
-    if line.before:
-        loaded = f"the first {line.before} steps come from a state that the script loaded itself"
+    if history.before:
+        loaded = f"the first {history.before} steps come from a state that the script loaded itself"
         missing = f"{missing}; {loaded}" if missing else loaded
     if len(problems) > MAX_PROBLEMS:
         problems = [*problems[:MAX_PROBLEMS], f"and {len(problems) - MAX_PROBLEMS} more"]
+
+    outcome = history.finished.outcome if history.finished else ""
     return Proof(
-        run=line.run,
-        outcome=line.finished.outcome if line.finished else "",
+        run=history.run,
+        outcome=outcome,
         epochs=epochs,
         steps=steps,
-        from_checkpoint=steps - sum(span.end - span.first for span in line.spans),
-        steps_in_all=schedule.steps if schedule and not schedule.open_ended else 0,
-        samples=sum(e.samples for e in epochs),
-        rollbacks=line.rollbacks,
-        lost_steps=line.lost_steps,
-        generations=len({span.generation for span in line.spans}),
-        computed_again=line.computed_again,
-        compared=line.compared,
-        duplicates=line.duplicates,
+        from_checkpoint=steps - sum(span.end - span.first for span in history.spans),
+        steps_in_all=total_steps,
+        samples=sum(proof.samples for proof in epochs),
+        rollbacks=history.rollbacks,
+        lost_steps=history.lost_steps,
+        generations=len({span.generation for span in history.spans}),
+        computed_again=history.computed_again,
+        compared=history.compared,
+        duplicates=history.duplicates,
         problems=tuple(problems),
         missing=missing,
-        claim=_claim(schedule, epochs, line),
+        claim=_claim(schedule, epochs, history),
     )
 
 
-def _proven_spans(line: StepHistory) -> list[Span]:
-    """Return the committed steps, including those that only a restored checkpoint records as verified."""
-    if not line.verified:
-        return line.spans
+def _proven_spans(history: StepHistory) -> list[Span]:
+    """Return the committed steps, including those that only a checkpoint records as verified."""
+    if not history.verified:
+        return history.spans
     stored = Span(
         first=0,
-        end=line.verified,
+        end=history.verified,
         generation=0,
         owner=0,
         record=0,
@@ -281,7 +296,7 @@ def _proven_spans(line: StepHistory) -> list[Span]:
     )
     later = [
         span.part(max(span.first, stored.end), span.end)
-        for span in line.spans
+        for span in history.spans
         if span.end > stored.end
     ]
     return [stored, *later]
@@ -294,37 +309,43 @@ _CLAIMS = {
 
 
 def _claim(
-    schedule: SampleSchedule | None, epochs: tuple[EpochProof, ...], line: StepHistory
+    schedule: SampleSchedule | None, epochs: tuple[EpochProof, ...], history: StepHistory
 ) -> str:
     """Return the phrase that names the verified data in the report, such as "every sample"."""
-    if schedule is not None and schedule.order == "drawn":
+    if schedule is None:
+        return "every sample"
+    if schedule.order == "drawn":
         if any(epoch.how != "drawn" for epoch in epochs):
             return "every micro-batch from the sampler"
-        uses_all = all(drawn.samples == schedule.samples for drawn in line.orders.values())
+        uses_all = all(drawn.samples == schedule.samples for drawn in history.orders.values())
         return "every sample" if uses_all else "every sample from the sampler"
-    if schedule is not None and schedule.order in _CLAIMS:
+    if schedule.order in _CLAIMS:
         return _CLAIMS[schedule.order]
-    if schedule is not None and schedule.left_out:
+    if schedule.left_out:
         return f"every sample (except the {schedule.left_out} per epoch that drop_last skips)"
     return "every sample"
 
 
-def _find_gaps(line: StepHistory) -> Iterator[str]:
-    at = line.before
-    for span in _proven_spans(line):
-        if at < span.first:
-            steps = f"step {at}" if at + 1 == span.first else f"steps {at}..{span.first - 1}"
-            lost = (
-                ""
-                if at
-                else ": the earlier part of the event log was lost, or the sample ledger is full"
+def _find_gaps(history: StepHistory) -> Iterator[str]:
+    next_step = history.before
+    for span in _proven_spans(history):
+        if next_step < span.first:
+            steps = (
+                f"step {next_step}"
+                if next_step + 1 == span.first
+                else f"steps {next_step}..{span.first - 1}"
             )
-            yield f"no record of {steps}, although step {span.first} is committed{lost}"
-        at = span.end
+            problem = f"no record of {steps}, although step {span.first} is committed"
+            if next_step == 0:
+                problem += (
+                    ": the earlier part of the event log was lost, or the sample ledger is full"
+                )
+            yield problem
+        next_step = span.end
 
 
-def _find_stale_records(line: StepHistory) -> Iterator[str]:
-    for before, span in itertools.pairwise(line.spans):
+def _find_stale_records(history: StepHistory) -> Iterator[str]:
+    for before, span in itertools.pairwise(history.spans):
         if span.generation < before.generation:
             yield (
                 f"record {span.record} commits step {span.first} in generation {span.generation}, "
@@ -334,14 +355,14 @@ def _find_stale_records(line: StepHistory) -> Iterator[str]:
 
 
 def _by_epoch(spans: Sequence[Span], size: int) -> Iterator[tuple[int, list[tuple[int, int]]]]:
-    """Yield each epoch that has committed steps, with their ranges `[first, end)` relative to the epoch's start."""
+    """Yield each epoch with its committed steps `[first, end)`, relative to the epoch's start."""
     segments = (
         (epoch, max(span.first - epoch * size, 0), min(span.end - epoch * size, size))
         for span in spans
         for epoch in range(span.first // size, (span.end - 1) // size + 1)
     )
-    for epoch, found in itertools.groupby(segments, lambda segment: segment[0]):
-        yield epoch, [(first, end) for _, first, end in found]
+    for epoch, group in itertools.groupby(segments, lambda segment: segment[0]):
+        yield epoch, [(first, end) for _, first, end in group]
 
 
 def _epochs(
@@ -358,38 +379,37 @@ def _epochs(
         )
         complete = steps == size and samples == schedule.taken
         counted = schedule.samples <= budget
+        once = complete
         if complete and counted:
             budget -= schedule.samples
-        once = complete and (not counted or _all_distinct(schedule, epoch))
-        proofs.append(
-            EpochProof(epoch, steps, size, samples, once, "counted" if counted else "order")
-        )
+            once = _all_distinct(schedule, epoch)
+        method = "counted" if counted else "order"
+        proofs.append(EpochProof(epoch, steps, size, samples, once, method))
     return tuple(proofs)
 
 
-def _drawn_epochs(line: StepHistory, schedule: SampleSchedule) -> tuple[EpochProof, ...]:
-    """Verify the epochs of a custom sampler, using the total and distinct sample counts that workers reported."""
+def _drawn_epochs(history: StepHistory, schedule: SampleSchedule) -> tuple[EpochProof, ...]:
+    """Verify the epochs of a custom sampler, using the sample counts that workers reported."""
     size = schedule.steps_per_epoch
     proofs = []
-    for epoch, segments in _by_epoch(_proven_spans(line), size):
+    for epoch, segments in _by_epoch(_proven_spans(history), size):
         steps = sum(end - first for first, end in segments)
-        drawn = line.orders.get(epoch)
-        complete = steps == size and drawn is not None
-        once = complete and drawn is not None and drawn.samples == drawn.distinct
-        samples = drawn.samples if complete and drawn is not None else 0
-        how = (
-            "unreported"
-            if drawn is None
-            else "drawn"
-            if drawn.samples == drawn.distinct
-            else "repeated"
-        )
-        proofs.append(EpochProof(epoch, steps, size, samples, once, how))
+        drawn = history.orders.get(epoch)
+        if drawn is None:
+            proofs.append(EpochProof(epoch, steps, size, samples=0, once=False, how="unreported"))
+            continue
+
+        is_complete = steps == size
+        is_distinct = drawn.samples == drawn.distinct
+        once = is_complete and is_distinct
+        samples = drawn.samples if is_complete else 0
+        method = "drawn" if is_distinct else "repeated"
+        proofs.append(EpochProof(epoch, steps, size, samples, once, method))
     return tuple(proofs)
 
 
 def _all_distinct(schedule: SampleSchedule, epoch: int) -> bool:
-    """Regenerate an epoch's sample indices as the workers do, and return whether they are all distinct."""
+    """Regenerate an epoch's sample indices, and return whether they are all distinct."""
     if schedule.order != "shuffled":
         return True
     seen = np.zeros(schedule.samples, dtype=np.bool_)
@@ -402,19 +422,20 @@ def _all_distinct(schedule: SampleSchedule, epoch: int) -> bool:
     return int(seen.sum()) == schedule.taken
 
 
-def _check_completion(line: StepHistory, schedule: SampleSchedule) -> tuple[list[str], str]:
+def _check_completion(history: StepHistory, schedule: SampleSchedule) -> tuple[list[str], str]:
     """Check whether all training steps of a run were committed.
 
     Returns a list of problems, which is non-empty if a completed run lacks steps, and a description
     of the steps that have not run.
     """
-    count = max(line.end, line.verified)
+    count = max(history.end, history.verified)
     if count >= schedule.steps:
         return [], ""
-    finished = line.finished
+    finished = history.finished
     if schedule.open_ended:  # The data or the script determines the last step.
         lost = finished is not None and finished.outcome == "completed" and count < finished.step
-        return ["the run completed, but there is no record of its last steps"] if lost else [], ""
+        problems = ["the run completed, but there is no record of its last steps"] if lost else []
+        return problems, ""
     rest = f"steps {count}..{schedule.steps - 1}"
     if finished is None:
         return [], f"{rest} are not committed yet"

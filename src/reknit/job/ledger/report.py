@@ -7,6 +7,8 @@ from typing import Any
 
 from reknit._utils.formatting import format_count
 
+_MAX_LISTED_EPOCHS = 5  # More verified epochs are summarized in one line.
+
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class EpochProof:
@@ -53,11 +55,11 @@ class Proof:
 
     @property
     def ok(self) -> bool:
-        """Whether the check that each sample was used exactly once per epoch found no violations."""
+        """Whether the verification found no violations."""
         return not self.problems
 
     def to_dict(self) -> dict[str, Any]:
-        """Return the result of the sample verification as a JSON-serializable dict, including `ok`."""
+        """Return the result as a JSON-serializable dict, including `ok`."""
         plain: dict[str, Any] = {"ok": self.ok}
         plain.update(dataclasses.asdict(self))
         plain["epochs"] = [dataclasses.asdict(epoch) for epoch in self.epochs]
@@ -65,7 +67,7 @@ class Proof:
         return plain
 
     def text(self) -> str:
-        """Format the result of the sample verification as a readable report, with the overall result first."""
+        """Format the result as a readable report, with the verdict first."""
         if not self.run:
             return "the event log has no runs"
         lines = [f"run {self.run}: {self._verdict()}"]
@@ -104,29 +106,17 @@ class Proof:
             return "no step was committed, so there is nothing to verify"
         # The event log has only sample indices. Contents are checked only where two workers
         # computed the same slot.
-        compared = (
-            f"compared on {format_count(self.compared, 'micro-batch', 'micro-batches')}"
-            if self.compared
-            else "not compared"
-        )
-        content = f"contents {compared}"
-        if (
-            self.steps
-            and self.steps == self.steps_in_all
-            and all(epoch.steps == epoch.of for epoch in self.epochs)
-        ):
-            return (
-                f"{self.claim} was used in exactly one committed step per epoch (checked by "
-                f"index; {content})"
-            )
+        contents = "not compared"
+        if self.compared:
+            contents = f"compared on {format_count(self.compared, 'micro-batch', 'micro-batches')}"
+        method = f"(checked by index; contents {contents})"
+
+        has_all_steps = 0 < self.steps == self.steps_in_all
+        if has_all_steps and all(epoch.steps == epoch.of for epoch in self.epochs):
+            return f"{self.claim} was used in exactly one committed step per epoch {method}"
         if not self.steps_in_all and self.outcome == "completed":  # A stream that has ended.
-            return (
-                f"{self.claim} was used in exactly one committed step (checked by index; {content})"
-            )
-        return (
-            f"{self.claim} so far was used in exactly one committed step (checked by index; "
-            f"{content})"
-        )
+            return f"{self.claim} was used in exactly one committed step {method}"
+        return f"{self.claim} so far was used in exactly one committed step {method}"
 
 
 _HOW = {
@@ -141,7 +131,7 @@ _HOW = {
 def _epoch_lines(epochs: tuple[EpochProof, ...]) -> list[str]:
     verified = [epoch for epoch in epochs if epoch.once]
     lines = []
-    if len(verified) > 5:  # Summarize many identical lines.
+    if len(verified) > _MAX_LISTED_EPOCHS:
         first = verified[0]
         last = verified[-1]
         lines.append(
@@ -150,7 +140,8 @@ def _epoch_lines(epochs: tuple[EpochProof, ...]) -> list[str]:
         )
         epochs = tuple(epoch for epoch in epochs if not epoch.once)
     for epoch in epochs:
-        state = _HOW[epoch.how] if epoch.once or epoch.steps == epoch.of else "not complete"
+        is_complete = epoch.once or epoch.steps == epoch.of
+        state = _HOW[epoch.how] if is_complete else "not complete"
         lines.append(
             f"epoch {epoch.epoch + 1}: {epoch.steps} of {epoch.of} steps, {epoch.samples} "
             f"samples, {state}"

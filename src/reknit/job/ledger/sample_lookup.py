@@ -1,4 +1,4 @@
-"""Finds the step, micro-batch and worker that used a given sample, by inverting the epoch's permutation."""
+"""Finds the step, micro-batch and worker that used a sample, by inverting the permutation."""
 
 from __future__ import annotations
 
@@ -32,31 +32,31 @@ class SampleUse:
     missing: str = ""  # The reason if no worker used the sample.
 
 
-def find_uses(line: StepHistory, sample: int) -> Iterator[SampleUse]:
-    """Yield where the sample with the given dataset index was used in each epoch that the run has started.
+def find_uses(history: StepHistory, sample: int) -> Iterator[SampleUse]:
+    """Yield where the sample with a given dataset index was used in each epoch so far.
 
     Raises:
         UsageError: If the index is out of range or the sample order cannot be recomputed.
     """
-    schedule = known_order(line)
+    schedule = known_order(history)
     if not 0 <= sample < schedule.samples:
         raise UsageError(
             f"sample index {sample} is out of range",
             hint=f"valid indices are 0 to {schedule.samples - 1}",
         )
-    for epoch in range(-(-line.end // schedule.steps_per_epoch)):
-        place = sample
+    for epoch in range(-(-history.end // schedule.steps_per_epoch)):
+        position = sample
         if schedule.order == "shuffled":
-            place = permutation.position(sample, schedule.samples, schedule.seed, epoch)
-        yield _find_use(line, epoch, place)
+            position = permutation.position(sample, schedule.samples, schedule.seed, epoch)
+        yield _find_use(history, epoch, position)
 
 
-def known_order(line: StepHistory) -> SampleSchedule:
+def known_order(history: StepHistory) -> SampleSchedule:
     """Return the run's sample schedule.
 
     Raise `UsageError` if its sample order cannot be recomputed.
     """
-    schedule = line.schedule
+    schedule = history.schedule
     if schedule is None:
         raise UsageError(
             "no worker has reported the size of the dataset yet",
@@ -74,18 +74,18 @@ def known_order(line: StepHistory) -> SampleSchedule:
     return schedule
 
 
-def _find_use(line: StepHistory, epoch: int, position: int) -> SampleUse:
-    assert line.schedule is not None
-    found = line.schedule.place_of(epoch, position)
-    if found is None:
+def _find_use(history: StepHistory, epoch: int, position: int) -> SampleUse:
+    assert history.schedule is not None
+    location = history.schedule.place_of(epoch, position)
+    if location is None:
         return SampleUse(epoch, missing="skipped by drop_last")
-    step, slot = found
-    if line.inherited is not None and step < line.inherited.step:
-        return _find_use(line.inherited.line, epoch, position)  # Its batch size may differ.
-    span = line.at(step)
+    step, slot = location
+    if history.inherited is not None and step < history.inherited.step:
+        return _find_use(history.inherited.line, epoch, position)  # Its batch size may differ.
+    span = history.at(step)
     if span is None:
         return SampleUse(epoch, step, slot, missing="no record of this step")
     worker = next(
-        worker for worker, first, end in line.known_owners[span.owner] if first <= slot < end
+        worker for worker, first, end in history.known_owners[span.owner] if first <= slot < end
     )
-    return SampleUse(epoch, step, slot, worker, span.generation, line.run)
+    return SampleUse(epoch, step, slot, worker, span.generation, history.run)

@@ -18,7 +18,7 @@ MIN_NODE_FAILURES = 3
 def advise(
     report: dict[str, Any], incidents: Sequence[dict[str, Any]], *, node_count: int
 ) -> list[str]:
-    """Return suggestions for a job: first those about its correctness and its nodes, then the others by their gain.
+    """Return suggestions about a job's correctness, its nodes, and its lost time, in this order.
 
     Args:
         report: The job's report without the advice.
@@ -32,9 +32,8 @@ def advise(
             "outage and everything before it. A separate control plane with a persistent disk "
             "keeps the history."
         )
-    if differing := [
-        incident["number"] for incident in incidents if incident["resume"] == "differs"
-    ]:
+    differing = [incident["number"] for incident in incidents if incident["resume"] == "differs"]
+    if differing:
         advice.append(
             f"The steps after incident {differing[0]} differed from the original ones, so State "
             "is probably incomplete. `reknit status` shows the difference, and `--test-resume` "
@@ -46,33 +45,35 @@ def advise(
             "steps that it repeated are unknown. With `reknit.State`, a restart resumes from "
             "memory, and this report counts those steps."
         )
+
     failures = sum(node["failures"] for node in report["nodes"])
-    advice += [
-        f"Node {node['node']} caused {node['failures']} of {failures} failures. Examine it, "
-        f"remove it with `reknit drain {node['node']}`, or let `--health-check` test it after "
-        "each failure."
-        for node in report["nodes"]
-        if node_count > 1
-        and node["failures"] >= MIN_NODE_FAILURES
-        and 2 * node["failures"] > failures
-    ]
+    for node in report["nodes"]:
+        has_most_failures = node_count > 1 and 2 * node["failures"] > failures
+        if has_most_failures and node["failures"] >= MIN_NODE_FAILURES:
+            advice.append(
+                f"Node {node['node']} caused {node['failures']} of {failures} failures. Examine "
+                f"it, remove it with `reknit drain {node['node']}`, or let `--health-check` test "
+                "it after each failure."
+            )
+
     costs = sorted(_avoidable_costs(report, incidents, node_count), reverse=True)
-    least = MIN_SHARE * report["wall_seconds"]
+    min_seconds = MIN_SHARE * report["wall_seconds"]
     return advice + [
-        text.format(format_duration(seconds)) for seconds, text in costs if seconds > least
+        text.format(format_duration(seconds)) for seconds, text in costs if seconds > min_seconds
     ]
 
 
 def _avoidable_costs(
     report: dict[str, Any], incidents: Sequence[dict[str, Any]], node_count: int
 ) -> Iterator[tuple[float, str]]:
-    """Yield the seconds that each cause has cost, and a suggestion with a placeholder for that duration."""
+    """Yield the seconds that each cause has cost, and a suggestion with a placeholder for them."""
 
     def seconds(phase: str, kinds: Collection[str]) -> float:
-        phases = (
-            one for incident in incidents if incident["kind"] in kinds for one in incident["phases"]
-        )
-        return float(sum(one["seconds"] for one in phases if one["phase"] == phase))
+        spans = []
+        for incident in incidents:
+            if incident["kind"] in kinds:
+                spans += incident["phases"]
+        return float(sum(span["seconds"] for span in spans if span["phase"] == phase))
 
     is_ring = report["mode"] == "ring"
     # After a failed run, or the stop of its only node, a job waits for its scheduler. A spare does
@@ -83,13 +84,17 @@ def _avoidable_costs(
     waiting = seconds("waiting_for_nodes", kinds) - report["seconds_without_nodes"]
     yield (
         waiting,
-        "The job waited {} for nodes. Start a spare node, or let it train with fewer nodes with `--nnodes MIN:MAX`.",
+        (
+            "The job waited {} for nodes. Start a spare node, or let it train with fewer nodes "
+            "with `--nnodes MIN:MAX`."
+        ),
     )
     yield (
         seconds("waiting_for_nodes", {"failure", "hang"}) - report["seconds_without_nodes"],
         (
-            "After failures, the job waited {} for new processes and for any `--health-check`. Check in `reknit "
-            "status` that the standbys are ready. A spare node helps if nodes fail the check."
+            "After failures, the job waited {} for new processes and for any `--health-check`. "
+            "Check in `reknit status` that the standbys are ready. A spare node helps if nodes "
+            "fail the check."
         ),
     )
     yield (
@@ -99,27 +104,28 @@ def _avoidable_costs(
     yield (
         seconds("repeated_steps", {"preemption", "stop"}),
         (
-            "Repeating steps after preemptions took {}. Let the scheduler send SIGTERM early enough for a final "
-            "checkpoint, or lower `--checkpoint-every`."
+            "Repeating steps after preemptions took {}. Let the scheduler send SIGTERM early "
+            "enough for a final checkpoint, or lower `--checkpoint-every`."
         ),
     )
-    remedy = (
-        "Lower `--checkpoint-every`."
-        if is_ring
-        else "Take snapshots more often with `State(snapshot_every=...)`."
-    )
+    remedy = "Take snapshots more often with `State(snapshot_every=...)`."
+    if is_ring:
+        remedy = "Lower `--checkpoint-every`."
     yield seconds("repeated_steps", FAILURES), f"Repeating steps after failures took {{}}. {remedy}"
     if not is_ring:
         yield (
             seconds("setup", {*FAILURES, "resize"}),
             (
-                "The script's setup took {} after restarts. Check in `reknit status` that the standbys are ready, and "
-                "cache what the script prepares or compiles."
+                "The script's setup took {} after restarts. Check in `reknit status` that the "
+                "standbys are ready, and cache what the script prepares or compiles."
             ),
         )
         yield (
             seconds("stopping", FAILURES),
-            "Stopping the ranks after failures took {}. A lower `--failure-grace` kills them sooner.",
+            (
+                "Stopping the ranks after failures took {}. A lower `--failure-grace` kills them "
+                "sooner."
+            ),
         )
     saving = next(phase for phase in report["phases"] if phase["phase"] == "saving")
     if (saving["share"] or 0.0) > MIN_SAVING_SHARE:

@@ -63,7 +63,7 @@ class Span(NamedTuple):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Incident:
-    """The time from the last step before a disruption to the start of the first step that is not a repetition."""
+    """The time from the last step before a disruption to the start of the first new step."""
 
     kind: Kind
     start: float  # The end of the last step. Later events may correct it.
@@ -93,42 +93,44 @@ class Incident:
             return self
         return dataclasses.replace(self, marks=(*self.marks, Mark(phase, at, has_nodes)))
 
+    @property
+    def _first_phase(self) -> Phase:
+        if self.kind == "start":
+            return "startup"
+        return "detection" if self.kind in FAILURES else "stopping"
+
     def spans(self, start: float, limit: float, step_seconds: float | None = None) -> list[Span]:
         """Return the consecutive phases of the incident, as far as they lie between two times.
 
         ``step_seconds`` is used if the incident does not know the duration of a normal step.
         """
-        first: Phase = (
-            "startup"
-            if self.kind == "start"
-            else "detection"
-            if self.kind in FAILURES
-            else "stopping"
-        )
         marks = [
             Mark("saving", self.start),
-            Mark(first, self.start + self.saving_after),
+            Mark(self._first_phase, self.start + self.saving_after),
             *self.marks,
         ]
         end = limit if self.recovered_at is None else self.recovered_at
         if self.first_step_at is not None:
             # The time by which the first step exceeds a normal one belongs to the phase before it.
             normal = self.step_seconds or step_seconds
-            step_start = max(marks[-1].at, self.first_step_at - normal) if normal else marks[-1].at
+            step_start = marks[-1].at
+            if normal:
+                step_start = max(step_start, self.first_step_at - normal)
             if self.repeated_steps:
                 marks.append(Mark("repeated_steps", step_start))
             else:
                 end = step_start
         end = max(start, min(end, limit))
+
         # The request for a graceful stop precedes the last step, for example, so the marks may be
         # out of order.
-        times = [
-            min(at, end)
-            for at in itertools.accumulate((mark.at for mark in marks[1:]), max, initial=start)
-        ]
+        times = [start]
+        for mark in marks[1:]:
+            times.append(min(max(times[-1], mark.at), end))
+        times.append(end)
         spans = (
-            Span(m.phase, a, b, m.has_nodes)
-            for m, a, b in zip(marks, times, [*times[1:], end], strict=True)
+            Span(mark.phase, span_start, span_end, mark.has_nodes)
+            for mark, (span_start, span_end) in zip(marks, itertools.pairwise(times), strict=True)
         )
         return [span for span in spans if span.seconds > 0]
 
@@ -147,7 +149,10 @@ def divide(
 def abandoned_seconds(
     incidents: Sequence[Incident], until: float, step_seconds: float | None = None
 ) -> float:
-    """Return the training time that rollbacks have abandoned, assuming a constant speed between two incidents."""
+    """Return the training time that rollbacks have abandoned.
+
+    The speed is assumed to be constant between two incidents.
+    """
     seconds = 0.0
     kept_step = math.inf
     last_step = 0
@@ -159,15 +164,15 @@ def abandoned_seconds(
         if following.abandoned_steps is not None:
             kept_step = min(kept_step, following.abandoned_steps.start)
             found_step = following.abandoned_steps.stop
-        last_step = next(
-            step for step in (following.last_step, found_step, last_step) if step is not None
-        )
+        if following.last_step is not None:
+            last_step = following.last_step
+        elif found_step is not None:
+            last_step = found_step
         if incident.reached_step is None or last_step <= max(kept_step, incident.reached_step):
             continue
-        lost = (
-            sum(span.seconds for span in incident.spans(start, limit, step_seconds))
-            + following.saving_before
-        )
+
+        spans = incident.spans(start, limit, step_seconds)
+        lost = sum(span.seconds for span in spans) + following.saving_before
         share = min(1.0, (last_step - kept_step) / (last_step - incident.reached_step))
         seconds += share * max(0.0, limit - start - lost)
     return seconds
@@ -178,5 +183,6 @@ def _periods(incidents: Sequence[Incident], until: float) -> Iterator[tuple[floa
     starts = [incident.start for incident in incidents[:1]]
     for previous, incident in itertools.pairwise(incidents):
         has_trained = previous.first_step_at is not None or previous.recovered_at is not None
-        starts.append(max(starts[-1], incident.start if has_trained else incident.noticed))
+        start = incident.start if has_trained else incident.noticed
+        starts.append(max(starts[-1], start))
     return itertools.pairwise(min(start, until) for start in (*starts, until))

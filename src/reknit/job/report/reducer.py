@@ -1,10 +1,13 @@
 """Builds the timeline of a job from its events, across the runs that resume each other.
 
-status, timeline = Status(job), Timeline()
-for r in await bus.backlog(job=job):
-    status = reknit.job.status.reducer.apply_event(status, r.event, now=0.0)
-    timeline = apply_event(timeline, r.event, status, r.stored)
-summarize(timeline, status)  # From report.summary.
+Example::
+
+    status = Status(job)
+    timeline = Timeline()
+    for logged in await bus.backlog(job=job):
+        status = reknit.job.status.reducer.apply_event(status, logged.event, now=0.0)
+        timeline = apply_event(timeline, logged.event, status, logged.stored)
+    summarize(timeline, status)  # From report.summary.
 """
 
 from __future__ import annotations
@@ -34,17 +37,18 @@ def apply_event(timeline: Timeline, event: Event, status: Status, at: float) -> 
         return timeline
     elif isinstance(event, JobFinished) and status.finished is event:
         timeline = _finished(timeline, event, status, at)
+    elif status.mode == "ring":
+        timeline = ring_mode.apply_event(timeline, event, status, at)
     else:
-        timeline = (ring_mode if status.mode == "ring" else restart_mode).apply_event(
-            timeline, event, status, at
-        )
+        timeline = restart_mode.apply_event(timeline, event, status, at)
+
     if isinstance(event, JobSubmitted) and event.continuation is not None:
         timeline = dataclasses.replace(timeline, has_lost_events=True)
     # Services and users also publish events about a job that has no nodes.
-    is_external = isinstance(event, Alert | AlertSilenced) or (
-        isinstance(event, AgentLeft) and event.arrival > 0
-    )
-    return timeline if is_external else dataclasses.replace(timeline, latest=at)
+    is_reported_loss = isinstance(event, AgentLeft) and event.arrival > 0
+    if is_reported_loss or isinstance(event, Alert | AlertSilenced):
+        return timeline
+    return dataclasses.replace(timeline, latest=at)
 
 
 def _submitted(timeline: Timeline, spec: JobSubmitted, at: float) -> Timeline:
@@ -56,9 +60,9 @@ def _submitted(timeline: Timeline, spec: JobSubmitted, at: float) -> Timeline:
     timeline = restart_mode.forget_attempt(restart_mode.disrupt(timeline, left_at))
     if timeline.incident.recovered_at is not None:
         timeline = ring_mode.disrupt(timeline, left_at)
-    incident = timeline.incident.enter("waiting_for_nodes", left_at, has_nodes=False).enter(
-        "startup", at
-    )
+
+    incident = timeline.incident.enter("waiting_for_nodes", left_at, has_nodes=False)
+    incident = incident.enter("startup", at)
     if incident.kind not in {"start", "stop", "preemption", "rollback", *FAILURES}:
         incident = dataclasses.replace(
             incident, kind="preemption", cause="the job was submitted again", node=""
@@ -70,29 +74,31 @@ def _submitted(timeline: Timeline, spec: JobSubmitted, at: float) -> Timeline:
 def _finished(timeline: Timeline, event: JobFinished, status: Status, at: float) -> Timeline:
     attempt = timeline.attempt
     has_nodes = any(node.up for node in status.nodes.values())
-    is_abandoned = not has_nodes or (attempt is not None and not attempt.disrupted)
-    # Its nodes disappeared, possibly days before somebody ended it.
+    has_open_attempt = attempt is not None and not attempt.disrupted
+    is_abandoned = not has_nodes or has_open_attempt
+    # The nodes disappeared, possibly days before an operator stopped the run.
     if is_abandoned and event.outcome == "stopped":
         at = timeline.latest
     if status.mode != "ring":
         timeline = restart_mode.disrupt(timeline, at)
     elif not ring_mode.is_paused(timeline):
         timeline = ring_mode.disrupt(timeline, at)
+
     kind = timeline.incident.kind
     if event.outcome == "stopped" and kind not in {"start", "rollback", *FAILURES}:
-        # A preempted run ends only when it is replaced, so the events before that tell more about
-        # the cause.
-        cause = event.reason if status.stopping else timeline.incident.cause or event.reason
-        timeline = timeline.amend(
-            kind="stop" if status.stopping else "preemption", cause=cause, node=""
-        )
+        if status.stopping:
+            timeline = timeline.amend(kind="stop", cause=event.reason, node="")
+        else:
+            # A preempted run ends only when it is replaced, so earlier events explain it better.
+            cause = timeline.incident.cause or event.reason
+            timeline = timeline.amend(kind="preemption", cause=cause, node="")
     elif event.numerical_fault is not None:
         # The data may be the cause.
         timeline = timeline.amend(kind="failure", cause=event.reason, node="")
     elif event.outcome == "failed" and kind in ("start", "end"):
         worker = status.workers.get(event.root_worker)
-        timeline = timeline.begin("failure", at, at) if kind == "start" else timeline
-        timeline = timeline.amend(
-            kind="failure", cause=event.reason, node=worker.node if worker else ""
-        )
+        node = worker.node if worker else ""
+        if kind == "start":
+            timeline = timeline.begin("failure", at, at)
+        timeline = timeline.amend(kind="failure", cause=event.reason, node=node)
     return dataclasses.replace(timeline, ended=at)

@@ -29,43 +29,37 @@ def apply_event(timeline: Timeline, event: Event, status: Status, at: float) -> 
 
     ``status`` includes the event.
     """
-    attempt = timeline.attempt
+    if isinstance(event, WorldChanged) and status.world is event:
+        if event.status == "running":
+            return _started(timeline, event, at)
+        return _paused(timeline, event, at)
+    if timeline.attempt is None:
+        return timeline
+    return _apply_to_attempt(timeline, timeline.attempt, event, status, at)
+
+
+def _apply_to_attempt(
+    timeline: Timeline, attempt: Attempt, event: Event, status: Status, at: float
+) -> Timeline:
     match event:
-        case WorldChanged() if status.world is event:
-            timeline = (
-                _started(timeline, event, at)
-                if event.status == "running"
-                else _paused(timeline, event, at)
-            )
-        case _ if attempt is None:
-            pass
         case WorkerLeaving() if (event.worker, event.incarnation) in attempt.running:
             node = status.workers[event.worker].node if event.worker in status.workers else ""
             timeline = _planned(disrupt(timeline, at), event.reason, node)
         case WorkerExited() if (event.worker, event.incarnation) in attempt.running:
             timeline = _exited(disrupt(timeline, at), event, at)
-        case LastStepReported() if (event.run, event.generation) == (
-            status.run,
-            attempt.generation,
-        ):
+        case LastStepReported(run=status.run, generation=attempt.generation):
             timeline = _last_step(disrupt(timeline, at), attempt, event, at)
         case WorkerFailed() if 0 <= event.rank < len(attempt.nodes):
             timeline = _failed(disrupt(timeline, at), event, attempt, at)
-        case MilestoneReached() if (event.run, event.generation) == (
-            status.run,
-            attempt.generation,
-        ):
+        case MilestoneReached(run=status.run, generation=attempt.generation):
             timeline = _milestone(timeline, attempt, event, at)
-        case ResumeChecked() if (event.run, event.generation) == (status.run, attempt.generation):
+        case ResumeChecked(run=status.run, generation=attempt.generation):
             timeline = timeline.amend(
                 _recovery(attempt), verdict=event.verdict, compared_steps=event.compared_steps
             )
-        case NumericalFaultReported() if (event.run, event.generation) == (
-            status.run,
-            attempt.generation,
-        ):
+        case NumericalFaultReported(run=status.run, generation=attempt.generation):
             timeline = _numerical_fault(timeline, attempt, event, at)
-        case HistoryChanged() if (event.run, event.generation) == (status.run, attempt.generation):
+        case HistoryChanged(run=status.run, generation=attempt.generation):
             timeline = _history_changed(timeline, attempt, event, at)
         case CheckpointCommitted() if attempt.saving_in_recovery is not None:
             timeline = dataclasses.replace(timeline, progress_at=at - event.seconds)
@@ -91,11 +85,8 @@ def forget_attempt(timeline: Timeline) -> Timeline:
 
     If no rank has reported its last step, all steps since a checkpoint are lost.
     """
-    if (
-        timeline.attempt is not None
-        and timeline.incident.last_step is None
-        and timeline.progress_at is not None
-    ):
+    lacks_last_step = timeline.attempt is not None and timeline.incident.last_step is None
+    if lacks_last_step and timeline.progress_at is not None:
         timeline = timeline.amend(start=timeline.progress_at)
     return dataclasses.replace(timeline, attempt=None, progress_at=None)
 
@@ -110,16 +101,11 @@ def _started(timeline: Timeline, world: WorldChanged, at: float) -> Timeline:
     timeline = forget_attempt(disrupt(timeline, at))
     nodes = tuple(member.node for member in world.members)
     if previous is not None and previous.nodes != nodes:
-        timeline = (
-            dataclasses.replace(timeline, step_seconds=None)
-            if len(previous.nodes) != len(nodes)
-            else timeline
-        )
-        timeline = (
-            timeline.amend(kind="resize")
-            if timeline.incident.kind == "planned restart"
-            else timeline
-        )
+        if len(previous.nodes) != len(nodes):
+            timeline = dataclasses.replace(timeline, step_seconds=None)
+        if timeline.incident.kind == "planned restart":
+            timeline = timeline.amend(kind="resize")
+
     timeline = timeline.with_incident(timeline.incident.enter("setup", at))
     if not timeline.counts_steps:  # No milestone may follow.
         timeline = timeline.amend(recovered_at=at)
@@ -137,12 +123,9 @@ def _paused(timeline: Timeline, world: WorldChanged, at: float) -> Timeline:
 
 
 def _planned(timeline: Timeline, cause: str, node: str) -> Timeline:
-    is_unexplained = timeline.incident.kind == "end"
-    return (
-        timeline.amend(kind="planned restart", cause=cause, node=node)
-        if is_unexplained
-        else timeline
-    )
+    if timeline.incident.kind != "end":  # An earlier event has explained the incident.
+        return timeline
+    return timeline.amend(kind="planned restart", cause=cause, node=node)
 
 
 def _exited(timeline: Timeline, event: WorkerExited, at: float) -> Timeline:
@@ -165,28 +148,31 @@ def _exited(timeline: Timeline, event: WorkerExited, at: float) -> Timeline:
 def _last_step(
     timeline: Timeline, attempt: Attempt, event: LastStepReported, reported_at: float
 ) -> Timeline:
-    """Record when training stopped, and derive the duration of a normal step from the attempt that has ended."""
+    """Record when training stopped, and derive the normal step time from the ended attempt."""
     step = event.step or 0
-    known = timeline.incident.last_step
-    if event.idle_seconds is None or (known is not None and step <= known):
+    reported_step = timeline.incident.last_step
+    is_outdated = reported_step is not None and step <= reported_step
+    if event.idle_seconds is None or is_outdated:
         return timeline
     at = reported_at - event.idle_seconds
-    offset = attempt.saving_in_recovery
+    saving_before = 0.0
+    if attempt.saving_in_recovery is not None:
+        saving_before = max(0.0, event.saving_before - attempt.saving_in_recovery)
     timeline = timeline.amend(
         start=at,
         last_step=event.step,
-        saving_before=0.0 if offset is None else max(0.0, event.saving_before - offset),
+        saving_before=saving_before,
         saving_after=event.saving_after,
     )
     recovery = timeline.incidents[-2]
     if attempt.first_step is None or recovery.first_step_at is None or step <= attempt.first_step:
         return timeline
-    seconds = max(0.0, at - recovery.first_step_at - event.saving_before) / (
-        step - attempt.first_step
-    )
-    return dataclasses.replace(
-        timeline.amend(-2, step_seconds=recovery.step_seconds or seconds), step_seconds=seconds
-    )
+
+    training_seconds = max(0.0, at - recovery.first_step_at - event.saving_before)
+    step_seconds = training_seconds / (step - attempt.first_step)
+    if not recovery.step_seconds:
+        timeline = timeline.amend(-2, step_seconds=step_seconds)
+    return dataclasses.replace(timeline, step_seconds=step_seconds)
 
 
 def _failed(timeline: Timeline, event: WorkerFailed, attempt: Attempt, at: float) -> Timeline:
@@ -207,11 +193,10 @@ def _numerical_fault(
     details = {"cause": describe_report(report), "node": report.fault.node or ""}
     if report.ends_attempt:
         timeline = disrupt(timeline, at)
-        return (
-            timeline
-            if timeline.incident.kind == "rollback"
-            else timeline.amend(-1, kind="rollback", **details)
-        )
+        if timeline.incident.kind == "rollback":
+            return timeline
+        return timeline.amend(-1, kind="rollback", **details)
+
     is_result = (
         report.outcome != "ignored" and timeline.incidents[_recovery(attempt)].kind == "rollback"
     )
@@ -248,20 +233,24 @@ def _milestone(
                 or incident.last_step is not None
                 or incident.kind == "start"
             )
+            repeated_steps = event.repeated_steps if is_known else None
+            verdict = None
+            if event.step and event.repeated_steps:
+                verdict = "not compared"
             incident = dataclasses.replace(
                 incident.enter("setup", at),
-                repeated_steps=event.repeated_steps if is_known else None,
+                repeated_steps=repeated_steps,
                 reached_step=event.step + event.repeated_steps,
-                verdict="not compared" if event.step and event.repeated_steps else None,
+                verdict=verdict,
             )
         case "first_step":
             incident = dataclasses.replace(
                 incident, first_step_at=at, step_seconds=timeline.step_seconds
             )
             attempt = dataclasses.replace(attempt, first_step=event.step)
-    if event.milestone == "repeated_steps" or (
-        event.milestone == "first_step" and not incident.repeated_steps
-    ):
+
+    is_first_new_step = event.milestone == "first_step" and not incident.repeated_steps
+    if event.milestone == "repeated_steps" or is_first_new_step:
         incident = dataclasses.replace(incident, recovered_at=at)
         attempt = dataclasses.replace(attempt, saving_in_recovery=event.saving_seconds)
     timeline = timeline.with_incident(incident, _recovery(attempt))

@@ -22,7 +22,7 @@ from reknit.events import (
 )
 from reknit.job.status.status import Status
 
-from .incident import FAILURES, Incident, Kind
+from .incident import FAILURES, Incident, Kind, Phase
 from .timeline import Timeline
 
 
@@ -42,15 +42,14 @@ def apply_event(timeline: Timeline, event: Event, status: Status, at: float) -> 
             return _update_phase(_changed(timeline, event, status, at), status, at)
         case AgentLeft() if status.interrupted:
             return _interrupted(timeline, event, status, at)
-        case AgentJoined() | WorkerStarted() | WorkerRegistered() | WorkerExited() if not _has_ring(
-            timeline, status
-        ):
-            return _update_phase(timeline, status, at)
+        case AgentJoined() | WorkerStarted() | WorkerRegistered() | WorkerExited():
+            if not _has_ring(timeline, status):
+                return _update_phase(timeline, status, at)
     return timeline
 
 
 def disrupt(timeline: Timeline, at: float, generation: int = sys.maxsize) -> Timeline:
-    """Start an incident that lasts until a step of a given generation, or of a later one, is committed."""
+    """Start an incident that lasts until the given generation, or a later one, commits a step."""
     start = at if timeline.progress_at is None else timeline.progress_at
     return timeline.begin("end", start, at, generation=generation, last_step=timeline.reached)
 
@@ -58,9 +57,9 @@ def disrupt(timeline: Timeline, at: float, generation: int = sys.maxsize) -> Tim
 def is_paused(timeline: Timeline) -> bool:
     """Return whether the latest incident has not reached the formation of a new ring."""
     incident = timeline.incident
-    return incident.first_step_at is None and not (
-        incident.marks and incident.marks[-1].phase == "restoring"
-    )
+    if incident.first_step_at is not None:
+        return False
+    return not incident.marks or incident.marks[-1].phase != "restoring"
 
 
 def _is_training(timeline: Timeline) -> bool:
@@ -74,24 +73,31 @@ def _has_ring(timeline: Timeline, status: Status) -> bool:
 def _changed(timeline: Timeline, world: WorldChanged, status: Status, at: float) -> Timeline:
     if is_paused(timeline):
         return timeline
-    worker = status.workers.get(next(iter(world.removed or world.added), ""))
+    affected = (*world.removed, *world.added)
+    worker = status.workers.get(affected[0]) if affected else None
     node = worker.node if worker is not None else ""
-    kind: Kind = "resize"
+    kind = _kind_of_change(world, status, node)
+    return disrupt(timeline, at, world.generation).amend(kind=kind, cause=world.reason, node=node)
+
+
+def _kind_of_change(world: WorldChanged, status: Status, node: str) -> Kind:
     # The departure of the last worker is not a planned change, because no ring is left to finish a
     # step.
     has_left = bool(world.removed) and not world.evidence
-    if not world.planned and not has_left and (world.removed or not world.added):
-        is_stuck = any(evidence.source in ("progress", "frozen") for evidence in world.evidence)
-        is_lost = node in status.nodes and not status.nodes[node].up
-        kind = "node lost" if is_lost else "hang" if is_stuck else "failure"
-    return disrupt(timeline, at, world.generation).amend(kind=kind, cause=world.reason, node=node)
+    has_only_grown = bool(world.added) and not world.removed
+    if world.planned or has_left or has_only_grown:
+        return "resize"
+    if node in status.nodes and not status.nodes[node].up:
+        return "node lost"
+    if any(evidence.source in ("progress", "frozen") for evidence in world.evidence):
+        return "hang"
+    return "failure"
 
 
 def _interrupted(timeline: Timeline, event: AgentLeft, status: Status, at: float) -> Timeline:
     if not is_paused(timeline):
-        timeline = disrupt(
-            timeline, at, status.world.generation + 1 if status.world is not None else 0
-        )
+        generation = status.world.generation + 1 if status.world is not None else 0
+        timeline = disrupt(timeline, at, generation)
     incident = timeline.incident
     if incident.kind not in {"start", *FAILURES}:
         incident = dataclasses.replace(
@@ -113,7 +119,8 @@ def _update_phase(timeline: Timeline, status: Status, at: float) -> Timeline:
         incident = incident.enter("setup", at)
     elif status.workers:
         is_returning = bool(incident.marks) and not incident.marks[-1].has_nodes
-        incident = incident.enter("startup" if is_returning else "waiting_for_nodes", at)
+        phase: Phase = "startup" if is_returning else "waiting_for_nodes"
+        incident = incident.enter(phase, at)
     return timeline.with_incident(incident)
 
 

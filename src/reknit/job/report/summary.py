@@ -1,4 +1,4 @@
-"""Converts the timeline of a job to the JSON report that `reknit report`, the dashboard and Prometheus use."""
+"""Converts a job's timeline to the report for `reknit report`, the dashboard and Prometheus."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _KNOWN_ONLY_WITH_STEPS = frozenset({"setup", "restoring", "repeated_steps", "sav
 
 
 def summarize(timeline: Timeline, status: Status, now: float | None = None) -> dict[str, Any]:
-    """Return the goodput of a job, its lost time by phase, its incidents and advice, as JSON-compatible values.
+    """Return a job's goodput, lost time by phase, incidents and advice as JSON values.
 
     Args:
         timeline: The job's timeline.
@@ -44,17 +44,25 @@ def summarize(timeline: Timeline, status: Status, now: float | None = None) -> d
         The document that docs/reference/report.md describes. An unknown value is None.
     """
     is_running = timeline.ended is None and now is not None and not status.interrupted
-    until = timeline.ended or max(timeline.latest, now if now is not None and is_running else 0.0)
+    until = timeline.ended or timeline.latest
+    if is_running and now is not None:
+        until = max(until, now)
+    started = timeline.incidents[0].start if timeline.incidents else None
+    ended = None if is_running else until
+    wall = 0.0 if started is None else until - started
+
     heartbeat = _first_rank(timeline, status)
     step_seconds = heartbeat.step_seconds if heartbeat is not None else None
     divided = list(
         zip(timeline.incidents, divide(timeline.incidents, until, step_seconds), strict=True)
     )
-    wall = until - timeline.incidents[0].start if timeline.incidents else 0.0
+    seconds_without_nodes = 0.0
     seconds = dict.fromkeys(get_args(Phase), 0.0)
     for _, spans in divided:
         for span in spans:
             seconds[span.phase] += span.seconds
+            if not span.has_nodes:
+                seconds_without_nodes += span.seconds
     seconds["repeated_steps"] += abandoned_seconds(timeline.incidents, until, step_seconds)
     between_incidents = max(0.0, wall - sum(seconds.values()))
     saving = min(between_incidents, _saving_between_incidents(timeline, heartbeat))
@@ -63,41 +71,29 @@ def summarize(timeline: Timeline, status: Status, now: float | None = None) -> d
         **seconds,
         "saving": seconds["saving"] + saving,
     }
-    incidents = [
-        _describe(
-            timeline, status, number, spans, ongoing=is_running and incident is timeline.incident
-        )
-        for number, (incident, spans) in enumerate(divided)
-        if incident.kind not in ("start", "end")
-    ]
-    unknown = (
-        ()
-        if timeline.counts_steps
-        else {phase for phase in _KNOWN_ONLY_WITH_STEPS if not seconds[phase]}
-    )
+    goodput = None
+    if wall > 0 and not status.ringless:
+        goodput = seconds["training"] / wall
+
+    incidents = []
+    for number, (incident, spans) in enumerate(divided):
+        if incident.kind not in ("start", "end"):
+            ongoing = is_running and incident is timeline.incident
+            incidents.append(_describe(timeline, status, number, spans, ongoing=ongoing))
+
     report = {
         "job": status.job,
         "runs": list(timeline.runs),
         "mode": status.mode,
         "state": status.state,
-        "started": timeline.incidents[0].start if timeline.incidents else None,
-        "ended": None if is_running else until,
+        "started": started,
+        "ended": ended,
         "wall_seconds": wall,
-        "goodput": seconds["training"] / wall if wall > 0 and not status.ringless else None,
+        "goodput": goodput,
         "goodput_is_upper_bound": not timeline.counts_steps,
         "has_lost_events": timeline.has_lost_events,
-        "seconds_without_nodes": sum(
-            span.seconds for _, spans in divided for span in spans if not span.has_nodes
-        ),
-        "phases": [
-            {
-                "phase": phase,
-                "label": LABELS[phase],
-                "seconds": None if phase in unknown else value,
-                "share": None if phase in unknown or wall <= 0 else value / wall,
-            }
-            for phase, value in seconds.items()
-        ],
+        "seconds_without_nodes": seconds_without_nodes,
+        "phases": [_phase_total(timeline, phase, value, wall) for phase, value in seconds.items()],
         "incident_count": len(incidents),
         "incidents": incidents[-MAX_LISTED_INCIDENTS:],
         "nodes": _failing_nodes(incidents),
@@ -110,10 +106,22 @@ def trace_name(timeline: Timeline, number: int) -> str:
     return f"recovery/{timeline.runs[0]}/{number}"
 
 
+def _phase_total(timeline: Timeline, phase: str, seconds: float, wall: float) -> dict[str, Any]:
+    total: dict[str, Any] = {"phase": phase, "label": LABELS[phase], "seconds": None, "share": None}
+    is_measured = timeline.counts_steps or phase not in _KNOWN_ONLY_WITH_STEPS
+    if is_measured or seconds:
+        total["seconds"] = seconds
+        if wall > 0:
+            total["share"] = seconds / wall
+    return total
+
+
 def _first_rank(timeline: Timeline, status: Status) -> WorkerHeartbeat | None:
     """Return the latest heartbeat of rank 0, if the ranks of a job in restart mode are running."""
-    is_running = timeline.attempt is not None and not timeline.attempt.disrupted
-    return next((worker.heartbeat for worker in status.members), None) if is_running else None
+    if timeline.attempt is None or timeline.attempt.disrupted:
+        return None
+    members = status.members
+    return members[0].heartbeat if members else None
 
 
 def _saving_between_incidents(timeline: Timeline, heartbeat: WorkerHeartbeat | None) -> float:
@@ -129,27 +137,28 @@ def _describe(
     timeline: Timeline, status: Status, number: int, spans: list[Span], *, ongoing: bool
 ) -> dict[str, Any]:
     incident: Incident = timeline.incidents[number]
-    is_traced = status.mode != "ring" and (
-        incident.recovered_at is not None or incident is not timeline.incident
-    )
-    # The next submission would relabel this incident in the same way.
-    has_ended_run = (
-        status.interrupted and incident is timeline.incident and incident.kind == "planned restart"
-    )
+    is_latest = incident is timeline.incident
+    has_ended = incident.recovered_at is not None or not is_latest
+    trace = ""
+    if status.mode != "ring" and has_ended:
+        trace = xxhash.xxh3_128_hexdigest(trace_name(timeline, number).encode())
+
+    kind = incident.kind
+    if status.interrupted and is_latest and kind == "planned restart":
+        kind = "preemption"  # The next submission would relabel this incident in the same way.
+    started = spans[0].start if spans else incident.start
     return {
         "number": number,
-        "kind": "preemption" if has_ended_run else incident.kind,
+        "kind": kind,
         "cause": incident.cause,
         "node": incident.node,
-        "started": spans[0].start if spans else incident.start,
+        "started": started,
         "seconds": sum(span.seconds for span in spans),
         "ongoing": ongoing and incident.recovered_at is None,
         "repeated_steps": incident.repeated_steps,
         "resume": incident.verdict,
         "compared_steps": incident.compared_steps,
-        "trace": xxhash.xxh3_128_hexdigest(trace_name(timeline, number).encode())
-        if is_traced
-        else "",
+        "trace": trace,
         "phases": [
             {
                 "phase": span.phase,

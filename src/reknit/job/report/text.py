@@ -8,10 +8,11 @@ from reknit._utils.formatting import format_duration
 
 
 def describe_goodput(report: dict[str, Any]) -> str:
-    """Return the goodput of a report as a percentage, which may be an upper bound, or as `unknown`."""
+    """Return the goodput as a percentage, which may be an upper bound, or as `unknown`."""
     if report["goodput"] is None:
         return "unknown"
-    return f"{'at most ' if report['goodput_is_upper_bound'] else ''}{report['goodput']:.1%}"
+    prefix = "at most " if report["goodput_is_upper_bound"] else ""
+    return f"{prefix}{report['goodput']:.1%}"
 
 
 def explain_goodput(report: dict[str, Any]) -> str:
@@ -35,8 +36,6 @@ def upper_bound_caveat(report: dict[str, Any]) -> str:
 
     It is empty for any other goodput.
     """
-    return (
-        "; no loop of reknit.State has reported its steps"
-        if report["goodput_is_upper_bound"]
-        else ""
-    )
+    if report["goodput_is_upper_bound"]:
+        return "; no loop of reknit.State has reported its steps"
+    return ""

@@ -58,7 +58,7 @@ class Timeline:
         return dataclasses.replace(self, incidents=tuple(incidents))
 
     def amend(self, index: int = -1, **changes: Any) -> Timeline:
-        """Return the timeline with some fields of one incident replaced, by default of the latest."""
+        """Return the timeline with changes to one incident, by default the latest."""
         return self.with_incident(dataclasses.replace(self.incidents[index], **changes), index)
 
     def begin(self, kind: Kind, start: float, noticed: float, **fields: Any) -> Timeline:

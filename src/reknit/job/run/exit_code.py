@@ -10,6 +10,8 @@ import signal
 
 from reknit._utils.errors import MISSING_NODES_EXIT_CODE, ControlPlaneUnreachable, RunFailed
 
+_SIGNAL_OFFSET = 128  # A shell reports a process that signal N has killed as 128 + N.
+
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class NodeEnd:
@@ -24,15 +26,16 @@ class NodeEnd:
 
 
 def exit_code(end: NodeEnd) -> int:
-    """Return the code of the first row that applies."""
-    table = (
+    """Return the launcher's exit code."""
+    if end.outcome == "completed":
         # The script can still fail after training, for example in a final save or evaluation.
-        (end.outcome == "completed" and end.agent_code == 1, RunFailed.exit_code),
-        (end.outcome == "completed", 0),
-        (end.stop_signal is not None, 128 + (end.stop_signal or 0)),
-        (end.has_timed_out or end.agent_code == MISSING_NODES_EXIT_CODE, MISSING_NODES_EXIT_CODE),
-        (end.outcome == "drained" and end.is_dismissed, 0),
-        (end.outcome == "drained", ControlPlaneUnreachable.exit_code),
-        (end.outcome == "failed", RunFailed.exit_code),
-    )
-    return next((code for applies, code in table if applies), 128 + signal.SIGTERM)
+        return RunFailed.exit_code if end.agent_code == 1 else 0
+    if end.stop_signal is not None:
+        return _SIGNAL_OFFSET + end.stop_signal
+    if end.has_timed_out or end.agent_code == MISSING_NODES_EXIT_CODE:
+        return MISSING_NODES_EXIT_CODE
+    if end.outcome == "drained":
+        return 0 if end.is_dismissed else ControlPlaneUnreachable.exit_code
+    if end.outcome == "failed":
+        return RunFailed.exit_code
+    return _SIGNAL_OFFSET + signal.SIGTERM

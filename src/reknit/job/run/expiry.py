@@ -35,9 +35,7 @@ def apply(age: JobAge, event: Event, seq: int, stored_at: float, now: float) -> 
 
 
 def is_due(age: JobAge, now: float) -> bool:
-    """Return whether a job's latest run has ended, and no other run has been requested for a whole period."""
-    return (
-        age.run_state.end is not None
-        and age.changed_at is not None
-        and now - age.changed_at >= PERIOD
-    )
+    """Return whether the latest run has ended, and no run was requested for a whole period."""
+    if age.run_state.end is None or age.changed_at is None:
+        return False
+    return now - age.changed_at >= PERIOD

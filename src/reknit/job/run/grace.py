@@ -16,13 +16,13 @@ _ACCUMULATION_WAIT = 1 / 3
 
 
 def accumulation_timeout(remaining: float, checkpoint_seconds: float | None) -> float:
-    """Return how long the ranks may train toward their next optimizer step, given the rest of the grace period."""
+    """Return how much of the remaining time the ranks may use to reach an optimizer step."""
     spare = remaining - _SAFETY_FACTOR * (checkpoint_seconds or 0.0) - _SAVER_STARTUP
     return _ACCUMULATION_WAIT * max(0.0, spare)
 
 
 def saver_delay(grace: float, checkpoint_seconds: float | None) -> float:
-    """Return how long an agent waits for the current step to end before it saves the latest snapshot itself.
+    """Return how long an agent waits for the current step before it saves the latest snapshot.
 
     If two checkpoints fit, the first starts early, because a scheduler may allow less time than
     ``grace``. If only one fits, it starts as late as is safe, so that it includes the current step
@@ -40,7 +40,9 @@ def saver_delay(grace: float, checkpoint_seconds: float | None) -> float:
 def pending_checkpoint_timeout(
     remaining: float, checkpoint_seconds: float | None, elapsed: float
 ) -> float | None:
-    """Return how long a final checkpoint waits for a periodic one before it cancels it, or None for no limit.
+    """Return how long a final checkpoint waits before it cancels a periodic checkpoint.
+
+    None means that it waits without a limit.
 
     Args:
         remaining: The rest of the grace period.

@@ -1,4 +1,4 @@
-"""Diagnosis of hangs in restart mode: which ranks wait in a collective, and which ranks they wait for.
+"""Diagnoses hangs in restart mode: which ranks wait in a collective, and for which ranks.
 
 The monitor raises an alert from this diagnosis. The membership service uses it for
 ``--stuck-after``, and to find the root cause after a collective has timed out. See
@@ -31,7 +31,7 @@ class Hang:
 
 
 def find_hang(stalls: Sequence[Stall | None], nodes: Sequence[str], timeout: float) -> Hang | None:
-    """Return the diagnosis if a rank is stuck in a collective, or if all ranks are idle in ``state.loop()``.
+    """Diagnose a rank that is stuck in a collective, or a job that is idle in ``state.loop()``.
 
     Args:
         stalls: The latest report of each rank, indexed by rank. ``None`` means that the rank is not
@@ -46,16 +46,16 @@ def find_hang(stalls: Sequence[Stall | None], nodes: Sequence[str], timeout: flo
     # their packages.
     has_absent_rank = any(_is_absent(stall, timeout) for stall in stalls)
     connect_timeout = timeout if has_absent_rank else timeout * FIRST_STEP_FACTOR
-    overdue = [
-        rank
-        for rank, stall in waiting.items()
-        if stall.seconds >= (connect_timeout if stall.connecting else timeout)
-    ]
+    overdue = []
+    for rank, stall in waiting.items():
+        limit = connect_timeout if stall.connecting else timeout
+        if stall.seconds >= limit:
+            overdue.append(rank)
     return diagnose(stalls, nodes, overdue) if overdue else None
 
 
 def diagnose(stalls: Sequence[Stall | None], nodes: Sequence[str], overdue: Sequence[int]) -> Hang:
-    """Find the ranks for which the ``overdue`` ranks wait, either directly or through other waiting ranks."""
+    """Find the ranks for which the ``overdue`` ranks wait, directly or through other ranks."""
     all_waiting = _waiting(stalls)
     involved = _involved_ranks(all_waiting, overdue, len(stalls))
     waiting = {rank: stall for rank, stall in all_waiting.items() if rank in involved}
@@ -90,15 +90,16 @@ def _verdict(
 
 
 def _involved_ranks(waiting: Mapping[int, Stall], overdue: Iterable[int], size: int) -> set[int]:
-    """Return the members of the groups in which the overdue ranks wait, of those in which they wait, and so on."""
+    """Return the overdue ranks and, transitively, the members of the groups in which they wait."""
     involved: set[int] = set()
     added = set(overdue)
     while added:
         involved |= added
         groups = {waiting[rank].members for rank in added if rank in waiting}
-        added = {
-            rank for members in groups for rank in members or range(size) if rank < size
-        } - involved
+        peers: set[int] = set()
+        for members in groups:
+            peers.update(members or range(size))
+        added = {rank for rank in peers - involved if rank < size}
     return involved
 
 
@@ -115,7 +116,7 @@ def _describe_absence(absent: Sequence[int], waiting: Mapping[int, Stall]) -> st
 
 
 def _blocking_ranks(waiting: dict[int, Stall], size: int) -> dict[int, Stall]:
-    """Return the ranks of the groups whose members all wait in that group, or all ranks if there is no such group."""
+    """Return the ranks of the groups in which all members wait, or else all waiting ranks."""
     counts = Counter((stall.group, stall.members) for stall in waiting.values())
     blocking = {
         rank: stall
@@ -128,7 +129,7 @@ def _blocking_ranks(waiting: dict[int, Stall], size: int) -> dict[int, Stall]:
 def _idle_ranks(
     stalls: Sequence[Stall | None], nodes: Sequence[str], timeout: float
 ) -> Hang | None:
-    """Return a hang if every rank is in its training loop, but has neither completed a step nor run a collective."""
+    """Return a hang if every rank is in its loop, but runs neither a step nor a collective."""
     if not stalls:
         return None
     for stall in stalls:
@@ -163,26 +164,24 @@ def _compare_calls(waiting: dict[int, Stall], size: int) -> tuple[list[int], str
     # A rank at a different position may be healthy, and have completed the collective in which its
     # peers are stuck.
     positions = {(stall.group, stall.members, stall.sequence) for stall in waiting.values()}
-    is_comparable = len(positions) == 1 and not any(
-        stall.open_ended or stall.connecting for stall in waiting.values()
-    )
+    has_unknown_position = any(stall.open_ended or stall.connecting for stall in waiting.values())
+    is_comparable = len(positions) == 1 and not has_unknown_position
     minority = [rank for rank, call in calls.items() if call != common]
     majority = [rank for rank, call in calls.items() if call == common]
     if count == others[0][1]:
         listed = format_names([f"rank {rank} waits in {call}" for rank, call in calls.items()], 4)
-        return list(
-            calls
-        ), f"the ranks have waited in different collectives for {seconds:.0f} s: {listed}"
+        text = f"the ranks have waited in different collectives for {seconds:.0f} s: {listed}"
+        return list(calls), text
+
     text = (
         f"{_ranks(minority)} called {calls[minority[0]]} instead of {common}, "
         f"which {_ranks(majority)} entered {seconds:.0f} s ago"
     )
-    return (minority if is_comparable else minority + majority), text
+    suspects = minority if is_comparable else minority + majority
+    return suspects, text
 
 
 def _ranks(ranks: Sequence[int]) -> str:
-    return (
-        f"rank {ranks[0]}"
-        if len(ranks) == 1
-        else f"ranks {format_names([str(rank) for rank in ranks], 8)}"
-    )
+    if len(ranks) == 1:
+        return f"rank {ranks[0]}"
+    return f"ranks {format_names([str(rank) for rank in ranks], 8)}"

@@ -34,7 +34,7 @@ class RecordedChange(Part, frozen=True):
     target_number: int | None = None
 
     def abandons(self, *, run: str, generation: int, step: int, number: int) -> bool:
-        """Return whether this change abandons a checkpoint, even one whose commit was still in progress."""
+        """Return whether this change abandons a checkpoint, even during its commit."""
         event = self.event
         if event.request.rollback_to is None or self.target_number is None or run not in self.runs:
             return False
@@ -69,7 +69,7 @@ def of_lineage(changes: Sequence[RecordedChange], runs: Collection[str]) -> list
 
     A run that starts from scratch has none.
     """
-    return [change for change in changes if any(run in runs for run in change.runs)]
+    return [change for change in changes if not set(change.runs).isdisjoint(runs)]
 
 
 def _with_change(history: History, run: str, event: HistoryChanged) -> History:
@@ -102,7 +102,7 @@ def has_same_options(first: HistoryRequest | None, second: HistoryRequest | None
 def without_repeated_rollback(
     request: HistoryRequest, changes: Sequence[RecordedChange]
 ) -> HistoryRequest | None:
-    """Return what remains to be applied of a `reknit run` command's request, given the changes of its lineage.
+    """Return the part of a `reknit run` request that the lineage has not applied yet.
 
     The options may have been left in a batch script, so only a new `--resume RUN` repeats a
     recorded rollback.
@@ -112,10 +112,14 @@ def without_repeated_rollback(
         for change in changes
         if change.event.request.rollback_to == request.rollback_to
     ]
-    is_explicit = request.resume not in {"auto", "latest", *(one.resume for one in earlier)}
+    is_explicit = request.resume not in {
+        "auto",
+        "latest",
+        *(previous.resume for previous in earlier),
+    }
     if request.rollback_to is None or not earlier or is_explicit:
         return request
-    has_new_skips = request.skip_steps not in (None, *(one.skip_steps for one in earlier))
+    has_new_skips = request.skip_steps not in (None, *(previous.skip_steps for previous in earlier))
     return replace(request, rollback_to=None) if has_new_skips else None
 
 

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import dataclasses
 import itertools
+import math
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Literal
 
@@ -45,7 +46,7 @@ def is_open(run: str, *, over: bool) -> bool:
 
 
 def is_run_start(event: JobSubmitted, run: str, *, over: bool) -> bool:
-    """Return whether a `JobSubmitted` event starts a new run: none is in progress, and the event is no duplicate."""
+    """Return whether a submission starts a run: none is open, and the event is no duplicate."""
     return not is_open(run, over=over) and event.run != run
 
 
@@ -73,7 +74,10 @@ def describe_nan_weights(parameter: str) -> str:
 
 
 def describe_unsaved_result(save_errors: Sequence[str | None]) -> str | None:
-    """Return why a run fails, given the `save_error` of each finished worker, or None if any confirmed the save."""
+    """Return why a run fails, or None if any worker has confirmed the final save.
+
+    `save_errors` holds the `save_error` of each finished worker.
+    """
     if not save_errors or None in save_errors:
         return None
     # The writers finish last, and know the cause.
@@ -84,7 +88,7 @@ def describe_unsaved_result(save_errors: Sequence[str | None]) -> str | None:
 
 
 def is_stale_leave(event: AgentLeft, seq: int, *, has_live_process: bool = False) -> bool:
-    """Return whether a `node.left` event is stale because it refers to an earlier agent of the node.
+    """Return whether a `node.left` event refers to an earlier agent of the node.
 
     `seq` is the stream sequence at which the current agent joined: 0 if unknown, and -1 if there is
     no agent. If the node has a live process (`has_live_process`), third-party reports of its loss
@@ -92,14 +96,16 @@ def is_stale_leave(event: AgentLeft, seq: int, *, has_live_process: bool = False
     """
     if 0 < event.joined < seq:
         return True
-    return event.arrival > 0 and (
-        (has_live_process and not event.swept) or seq not in (0, event.arrival)
-    )
+    if event.arrival <= 0:  # The agent itself has published the event.
+        return False
+    if has_live_process and not event.swept:
+        return True
+    return seq not in (0, event.arrival)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Participation:
-    """Records when a node joined a run, whether it is still present, and whether it stayed until the end."""
+    """When a node joined a run, whether it is present, and whether it stayed until the end."""
 
     seq: int  # Stream sequence of the node's latest join.
     present: bool = True  # Whether the node has joined and has not been reported as gone.
@@ -139,7 +145,7 @@ class RunState:
 
     @property
     def phase(self) -> Phase:
-        """The run's lifecycle phase, such as `started`, `interrupted` or `completed`, according to the event log.
+        """The run's lifecycle phase according to the event log.
 
         A lost node counts as present until its loss is reported.
         """
@@ -156,52 +162,55 @@ def read(run_state: RunState, event: Event, seq: int) -> RunState:
     """Return the run's state after one event. Events of other runs have no effect."""
     match event:
         case JobSubmitted():
+            if is_run_start(event, run_state.run, over=run_state.end is not None):
+                return RunState(event, seq, mode=event.mode)
             # Even an ignored submission advances the sequence that the next compare-and-set must
             # expect.
-            new = is_run_start(event, run_state.run, over=run_state.end is not None)
-            return (
-                RunState(event, seq, mode=event.mode)
-                if new
-                else dataclasses.replace(run_state, seq=seq)
-            )
+            return dataclasses.replace(run_state, seq=seq)
         case JobFinished() if is_run_end(event, run_state.run, over=run_state.end is not None):
             return dataclasses.replace(run_state, end=event)
         case AgentJoined() if run_state.spec is not None and event.run == run_state.spec.run:
-            parts = {name: part for name, part in run_state.parts.items() if name != event.node}
-            named = run_state.identities | ({event.identity} if event.identity else frozenset())
-            again = run_state.pauses + (run_state.phase == "interrupted")
-            return dataclasses.replace(
-                run_state,
-                parts={**parts, event.node: Participation(seq)},
-                identities=named,
-                pauses=again,
-            )
+            return _with_joined_node(run_state, event, seq)
         case JobExpired() if not run_state.open:
             run_state = RunState()
         case JobScaled() if run_state.open:
             return dataclasses.replace(run_state, scaled=event.workers)
-        case AgentLeft() if (
-            part := run_state.parts.get(event.node)
-        ) is not None and not is_stale_leave(event, part.seq):
-            left = dataclasses.replace(part, present=False, done=event.done)
-            return dataclasses.replace(run_state, parts={**run_state.parts, event.node: left})
+        case AgentLeft():
+            run_state = _with_departed_node(run_state, event)
     return run_state
 
 
+def _with_joined_node(run_state: RunState, event: AgentJoined, seq: int) -> RunState:
+    parts = {name: part for name, part in run_state.parts.items() if name != event.node}
+    parts[event.node] = Participation(seq)
+    identities = run_state.identities
+    if event.identity:
+        identities |= {event.identity}
+    pauses = run_state.pauses
+    if run_state.phase == "interrupted":
+        pauses += 1
+    return dataclasses.replace(run_state, parts=parts, identities=identities, pauses=pauses)
+
+
+def _with_departed_node(run_state: RunState, event: AgentLeft) -> RunState:
+    part = run_state.parts.get(event.node)
+    if part is None or is_stale_leave(event, part.seq):
+        return run_state
+    part = dataclasses.replace(part, present=False, done=event.done)
+    return dataclasses.replace(run_state, parts={**run_state.parts, event.node: part})
+
+
 def run_state_of(log: Iterable[Logged]) -> RunState:
-    """Return the state of a job's latest run from its `job` and `node` events, given in log order."""
+    """Return the state of a job's latest run from its `job` and `node` events, in log order."""
     run_state = RunState()
     for stored in log:
         run_state = read(run_state, stored.event, stored.seq)
     return run_state
 
 
-# --------------------------------------------------------------------------------------------------- Joining nodes
-
-
 @dataclasses.dataclass(frozen=True, slots=True)
 class JoiningNode:
-    """A node that is about to start or join a run, with the settings from its `reknit run` command."""
+    """A node that is about to start or join a run, with the settings of its command."""
 
     spec: JobSubmitted  # The submission that the node would publish.
     node: str  # The node's name.
@@ -259,7 +268,7 @@ def decide_join(
     *,
     attended: bool = True,
 ) -> StartDecision | JoinDecision | ExitDecision:
-    """Decide whether a node starts a new run, joins the run in progress, or exits because its run has ended.
+    """Decide whether a node starts a run, joins the open run, or exits because its run ended.
 
     ``alive`` holds the node names that are in use. ``attended`` is False if all launchers have
     abandoned the run.
@@ -273,30 +282,17 @@ def decide_join(
     spec = run_state.spec
     if spec is None:
         return StartDecision(submitted, run_state.seq)
-    same = not _command_difference(spec, submitted)
-    # If the scheduler repeats the command that started the run, its `--resume` option has already
-    # been applied.
-    has_same_start = submitted.fresh == spec.fresh and has_same_options(
-        submitted.history_request, spec.history_request
-    )
-    repeated = same and joining.identity in run_state.identities and has_same_start
-    has_resume_option = not repeated and (submitted.fresh or submitted.resume)
-    obeyed = repeated and submitted.fresh
-    ring = run_state.mode == "ring"
     if run_state.end is not None:
-        completed = run_state.end.outcome == "completed"
-        cut_off = ring and same and not has_resume_option and _was_cut_off(run_state, joining.node)
-        late = joining.identity == spec.run or (completed and (repeated or cut_off))
-        return (
-            ExitDecision(run_state.end)
-            if late
-            else StartDecision(submitted, run_state.seq, obeyed=obeyed and not completed)
-        )
+        return _decide_after_end(run_state, run_state.end, joining)
+
     has_other_secret = bool(spec.secret_check) and spec.secret_check != submitted.secret_check
     # A batch script may generate a new secret each time that it is requeued.
-    can_be_rejoined = ring and bool(run_state.parts)
-    is_abandoned = (has_other_secret and not alive) if can_be_rejoined else not attended
+    can_be_rejoined = run_state.mode == "ring" and bool(run_state.parts)
+    is_abandoned = not attended
+    if can_be_rejoined:
+        is_abandoned = has_other_secret and not alive
     if is_abandoned:
+        obeyed = submitted.fresh and _is_repeated(run_state, joining)
         return StartDecision(submitted, run_state.seq, obeyed=obeyed, gives_up=spec.run)
     if has_other_secret:
         raise Unauthorized(
@@ -306,43 +302,91 @@ def decide_join(
                 "the file `secret` in the job's directory"
             ),
         )
-    if ring and has_resume_option and run_state.parts and not alive:
+    if can_be_rejoined and not alive and _has_new_resume_option(run_state, joining):
         return StartDecision(submitted, run_state.seq, gives_up=spec.run)
-    like_torchrun = joining.rendezvous and not ring and submitted.mode != "ring"
+    return _join_open_run(job, run_state, joining, alive)
+
+
+def _is_repeated(run_state: RunState, joining: JoiningNode) -> bool:
+    """Return whether the scheduler repeats the command that started the run."""
+    spec = run_state.spec
+    assert spec is not None
+    if joining.identity not in run_state.identities:
+        return False
+    if _command_difference(spec, joining.spec) or joining.spec.fresh != spec.fresh:
+        return False
+    return has_same_options(joining.spec.history_request, spec.history_request)
+
+
+def _has_new_resume_option(run_state: RunState, joining: JoiningNode) -> bool:
+    if _is_repeated(run_state, joining):
+        return False  # The command's `--resume` option has already been applied.
+    return bool(joining.spec.fresh or joining.spec.resume)
+
+
+def _decide_after_end(
+    run_state: RunState, end: JobFinished, joining: JoiningNode
+) -> StartDecision | ExitDecision:
+    if joining.identity == run_state.run:
+        return ExitDecision(end)
+
+    is_repeated = _is_repeated(run_state, joining)
+    if end.outcome != "completed":
+        obeyed = is_repeated and joining.spec.fresh
+        return StartDecision(joining.spec, run_state.seq, obeyed=obeyed)
+    if is_repeated or _was_cut_off(run_state, joining):
+        return ExitDecision(end)
+    return StartDecision(joining.spec, run_state.seq)
+
+
+def _join_open_run(
+    job: str, run_state: RunState, joining: JoiningNode, alive: Collection[str]
+) -> JoinDecision:
+    spec = run_state.spec
+    assert spec is not None
+    submitted = joining.spec
+    like_torchrun = joining.rendezvous and "ring" not in (run_state.mode, submitted.mode)
     if _replaces_host_of_other_job(spec, joining):
         raise _conflict_error(job, run_state, submitted, alive or ("other nodes",))
-    if not same and not like_torchrun:
+    if _command_difference(spec, submitted) and not like_torchrun:
         raise _conflict_error(job, run_state, submitted, alive)
-    interrupted = ring and (
-        run_state.phase == "interrupted" or (not alive and bool(run_state.parts))
-    )
+
+    node = _unique_node_name(job, joining, alive)
+    can_wait_as_spare = run_state.mode == "restart" and spec.max_nodes > 1
+    if not like_torchrun and not can_wait_as_spare:
+        _check_capacity(job, spec, alive)
+
+    has_lost_all_nodes = bool(run_state.parts) and not alive
+    is_deserted = run_state.phase == "interrupted" or has_lost_all_nodes
+    if run_state.mode != "ring" or not is_deserted:
+        return JoinDecision(spec, node, interrupted=False)
+
     # In a multi-node job, each command only specifies its own node's workers, so it cannot rescale
     # the job.
-    newer = interrupted and not repeated and spec.max_nodes == 1
-    wanted = (
-        submitted.nproc_per_node
-        if submitted.nproc_per_node != (run_state.scaled or spec.nproc_per_node)
-        else 0
-    )
-    node = _unique_node_name(job, joining, alive)
-    # Otherwise it waits as a spare.
-    if not like_torchrun and not (run_state.mode == "restart" and spec.max_nodes > 1):
-        _check_capacity(job, spec, alive)
-    return JoinDecision(spec, node, interrupted, wanted if newer else 0)
+    may_rescale = spec.max_nodes == 1 and not _is_repeated(run_state, joining)
+    current_size = run_state.scaled or spec.nproc_per_node
+    if may_rescale and submitted.nproc_per_node != current_size:
+        return JoinDecision(spec, node, interrupted=True, scale=submitted.nproc_per_node)
+    return JoinDecision(spec, node, interrupted=True)
 
 
 def _replaces_host_of_other_job(spec: JobSubmitted, joining: JoiningNode) -> bool:
-    """Return whether the survivors of a run have found the broker of a node that was started for another script."""
+    """Return whether a run's survivors have found the broker of a node with a different script."""
     is_replacement = joining.hosts_broker and spec.continuation is not None
     return is_replacement and _base(spec.script) != _base(joining.spec.script)
 
 
-def _was_cut_off(run_state: RunState, node: str) -> bool:
-    """Return whether the node may be one that left before the run ended, or a replacement for such a node."""
-    part = run_state.parts.get(node)
-    return not (part is not None and part.done) and any(
-        not part.done for part in run_state.parts.values()
-    )
+def _was_cut_off(run_state: RunState, joining: JoiningNode) -> bool:
+    """Return whether the node may have left the ring before the end, or replaces such a node."""
+    assert run_state.spec is not None
+    if run_state.mode != "ring" or _command_difference(run_state.spec, joining.spec):
+        return False
+    if _has_new_resume_option(run_state, joining):
+        return False
+    part = run_state.parts.get(joining.node)
+    if part is not None and part.done:
+        return False
+    return not all(part.done for part in run_state.parts.values())
 
 
 def _conflict_error(
@@ -366,7 +410,7 @@ def _conflict_error(
 
 
 def _unique_node_name(job: str, joining: JoiningNode, alive: Collection[str]) -> str:
-    """Return a unique name for a joining node, adding a numeric suffix if its default name is taken."""
+    """Return the name of a joining node, with a numeric suffix if its default name is taken."""
     node = joining.node
     if node in alive:
         if joining.node_asked:
@@ -382,9 +426,9 @@ def _unique_node_name(job: str, joining: JoiningNode, alive: Collection[str]) ->
 
 
 def _check_capacity(job: str, spec: JobSubmitted, alive: Collection[str]) -> None:
-    # A single-node job runs its spares on that node.
-    more = -(-spec.spares // max(1, spec.nproc_per_node)) if spec.max_nodes > 1 else 0
-    limit = spec.max_nodes + more
+    limit = spec.max_nodes
+    if spec.max_nodes > 1:  # A single-node job runs its spares on that node.
+        limit += math.ceil(spec.spares / max(1, spec.nproc_per_node))
     if len(alive) >= limit:
         raise UsageError(
             f"job {job!r} is full: {len(alive)} of {limit} nodes have joined "
@@ -400,27 +444,24 @@ def _command_difference(existing: JobSubmitted, submitted: JobSubmitted) -> str:
 
 
 def first_difference(existing: JobSubmitted, submitted: JobSubmitted) -> str:
-    """Describe how a new command's script or arguments differ from the existing job's; empty if they match."""
+    """Describe how a new command differs from that of the existing job; empty if they match."""
     if _base(existing.script) != _base(submitted.script):
         return (
             f"script: {_base(existing.script)} in the job, {_base(submitted.script)} in this "
             "command"
         )
-    for i, (job_arg, command_arg) in enumerate(
-        itertools.zip_longest(existing.args, submitted.args)
-    ):
+    arguments = itertools.zip_longest(
+        map(repr, existing.args), map(repr, submitted.args), fillvalue="nothing"
+    )
+    for number, (job_arg, command_arg) in enumerate(arguments, start=1):
         if job_arg != command_arg:
-            shown = ["nothing" if arg is None else repr(arg) for arg in (job_arg, command_arg)]
-            return f"script argument {i + 1}: {shown[0]} in the job, {shown[1]} in this command"
+            return f"script argument {number}: {job_arg} in the job, {command_arg} in this command"
     if existing.slots != submitted.slots:
         return f"number of slots: {existing.slots} in the job, {submitted.slots} in this command"
     # If `--init-from` is a job's directory, the stored submission names a checkpoint inside that
     # directory.
-    if (
-        existing.init_from
-        and submitted.init_from
-        and _base(submitted.init_from) not in existing.init_from.split("/")
-    ):
+    both_load_weights = bool(existing.init_from and submitted.init_from)
+    if both_load_weights and _base(submitted.init_from) not in existing.init_from.split("/"):
         return (
             f"--init-from: {existing.init_from} in the job, {submitted.init_from} in this command"
         )
@@ -433,7 +474,7 @@ def _base(script: str) -> str:
 
 
 def scheduler_run_id(given: str, env: Mapping[str, str], *, at_terminal: bool) -> str:
-    """Return the scheduler-assigned ID of the run that this process belongs to; empty if there is none.
+    """Return the scheduler-assigned ID of this process's run; empty if there is none.
 
     `given` is the value of `--run-id` or REKNIT_RUN_ID, through which a Kubernetes Job passes its
     UID. A requeued Slurm job keeps its ID and counts its steps from 0 again, so a completed step is
@@ -444,6 +485,6 @@ def scheduler_run_id(given: str, env: Mapping[str, str], *, at_terminal: bool) -
         return given
     if job := env.get("SLURM_JOB_ID", ""):
         step = env.get("SLURM_STEP_ID", "")
-        return f"slurm-{job}" + (f".{step}" if step else "")
+        return f"slurm-{job}.{step}" if step else f"slurm-{job}"
     torch = env.get("TORCHELASTIC_RUN_ID", "")
     return f"torchelastic-{torch}" if torch not in ("", "none") else ""

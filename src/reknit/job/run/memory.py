@@ -36,9 +36,8 @@ def remember(memory: RunRemembered, event: Event) -> RunRemembered:
             inherited = None if event.continuation is None else event.continuation.checkpoint
             return replace(memory, spec=event, checkpoint=inherited)
         case WorldChanged(run=memory.spec.run) if event.mode == "ring" or event.status == "running":
-            return (
-                replace(memory, world=event) if event.generation > generation_of(memory) else memory
-            )
+            if event.generation > generation_of(memory):
+                return replace(memory, world=event)
         case NumericalFaultReported(run=memory.spec.run) if (
             memory.world and event.generation == generation_of(memory)
         ):

@@ -14,21 +14,17 @@ _MAX_SAMPLES = 64
 
 
 def describe_fault(fault: NumericalFault) -> str:
-    """Return a clause that names the tensor and the step of a fault, and its origin if that is known."""
-    problem = (
-        "contained NaN or infinity"
-        if fault.kind == "non-finite"
-        else "differed between the replicas"
-    )
+    """Return a clause that names the tensor and the step of a fault, and its origin if known."""
+    problem = "differed between the replicas"
+    if fault.kind == "non-finite":
+        problem = "contained NaN or infinity"
     text = f"{fault.tensor} {problem} after step {fault.step}"
     if fault.rank is None:
         return text
     origin = f"rank {fault.rank} on {fault.node}"
     if fault.samples:
-        origin += (
-            ", sample indices "
-            f"{format_names([str(index) for index in fault.samples], _MAX_SAMPLES)}"
-        )
+        indices = format_names([str(index) for index in fault.samples], _MAX_SAMPLES)
+        origin += f", sample indices {indices}"
     return f"{text} (origin: {origin})"
 
 
@@ -67,4 +63,5 @@ def checks_after(checks: NumericalChecks, report: NumericalFaultReported) -> Num
 def without_replica_comparison(checks: NumericalChecks) -> NumericalChecks:
     """Return checks that accept replicas which differ."""
     is_unrelated = checks.replay is not None and checks.replay.kind == "non-finite"
-    return NumericalChecks(replay=checks.replay if is_unrelated else None, compare_replicas=False)
+    replay = checks.replay if is_unrelated else None
+    return NumericalChecks(replay=replay, compare_replicas=False)

@@ -22,7 +22,7 @@ _HASH_ITERATIONS = 100_000  # Makes guessing a password among the arguments expe
 
 
 class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
-    """The ID and command of a job's latest run, stored next to its checkpoints so that the run can be resumed.
+    """The ID and command of a job's latest run, which are stored next to its checkpoints.
 
     The fields without a comment are those of ``JobSubmitted``.
     """
@@ -48,7 +48,7 @@ class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def redacted(self) -> RunRecord:
-        """Return the record with a hash in place of the script's arguments, which may contain secrets.
+        """Return the record with a hash in place of the arguments, which may contain secrets.
 
         A file mode cannot protect them: object stores have none, and the checkpoint service may run
         as another user.
@@ -58,7 +58,7 @@ class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
         return msgspec.structs.replace(self, args=(), args_hash=_hash_args(self.args, self.run))
 
     def difference_from(self, command: JobSubmitted) -> str:
-        """Describe how a new command differs from the one that started this run; empty if they match."""
+        """Describe how a new command differs from that of this run; empty if they match."""
         args = self.args
         if self.args_hash is not None:
             if self.args_hash != _hash_args(command.args, self.run):
@@ -86,7 +86,7 @@ def _hash_args(args: tuple[str, ...], salt: str) -> str:
 
 
 def is_outdated(run_state: RunState, record: RunRecord | None) -> bool:
-    """Return whether the checkpoint directory records a different latest run than the event log does.
+    """Return whether the checkpoint directory and the event log disagree on the latest run.
 
     This happens if a launcher with another event log has started or continued a run in the
     meantime.
@@ -103,7 +103,8 @@ def previous_run(run_state: RunState, record: RunRecord | None) -> RunRecord | N
     """
     if run_state.spec is None or is_outdated(run_state, record):
         return record
-    completed = run_state.phase == "completed" or (record is not None and record.completed)
+    is_recorded_as_completed = record is not None and record.completed
+    completed = run_state.phase == "completed" or is_recorded_as_completed
     return msgspec.structs.replace(RunRecord.of(run_state.spec), completed=completed)
 
 
@@ -120,7 +121,9 @@ def run_to_resume(
     if previous is None or previous.completed:
         return ""
     run = next((run for run in previous.runs if run in saved), "")
-    if run and (difference := previous.difference_from(command)):
+    if not run:
+        return ""
+    if difference := previous.difference_from(command):
         raise UsageError(
             f"job {job!r} has an unfinished run in {command.checkpoint_dir} with a different "
             f"{difference}",

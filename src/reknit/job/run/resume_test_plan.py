@@ -40,9 +40,9 @@ class ResumeTestPlan(msgspec.Struct, frozen=True):
             return self
         # If a run starts in a later epoch, as after a requeue, its early test serves both purposes.
         is_first_step = step - 1 + _EARLY_STEPS in self.steps
-        return ResumeTestPlan(
-            self.steps if is_first_step else self.steps | {step + _STEPS_INTO_EPOCH}
-        )
+        if is_first_step:
+            return ResumeTestPlan(self.steps)
+        return ResumeTestPlan(self.steps | {step + _STEPS_INTO_EPOCH})
 
     def after_test(self, restored_step: int) -> ResumeTestPlan:
         """Return the plan without the tests that a resume after `restored_step` covers."""
@@ -60,5 +60,7 @@ def most_advanced(plans: Iterable[ResumeTestPlan | None]) -> ResumeTestPlan | No
 
     A node that has joined later has an older one, or none.
     """
-    known = [plan for plan in plans if plan is not None]
-    return min(known, key=lambda plan: (plan.awaits_later_epoch, len(plan.steps)), default=None)
+    held_plans = [plan for plan in plans if plan is not None]
+    return min(
+        held_plans, key=lambda plan: (plan.awaits_later_epoch, len(plan.steps)), default=None
+    )

@@ -20,7 +20,7 @@ _PAUSE_FACTORS = (0, 1, 2, 4, 6)
 
 
 def retry_period(worked: float) -> float:
-    """Return the seconds for which a repeated failure is retried, given the seconds for which the run has worked.
+    """Return how long a repeated failure is retried, given how long the run has worked.
 
     The period is 10 s after one second of work, 77 s after a minute, and ten minutes after an hour
     or more.

@@ -31,21 +31,25 @@ class ConfirmedExit:
 def bypassed_members(
     world: WorldChanged, deaths: Collection[ConfirmedExit], min_nodes: int
 ) -> tuple[str, ...]:
-    """Return the dead workers that the all-reduce ring may skip without waiting for the control plane.
+    """Return the dead workers that the ring may bypass without waiting for the control plane.
 
     The result is in ring order. It is empty if fewer than `min_nodes` nodes would remain.
     """
     # A worker counts for only one generation. Otherwise two generations could both continue without
     # it.
     ended = {(death.worker, death.pid) for death in deaths if death.generation == world.generation}
-    dead = tuple(m.worker for m in world.members if (m.worker, m.pid) in ended)
-    return dead if len({m.node for m in world.members if m.worker not in dead}) >= min_nodes else ()
+    dead = tuple(member.worker for member in world.members if (member.worker, member.pid) in ended)
+    remaining_nodes = {member.node for member in world.members if member.worker not in dead}
+    return dead if len(remaining_nodes) >= min_nodes else ()
 
 
 def name_in_ring(worker: str, without: tuple[str, ...]) -> str:
-    """Return the name that a worker presents to its neighbors when the ring is rebuilt without dead workers.
+    """Return the name that a worker presents to its neighbors in a ring without dead workers.
 
     The name includes a hash of the dead workers, so that only workers that agree on them can
     connect.
     """
-    return f"{worker}/{xxhash.xxh3_64_hexdigest(' '.join(without).encode())}" if without else worker
+    if not without:
+        return worker
+    digest = xxhash.xxh3_64_hexdigest(" ".join(without).encode())
+    return f"{worker}/{digest}"

@@ -39,9 +39,10 @@ def reason_against(limits: SizeLimits, world_size: int) -> str | None:
     for report in limits.reports:
         if report.usable is not None and report.excludes(world_size):
             return describe_unusable(report.usable, world_size)
-    return next(
-        (describe_failed(failed) for failed in limits.failed if failed.size == world_size), None
-    )
+    for failed in limits.failed:
+        if failed.size == world_size:
+            return describe_failed(failed)
+    return None
 
 
 def is_usable(limits: SizeLimits, world_size: int) -> bool:
@@ -73,17 +74,19 @@ def without_temporary(limits: SizeLimits) -> SizeLimits:
 
 def limits_after(limits: SizeLimits, event: Event, run: str) -> SizeLimits:
     """Apply an event. Return the same object if the event is irrelevant."""
-    if (
-        not isinstance(event, WorldChanged | UsableSizesReported | MilestoneReached)
-        or event.run != run
-    ):
+    if not isinstance(event, WorldChanged | UsableSizesReported | MilestoneReached):
         return limits
+    if event.run != run:
+        return limits
+
     match event:
         case WorldChanged(mode="restart", status="running") if event.generation > limits.generation:
             return replace(event.size_limits, generation=event.generation)
         case UsableSizesReported(generation=limits.generation):
-            others = tuple(report for report in limits.reports if report.source != event.source)
-            return replace(limits, reports=others if event.usable is None else (*others, event))
+            reports = [report for report in limits.reports if report.source != event.source]
+            if event.usable is not None:
+                reports.append(event)
+            return replace(limits, reports=tuple(reports))
         case MilestoneReached(generation=limits.generation, milestone="first_step"):
             # A restriction that this attempt has not repeated is obsolete, for example because the
             # script was edited.

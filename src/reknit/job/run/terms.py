@@ -33,7 +33,7 @@ def holds_term(latest: RunRecord | None, run: str, event_log: str) -> bool:
 
 
 def standing(latest: RunRecord | None, spec: JobSubmitted, event_log: str) -> Standing:
-    """Return whether a run holds its term, may claim it, or has lost it, given the job's latest record."""
+    """Return whether a run holds, may claim or has lost its term, given the latest record."""
     assert spec.term is not None
     if latest is None:
         return "claimable"
@@ -50,13 +50,14 @@ def standing(latest: RunRecord | None, spec: JobSubmitted, event_log: str) -> St
     # over.
     follows_own_term = latest.run == spec.run or latest.term < (spec.continuation.first_term or 0)
     follows_withdrawn_run = latest.event_log == event_log
-    return "claimable" if follows_own_term or follows_withdrawn_run else "superseded"
+    may_claim = follows_own_term or follows_withdrawn_run
+    return "claimable" if may_claim else "superseded"
 
 
 def registration(
     record: RunRecord | None, spec: JobSubmitted
 ) -> Literal["now", "defer", "completed"]:
-    """Decide when a survivor registers its run with a new event log, given that run's latest record.
+    """Decide when a survivor registers its run with a new event log, given the run's record.
 
     The first registration determines the next term. A node that has missed a term would request one
     that is taken, so it defers to the nodes that took part in that term.
@@ -69,7 +70,7 @@ def registration(
 
 
 def is_late(checkpoint: str, unfinished: Container[str]) -> bool:
-    """Return whether readers ignore a checkpoint, given those that were uncommitted when its term ended.
+    """Return whether readers ignore a checkpoint, because its term ended before its commit.
 
     A commit checks its term only after its files exist, so the claim of the next term lists every
     late checkpoint.
@@ -116,20 +117,20 @@ class LeaseWatch:
         is_slow = gap > RENEW_SECONDS
         # An outage may have prevented the renewals too. If every reading is slow, the leases must
         # still expire.
-        if changed or (is_slow and not self.was_slow):
+        may_follow_outage = is_slow and not self.was_slow
+        if changed or may_follow_outage:
             renewed = (
                 lease
                 for name, lease in changed.items()
                 if lease is not None and name in self.leases
             )
             alive = next((lease for lease in renewed if lease.state != "stopping"), None)
-            return LeaseWatch(leases, 0.0, now, alive, is_slow)
+            return LeaseWatch(leases, read_at=now, alive=alive, was_slow=is_slow)
         return LeaseWatch(
             leases,
-            self.unchanged_seconds + min(gap, RENEW_SECONDS),
-            now,
-            None,
-            is_slow or self.was_slow,
+            unchanged_seconds=self.unchanged_seconds + min(gap, RENEW_SECONDS),
+            read_at=now,
+            was_slow=is_slow or self.was_slow,
         )
 
     def verdict(self, broker: str, *, awaits_survivors: bool) -> Literal["free", "wait", "refuse"]:
@@ -140,8 +141,12 @@ class LeaseWatch:
             return "free"
         if self.alive is None:
             return "wait"
-        known = [lease for lease in self.leases.values() if lease is not None]
+        readable = [lease for lease in self.leases.values() if lease is not None]
         # This node may replace the one that ran their broker. They then continue their run here,
         # and it joins them.
-        may_arrive = any(lease.broker == broker or lease.state == "disconnected" for lease in known)
-        return "wait" if may_arrive and awaits_survivors else "refuse"
+        may_arrive = any(
+            lease.broker == broker or lease.state == "disconnected" for lease in readable
+        )
+        if may_arrive and awaits_survivors:
+            return "wait"
+        return "refuse"

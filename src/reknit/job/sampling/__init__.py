@@ -1,1 +1,1 @@
-"""Pure functions that determine the samples of each micro-batch and assign micro-batches to workers."""
+"""Pure functions that determine the samples of each micro-batch, and which worker computes it."""

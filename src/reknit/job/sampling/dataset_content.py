@@ -41,27 +41,31 @@ def find_differences(ours: Content, theirs: Content) -> tuple[int, ...] | None:
 
     Returns `()` if the differing samples cannot be located, and None if no difference is found.
     """
-    known = sorted(ours.samples.keys() & theirs.samples.keys())
-    found = tuple(int(n) for n in known if ours.samples[n] != theirs.samples[n])
+    shared = sorted(ours.samples.keys() & theirs.samples.keys())
+    differing = tuple(
+        int(index) for index in shared if ours.samples[index] != theirs.samples[index]
+    )
     for size in sorted(ours.sums.keys() & theirs.sums.keys(), key=int, reverse=True):
         delta = [a ^ b for a, b in zip(ours.sums[size], theirs.sums[size], strict=True)]
         if any(delta):
-            return _locate(delta) or found
-    return found or None
+            return _locate(delta) or differing
+    return differing or None
 
 
 def _locate(delta: list[int]) -> tuple[int, ...]:
-    """Return the one or two sample indices that explain a checksum difference, or `()` if more samples differ."""
+    """Return the one or two indices that explain a checksum difference, or `()` if more differ."""
     total = delta[0]
     bits = delta[1:]
-    single = {value for value in bits if value not in (0, total)}
-    if not single:
-        return (sum(1 << bit for bit, value in enumerate(bits) if value),)
-    one = min(single)
-    if single - {one, total ^ one}:
+
+    def index_with(*values: int) -> int:
+        return sum(1 << bit for bit, value in enumerate(bits) if value in values)
+
+    # These checksums include only one of two differing samples.
+    partial = set(bits) - {0, total}
+    if not partial:
+        return (index_with(total),)
+    first = min(partial)
+    second = total ^ first
+    if partial - {first, second}:
         return ()
-    both = (
-        sum(1 << bit for bit, value in enumerate(bits) if value in (total, one)),
-        sum(1 << bit for bit, value in enumerate(bits) if value in (total, total ^ one)),
-    )
-    return tuple(sorted(both))
+    return tuple(sorted([index_with(total, first), index_with(total, second)]))

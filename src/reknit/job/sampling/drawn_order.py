@@ -12,7 +12,7 @@ Batch = list[Any]
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class EpochOrder:
-    """The micro-batches that a script's sampler produced for one epoch, which are identical on all workers."""
+    """The micro-batches that a script's sampler produced for one epoch on every worker."""
 
     batches: Sequence[Batch]
     digest: int  # Digest of the whole order. Never 0.
@@ -27,7 +27,7 @@ def split_batches(indices: Sequence[Any], size: int, *, drop_last: bool = False)
     """
     batches = [list(indices[start : start + size]) for start in range(0, len(indices), size)]
     if drop_last:
-        return batches[:-1] if batches and len(batches[-1]) < size else batches
+        return [batch for batch in batches if len(batch) == size]
     return _merge_singletons(batches) if size > 1 else batches
 
 
@@ -45,43 +45,47 @@ def split_by_rank(
         drop_last: Whether to drop each rank's last batch if it is incomplete.
     """
     per_rank = len(indices) // ranks
-    real = len(indices) - padding
-    found: list[Batch] = []
-    for start in range(0, per_rank - per_rank % size if drop_last else per_rank, size):
+    unpadded = len(indices) - padding
+    batches: list[Batch] = []
+    end = per_rank - per_rank % size if drop_last else per_rank
+    for start in range(0, end, size):
         positions = range(start, min(start + size, per_rank))
         step = [
-            list(indices[start * ranks + rank : min(positions.stop * ranks, real) : ranks])
+            list(indices[start * ranks + rank : min(positions.stop * ranks, unpadded) : ranks])
             for rank in range(ranks)
         ]
         non_empty = [batch for batch in step if batch]
-        found += _merge_singletons(non_empty) if len(positions) > 1 else non_empty
-    return found
+        batches += _merge_singletons(non_empty) if len(positions) > 1 else non_empty
+    return batches
 
 
 def _merge_singletons(batches: list[Batch]) -> list[Batch]:
-    """Merge single-sample batches into their neighbors, because batch normalization cannot train on one sample."""
-    found: list[Batch] = []
+    """Merge single-sample batches into their neighbors, because batch normalization needs two."""
+    merged: list[Batch] = []
     for batch in batches:
-        if found and len(found[-1]) == 1:
-            found[-1] += batch
+        if merged and len(merged[-1]) == 1:
+            merged[-1] += batch
         else:
-            found.append(batch)
-    if len(found) > 1 and len(found[-1]) == 1:
-        last = found.pop()
-        found[-1] += last
-    return found
+            merged.append(batch)
+    if len(merged) > 1 and len(merged[-1]) == 1:
+        last = merged.pop()
+        merged[-1] += last
+    return merged
 
 
 def interleave(per_rank: Sequence[Sequence[Batch]]) -> list[Batch]:
-    """Interleave the batches of several ranks by step, skipping ranks that have run out of batches."""
+    """Interleave the batches of several ranks by step, skipping exhausted ranks."""
     longest = max((len(batches) for batches in per_rank), default=0)
-    return [batches[step] for step in range(longest) for batches in per_rank if step < len(batches)]
+    interleaved = []
+    for step in range(longest):
+        interleaved += [batches[step] for batches in per_rank if step < len(batches)]
+    return interleaved
 
 
 def rebatch(
     batches: Sequence[Batch], count: int, weight: Callable[[Batch], int] = len
 ) -> list[Batch]:
-    """Return exactly `count` batches, by merging the smallest adjacent batches or splitting the largest ones.
+    """Return `count` batches, by merging the smallest neighbors or splitting the largest batch.
 
     A sampler that batches by length yields a different number of batches in each epoch, but the
     number of steps is fixed before training, and no sample may be dropped.
@@ -89,14 +93,16 @@ def rebatch(
     Raises:
         ValueError: If there are fewer than `count` samples.
     """
-    found = [list(batch) for batch in batches if batch]
-    if sum(map(len, found)) < count:
-        raise ValueError(f"cannot split {sum(map(len, found))} samples into {count} batches")
-    while len(found) > count:
-        at = min(range(len(found) - 1), key=lambda i: (weight(found[i]) + weight(found[i + 1]), i))
-        found[at : at + 2] = [found[at] + found[at + 1]]
-    while len(found) < count:
-        at = max(range(len(found)), key=lambda i: (len(found[i]), -i))
-        half = (len(found[at]) + 1) // 2
-        found[at : at + 1] = [found[at][:half], found[at][half:]]
-    return found
+    resized = [list(batch) for batch in batches if batch]
+    if sum(map(len, resized)) < count:
+        raise ValueError(f"cannot split {sum(map(len, resized))} samples into {count} batches")
+    while len(resized) > count:
+        index = min(
+            range(len(resized) - 1), key=lambda i: (weight(resized[i]) + weight(resized[i + 1]), i)
+        )
+        resized[index : index + 2] = [resized[index] + resized[index + 1]]
+    while len(resized) < count:
+        index = max(range(len(resized)), key=lambda i: (len(resized[i]), -i))
+        half = (len(resized[index]) + 1) // 2
+        resized[index : index + 1] = [resized[index][:half], resized[index][half:]]
+    return resized

@@ -1,4 +1,4 @@
-"""Assigns the micro-batches of a training step to workers, as contiguous index ranges in ring order.
+"""Assigns the micro-batches of a step to workers, as contiguous index ranges in ring order.
 
 The shards service normally computes the assignment. If that service is unavailable, the workers
 compute it themselves.
@@ -16,7 +16,7 @@ from reknit.events import Range
 def split(
     slots: int, workers: Sequence[str], weights: Sequence[float] | None = None
 ) -> tuple[Range, ...]:
-    """Divide the `slots` micro-batches of a step into one contiguous range per worker, proportional to `weights`.
+    """Divide the micro-batches of a step into one range per worker, proportional to `weights`.
 
     Rounding uses the largest remainder method, and ties go to the earlier worker. A worker gets an
     empty range only if its weight is 0 or there are more workers than micro-batches.
@@ -34,19 +34,22 @@ def split(
             f"invalid load balancing weights {share}: expected {len(workers)} non-negative values "
             "with a positive sum"
         )
-    ideal = [slots * s / total for s in share]
-    enough = slots >= sum(s > 0 for s in share)
-    least = [1 if enough and s > 0 else 0 for s in share]
-    counts = [max(int(x), m) for x, m in zip(ideal, least, strict=True)]
-    order = sorted(range(len(workers)), key=lambda i: (counts[i] - ideal[i], i))
+
+    ideal = [slots * weight / total for weight in share]
+    minimums = [int(weight > 0) for weight in share]
+    if sum(minimums) > slots:
+        minimums = [0] * len(share)
+    counts = [max(int(exact), minimum) for exact, minimum in zip(ideal, minimums, strict=True)]
+    by_remainder = sorted(range(len(workers)), key=lambda i: (counts[i] - ideal[i], i))
     while sum(counts) < slots:
-        for i in order:
+        for i in by_remainder:
             if sum(counts) < slots and share[i] > 0:
                 counts[i] += 1
     while sum(counts) > slots:
-        more = [j for j in range(len(counts)) if counts[j] > least[j]]
-        i = max(more, key=lambda j: (counts[j] - ideal[j], j))
+        reducible = [j for j in range(len(counts)) if counts[j] > minimums[j]]
+        i = max(reducible, key=lambda j: (counts[j] - ideal[j], j))
         counts[i] -= 1
+
     ranges = []
     first = 0
     for worker, count in zip(workers, counts, strict=True):
@@ -66,31 +69,32 @@ def shares(slots: int, seconds: Sequence[float]) -> tuple[int, ...]:
         slots: Number of micro-batches per step.
         seconds: Each worker's compute time per micro-batch, which must be positive.
     """
-    counts = [1 if slots >= len(seconds) else 0] * len(seconds)
-    done = [
+    minimum = 1 if slots >= len(seconds) else 0
+    counts = [minimum] * len(seconds)
+    finish_times = [
         ((count + 1) * duration, i)
         for i, (count, duration) in enumerate(zip(counts, seconds, strict=True))
     ]
-    heapq.heapify(done)
+    heapq.heapify(finish_times)
     for _ in range(slots - sum(counts)):
-        i = done[0][1]
+        i = finish_times[0][1]
         counts[i] += 1
-        heapq.heapreplace(done, ((counts[i] + 1) * seconds[i], i))
+        heapq.heapreplace(finish_times, ((counts[i] + 1) * seconds[i], i))
     return tuple(counts)
 
 
 def optimal_step_seconds(slots: int, seconds: Sequence[float]) -> float:
-    """Return the compute time of a step, in seconds, if its micro-batches are optimally divided among the workers."""
+    """Return the compute time of a step whose micro-batches are optimally divided."""
     return max(
         count * duration for count, duration in zip(shares(slots, seconds), seconds, strict=True)
     )
 
 
 def covers(ranges: Sequence[Range], slots: int) -> bool:
-    """Return whether the workers' ranges cover all micro-batches of a step in order, without gaps or overlap."""
-    at = 0
-    for r in ranges:
-        if r.first != at or r.end < r.first:
+    """Return whether the ranges cover all micro-batches in order, without gaps or overlap."""
+    covered = 0
+    for assigned in ranges:
+        if assigned.first != covered or assigned.end < assigned.first:
             return False
-        at = r.end
-    return at == slots
+        covered = assigned.end
+    return covered == slots

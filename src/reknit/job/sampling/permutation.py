@@ -22,11 +22,12 @@ def in_order(first: int, end: int) -> npt.NDArray[np.int64]:
 
 
 def shuffled(first: int, end: int, samples: int, seed: int, epoch: int) -> npt.NDArray[np.int64]:
-    """Return the sample indices at positions `[first, end)` of a shuffled epoch, with shape `(end - first,)`."""
+    """Return the sample indices at positions `[first, end)` of a shuffled epoch."""
     blocks = range(first // _BLOCK, max(first, end - 1) // _BLOCK + 1)
     order = [_ordered(samples, seed, epoch, block) for block in blocks]
-    begin = blocks.start * _BLOCK
-    return (order[0] if len(order) == 1 else np.concatenate(order))[first - begin : end - begin]
+    indices = order[0] if len(order) == 1 else np.concatenate(order)
+    offset = blocks.start * _BLOCK
+    return indices[first - offset : end - offset]
 
 
 @functools.lru_cache(maxsize=8)
@@ -49,7 +50,7 @@ def position(sample: int, samples: int, seed: int, epoch: int) -> int:
 def permute(
     positions: npt.NDArray[np.uint64], samples: int, seed: int, epoch: int, *, back: bool = False
 ) -> npt.NDArray[np.int64]:
-    """Map positions in an epoch's shuffled order to dataset indices, or the reverse if `back` is set."""
+    """Map positions in a shuffled epoch to dataset indices, or the reverse if `back` is set."""
     if samples == 1:
         return np.zeros(len(positions), dtype=np.int64)
     half = max(1, -(-(samples - 1).bit_length() // 2))
@@ -59,6 +60,9 @@ def permute(
         np.uint64(xxhash.xxh3_64_intdigest(f"order/{seed}/{epoch}/{r}".encode()))
         for r in range(_ROUNDS)
     ]
+    if back:
+        keys.reverse()
+
     out = positions.astype(np.uint64, copy=True)
     todo = np.ones(len(out), dtype=bool)
     while todo.any():
@@ -67,7 +71,7 @@ def permute(
         right = x & mask
         if back:  # The inverse swaps the halves and applies the keys in reverse order.
             left, right = right, left
-        for key in reversed(keys) if back else keys:
+        for key in keys:
             left, right = right, left ^ (_mix(right + key) & mask)
         x = (right << shift) | left if back else (left << shift) | right
         out[todo] = x

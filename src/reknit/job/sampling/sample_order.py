@@ -51,9 +51,9 @@ class SampleSchedule:
     def __post_init__(self) -> None:
         for name in ("samples", "micro_batch", "slots", "epochs"):
             if getattr(self, name) < 1:
-                what = {"samples": "the dataset is empty: the number of samples"}.get(name, name)
+                subject = {"samples": "the dataset is empty: the number of samples"}.get(name, name)
                 raise UsageError(
-                    f"{what} must be at least 1, but got {getattr(self, name)}",
+                    f"{subject} must be at least 1, but got {getattr(self, name)}",
                     hint=f"make sure that {name} is positive",
                 )
         if self.left_out >= self.samples:
@@ -67,21 +67,16 @@ class SampleSchedule:
     def of_stream(
         cls, micro_batch: int, slots: int, epochs: int, seed: int, *, steps: int | None = None
     ) -> SampleSchedule:
-        """Create the sample schedule for a streaming dataset, which lasts `steps` steps or else `epochs` epochs."""
+        """Create the schedule of a stream, which lasts `steps` steps or else `epochs` epochs."""
         if steps is not None and steps < 1:
             raise UsageError(
                 f"steps must be at least 1, but got {steps}", hint="set steps to a positive integer"
             )
-        batches = (ENDLESS if steps is None else steps) * slots
-        return cls(
-            1,
-            micro_batch,
-            slots,
-            epochs if steps is None else 1,
-            seed,
-            order="stream",
-            batches=batches,
-        )
+        if steps is None:
+            steps = ENDLESS
+        else:
+            epochs = 1
+        return cls(1, micro_batch, slots, epochs, seed, order="stream", batches=steps * slots)
 
     @property
     def endless(self) -> bool:
@@ -90,7 +85,7 @@ class SampleSchedule:
 
     @property
     def open_ended(self) -> bool:
-        """Whether the run ends when its dataset is exhausted or its script stops, rather than at a known step."""
+        """Whether the dataset or the script ends the run, so that its last step is unknown."""
         return self.endless or self.epochs >= UNBOUNDED_EPOCHS
 
     @property
@@ -120,7 +115,7 @@ class SampleSchedule:
         return min(total, self.most) if self.most else total
 
     def of_steps(self, steps: int) -> SampleSchedule:
-        """Return a copy of the schedule that runs for `steps` steps, with as many epochs as that requires."""
+        """Return a copy that runs for `steps` steps, with as many epochs as that requires."""
         if steps < 1:
             raise UsageError(
                 f"steps must be at least 1, but got {steps}", hint="set steps to a positive integer"
@@ -132,7 +127,7 @@ class SampleSchedule:
         return step // self.steps_per_epoch
 
     def after(self, earlier: SampleSchedule, step: int) -> int:
-        """Return the step at which this schedule continues after `step` steps of the schedule `earlier`.
+        """Return the step at which this schedule continues after `step` steps of `earlier`.
 
         The sample order depends only on the dataset size and the seed, so a run can resume with a
         different batch size.
@@ -188,9 +183,10 @@ class SampleSchedule:
         return epoch * self.steps_per_epoch + used // self.batch
 
     def _batching(self) -> tuple[object, ...]:
-        """Return the batching parameters that must stay the same when a run resumes in the middle of an epoch."""
+        """Return the parameters that must not change when a run resumes within an epoch."""
         drawn = (self.slots, self.micro_batch) if self.batches else ()
-        return self.order, self.left_out, drawn, self.batches if self.order == "drawn" else 0
+        batches = self.batches if self.order == "drawn" else 0
+        return self.order, self.left_out, drawn, batches
 
     def span(self, step: int) -> tuple[int, int]:
         """Return the range `[first, end)` of the epoch's sample order that a training step uses.
@@ -206,20 +202,27 @@ class SampleSchedule:
         left = steps - 1 - step % steps
         first = (step % steps) * batch
         end = min(first + batch, taken)
-        if taken % batch == 1 and taken > batch > 2 and self.micro_batch > 1:
-            return first - (left == 0), end - (left == 1)
+        has_single_last_sample = taken % batch == 1 and taken > batch > 2
+        if has_single_last_sample and self.micro_batch > 1:
+            # The last step borrows a sample from the previous step.
+            if left == 0:
+                first -= 1
+            elif left == 1:
+                end -= 1
         return first, end
 
     def used(self, step: int) -> int:
-        """Return the number of micro-batches in a step, which can be fewer than `slots` at the end of an epoch."""
+        """Return the number of micro-batches in a step. An epoch's last step may have fewer."""
         first, end = self.span(step)
         if self.batches:
             return end - first
         used = -(-(end - first) // self.micro_batch)
-        return used - 1 if used > 1 and (end - first) // used < min(2, self.micro_batch) else used
+        if used > 1 and (end - first) // used < min(2, self.micro_batch):
+            return used - 1  # This avoids a micro-batch with a single sample.
+        return used
 
     def slot_span(self, step: int, slot: int) -> tuple[int, int]:
-        """Return the range `[first, end)` of the epoch's sample order that micro-batch `slot` of a step uses.
+        """Return the range `[first, end)` of the epoch's sample order for one micro-batch.
 
         The range is empty if the step has no such micro-batch.
         """
@@ -230,10 +233,12 @@ class SampleSchedule:
             return end, end
         size, extra = divmod(count, used)
         start = first + slot * size + min(slot, extra)
-        return start, start + size + (1 if slot < extra else 0)
+        if slot < extra:
+            size += 1
+        return start, start + size
 
     def place_of(self, epoch: int, position: int) -> tuple[int, int] | None:
-        """Return the step and micro-batch index that use the sample at `position` in an epoch's sample order.
+        """Return the step and the slot that use a position in an epoch's sample order.
 
         Returns None if `drop_last` drops that sample.
         """
@@ -247,10 +252,12 @@ class SampleSchedule:
         size, extra = divmod(end - first, self.used(step))
         large = extra * (size + 1)  # Number of positions in the slots that have an extra sample.
         offset = position - first
-        return step, offset // (size + 1) if offset < large else extra + (offset - large) // size
+        if offset < large:
+            return step, offset // (size + 1)
+        return step, extra + (offset - large) // size
 
     def slot_samples(self, step: int, slot: int) -> npt.NDArray[np.int64]:
-        """Return the dataset indices of the samples in micro-batch `slot` of a step, with shape `(n,)`.
+        """Return the dataset indices of the samples in one micro-batch, with shape `(n,)`.
 
         `n` is at most `micro_batch`, except that it can be 3 at the end of an epoch if
         `micro_batch` is 2. This method cannot be used if the script has a custom sampler.
@@ -278,7 +285,7 @@ def schedule_of(terms: Terms) -> SampleSchedule:
 
 
 def known_schedule(terms: Terms | None) -> SampleSchedule | None:
-    """Return the sample schedule for a run configuration, or None if the configuration is missing or invalid."""
+    """Return the schedule for a run configuration, or None if that is missing or invalid."""
     try:
         return schedule_of(terms) if terms is not None else None
     except UsageError:
@@ -286,5 +293,5 @@ def known_schedule(terms: Terms | None) -> SampleSchedule | None:
 
 
 def slot_seed(seed: int, step: int, slot: int) -> int:
-    """Return the 63-bit seed for the torch, NumPy and Python random generators of one micro-batch."""
+    """Return the 63-bit seed for the torch, NumPy and Python generators of one micro-batch."""
     return xxhash.xxh3_64_intdigest(f"slot/{seed}/{step}/{slot}".encode()) >> 1

@@ -17,7 +17,10 @@ longer steps.
 
 def bucket_index(seconds: float) -> int:
     """Return the histogram bucket for a duration in seconds."""
-    return min(max(math.ceil(math.log2(seconds * 1000)), 0), LAST_BUCKET) if seconds > 0 else 0
+    if seconds > 0:
+        exponent = math.ceil(math.log2(seconds * 1000))
+        return min(max(exponent, 0), LAST_BUCKET)
+    return 0
 
 
 def bound(number: int) -> float:
@@ -26,5 +29,5 @@ def bound(number: int) -> float:
 
 
 def count(times: Iterable[float]) -> dict[int, int]:
-    """Return the histogram of the given durations in seconds, as a mapping from buckets to counts."""
+    """Return the histogram of durations in seconds, as a mapping from buckets to counts."""
     return dict(sorted(Counter(map(bucket_index, times)).items()))

@@ -1,4 +1,4 @@
-"""Tracks a run's position in a streaming dataset and divides the dataset's samples into micro-batches.
+"""Tracks a run's position in a streaming dataset, and divides its samples into micro-batches.
 
 The dataset is split into one partition (`lane` in the code) for each micro-batch of a step. A
 worker reads only the partitions of the micro-batches that it computes. A dataset that cannot be
@@ -46,15 +46,16 @@ class StreamLayout:
     drop_last: bool = False  # Whether a partition's incomplete last micro-batch is dropped.
 
     def lane(self, slot: int) -> int:
-        """Return the index of the streaming dataset's partition from which micro-batch `slot` is read."""
+        """Return the index of the partition from which micro-batch `slot` is read."""
         return slot if self.lanes > 1 else 0
 
     def begin(self, step: int, slot: int) -> int:
-        """Return the sample offset in its stream partition at which micro-batch `slot` of an epoch's `step` starts."""
-        return (step if self.lanes > 1 else step * self.slots + slot) * self.size
+        """Return the offset in its partition at which a micro-batch of an epoch's step starts."""
+        batch_index = step if self.lanes > 1 else step * self.slots + slot
+        return batch_index * self.size
 
     def marked(self, lane: int, offset: int) -> bool:
-        """Return whether to save the state of a streaming dataset's partition at this sample offset.
+        """Return whether to save the state of a partition at this sample offset.
 
         The snapshots are staggered, so that different partitions save their state in different
         steps.
@@ -63,7 +64,7 @@ class StreamLayout:
         return offset % stride == 0 and (offset // stride + lane) % SNAPSHOT_INTERVAL == 0
 
     def samples(self, begin: int, length: int | None) -> tuple[int, int]:
-        """Return the sample offsets `[first, end)` of the micro-batch that starts at `begin` in a stream partition.
+        """Return the offsets `[first, end)` of the micro-batch at `begin` in a partition.
 
         `length` is the number of samples in the partition, if known. A single last sample is added
         to the previous micro-batch, because batch normalization cannot train on it.
@@ -76,13 +77,14 @@ class StreamLayout:
         elif self.size > 1 and length % self.size == 1 and length > 1:
             if begin == length - 1:
                 return begin, begin
-            end += end == length - 1
+            if end == length - 1:
+                end = length
         return min(begin, length), min(end, length)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Position:
-    """The read position in a streaming dataset between two steps, which is the same on all workers."""
+    """The read position in a stream between two steps, which is the same on all workers."""
 
     epoch: int = 0
     first: int = 0  # The step at which the epoch started.
@@ -93,17 +95,17 @@ class Position:
     over: bool = False  # Whether the last epoch has ended.
 
     def after(
-        self, step: int, notes: Sequence[tuple[int, LaneNote]], cut: StreamLayout
+        self, step: int, notes: Sequence[tuple[int, LaneNote]], layout: StreamLayout
     ) -> Position:
-        """Return the read position in a streaming dataset after a step, given the workers' reports."""
-        if sum(note.ended for _, note in notes) == cut.slots:
+        """Return the read position after a step, given the workers' reports."""
+        if sum(note.ended for _, note in notes) == layout.slots:
             return Position(self.epoch + 1, step + 1, {}, all(note.last for _, note in notes))
         reported = {
-            cut.lane(slot): (step - self.first, note.state) for slot, note in notes if note.state
+            layout.lane(slot): (step - self.first, note.state) for slot, note in notes if note.state
         }
         return dataclasses.replace(self, states={**self.states, **reported}) if reported else self
 
 
-def count(notes: Sequence[tuple[int, LaneNote]], cut: StreamLayout) -> int:
-    """Return the number of samples that a step read from a streaming dataset, given the workers' reports."""
-    return cut.slots * cut.size + sum(note.size - cut.size for _, note in notes)
+def count(notes: Sequence[tuple[int, LaneNote]], layout: StreamLayout) -> int:
+    """Return the number of samples that a step has read, given the workers' reports."""
+    return layout.slots * layout.size + sum(note.size - layout.size for _, note in notes)

@@ -1,1 +1,1 @@
-"""The status of a job as derived from its event log, for `reknit status`, the dashboard and the alert rules."""
+"""A job's status according to its event log, for `reknit status`, the dashboard and the alerts."""

@@ -1,4 +1,4 @@
-"""The declarations of all alerts, and pure functions that track, silence and group the alerts of a job."""
+"""Declares all alerts, and tracks, silences and groups those of a job. All functions are pure."""
 
 from __future__ import annotations
 
@@ -540,8 +540,8 @@ def with_alert(status: Status, event: Alert, wall: float) -> Status:
     key = (event.alert, event.subject)
     if event.number < status.numbers.get(key, 0):
         return status
-    alerts = {k: a for k, a in status.alerts.items() if k != key}
-    raised_at = {k: at for k, at in status.raised_at.items() if k != key}
+    alerts = {other: alert for other, alert in status.alerts.items() if other != key}
+    raised_at = {other: at for other, at in status.raised_at.items() if other != key}
     if event.state == "raised":
         alerts[key] = event
         raised_at[key] = wall
@@ -561,14 +561,16 @@ def silence_of(status: Status, alert: str, subject: str) -> AlertSilenced | None
     a node also silences its workers.
     """
     worker = status.workers.get(subject)
-    abouts = {subject, "", worker.node if worker is not None else ""}
-    keys: list[Key] = [(name, about) for name in (alert, ALL) for about in sorted(abouts)]
-    found = [status.silences[key] for key in keys if key in status.silences]
-    return max(found, key=lambda silence: silence.until, default=None)
+    scopes = {subject, ""}
+    if worker is not None:
+        scopes.add(worker.node)
+    keys: list[Key] = [(name, scope) for name in (alert, ALL) for scope in sorted(scopes)]
+    matching = [status.silences[key] for key in keys if key in status.silences]
+    return max(matching, key=lambda silence: silence.until, default=None)
 
 
 def silenced_until(status: Status, alert: str, subject: str) -> float:
-    """Return the Unix time until which an alert is silenced, on the broker's clock, or 0 if it was never silenced."""
+    """Return when an alert's silence ends on the broker's clock, or 0 if it was never silenced."""
     silence = silence_of(status, alert, subject)
     return silence.until if silence is not None else 0.0
 
@@ -590,17 +592,13 @@ def group_alerts(alerts: Iterable[Alert]) -> list[AlertGroup]:
     groups: dict[tuple[str, str, str], list[Alert]] = {}
     for alert in alerts:
         groups.setdefault((alert.alert, alert.state, alert.severity), []).append(alert)
-    return [_group(found) for found in groups.values()]
+    return [_group(group) for group in groups.values()]
 
 
-def _group(found: list[Alert]) -> AlertGroup:
-    first = found[0]
-    subjects = tuple(dict.fromkeys(alert.subject for alert in found))
-    more = (
-        f" (and {len(subjects) - 1} more: {format_names(subjects[1:], 4)})"
-        if len(subjects) > 1
-        else ""
-    )
-    return AlertGroup(
-        first.alert, first.state, first.severity, subjects, first.reason + more, first.suggestion
-    )
+def _group(alerts: list[Alert]) -> AlertGroup:
+    first = alerts[0]
+    subjects = tuple(dict.fromkeys(alert.subject for alert in alerts))
+    reason = first.reason
+    if len(subjects) > 1:
+        reason += f" (and {len(subjects) - 1} more: {format_names(subjects[1:], 4)})"
+    return AlertGroup(first.alert, first.state, first.severity, subjects, reason, first.suggestion)

@@ -1,4 +1,4 @@
-"""Pure functions that describe how a process exited, from its exit code or from a worker's exit event."""
+"""Describes how a process exited, from its exit code or from a worker's exit event."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from reknit.events import WorkerExited, WorkerFailed
 
 
 def signal_name(code: int) -> str:
-    """Return the signal name for a negative exit code, such as `SIGKILL` for -9, or an empty string for other codes."""
+    """Return the signal of a negative exit code, such as `SIGKILL` for -9; empty otherwise."""
     if code >= 0:
         return ""
     try:
@@ -19,8 +19,10 @@ def signal_name(code: int) -> str:
 
 
 def _signal_of(code: int) -> str:
-    """Return the name of the known signal for an exit code, also in the shell's convention (137 is SIGKILL)."""
-    name = signal_name(128 - code if code > 128 else code)
+    """Return the known signal of an exit code, also in the shell's convention (137 is SIGKILL)."""
+    if code > 128:
+        code = 128 - code
+    name = signal_name(code)
     return name if name.startswith("SIG") else ""
 
 
@@ -51,22 +53,27 @@ def describe_exit_code(
 
 
 def describe_worker_exit(event: WorkerExited) -> str:
-    """Describe how a worker process exited, naming the signal even if the worker handled it and exited by itself."""
+    """Describe how a worker exited, naming the signal even if the worker has handled it."""
     if event.out_of_memory:
         return "killed (out of memory)"
     cause = event.signal or _signal_of(event.code)
-    if event.expected and (cause or not event.code):
-        return f"stopped as requested ({cause})" if cause else "exited normally"
+    if event.expected and cause:
+        return f"stopped as requested ({cause})"
+    if event.expected and event.code == 0:
+        return "exited normally"
     if event.code < 0:
         return f"killed by signal {cause or -event.code}"
-    return f"exited with code {event.code}" + (f" ({cause})" if cause else "")
+    description = f"exited with code {event.code}"
+    return f"{description} ({cause})" if cause else description
 
 
 def exited_cleanly(event: WorkerExited) -> bool:
-    """Return whether a worker's exit was expected and its script did not fail during the shutdown."""
-    return event.expected and (event.code <= 0 or bool(_signal_of(event.code)))
+    """Return whether an exit was expected and the script did not fail during the shutdown."""
+    if not event.expected:
+        return False
+    return event.code <= 0 or bool(_signal_of(event.code))
 
 
 def failure_line(event: WorkerFailed) -> str:
-    """Return the exception in a failed worker's traceback, or its error message if there is no traceback."""
+    """Return the exception in a failed worker's traceback, or else its error message."""
     return exception_line(event.traceback) or event.error

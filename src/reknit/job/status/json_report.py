@@ -1,4 +1,4 @@
-"""Converts the status of a job to the JSON report that `reknit status --json` and the dashboard use."""
+"""Converts a job's status to the JSON report for `reknit status --json` and the dashboard."""
 
 from __future__ import annotations
 
@@ -8,28 +8,31 @@ from typing import Any
 
 from reknit._utils.formatting import format_count, format_time_of_day
 from reknit.config.host_list import HostIndex
+from reknit.events import WorkerHeartbeat
 from reknit.job.leases.progress import progress_of
 
 from .alerts import silenced_until
 from .nodes import deferred_growth
 from .progress import metrics_of
 from .resume_checks import decisive_test, summarize_checks
-from .status import SILENT, Server, Status, Worker, finite_or_none, sort_by_severity
+from .status import SILENT, Node, Server, Status, Worker, finite_or_none, sort_by_severity
 from .worker_counts import count_spares
 
 _PROGRESS_FIELDS = (
-    *(
-        "committed",
-        "steps",
-        "epoch",
-        "epochs",
-        "samples",
-        "rate",
-        "step_seconds",
-        "seconds_left",
-        "loss",
-    ),
-    *("loss_finite", "computed_again", "snapshot_step", "collective_rate", "metrics"),
+    "committed",
+    "steps",
+    "epoch",
+    "epochs",
+    "samples",
+    "rate",
+    "step_seconds",
+    "seconds_left",
+    "loss",
+    "loss_finite",
+    "computed_again",
+    "snapshot_step",
+    "collective_rate",
+    "metrics",
 )
 _RING_WORKER_FIELDS = ("step", "slots", "rate", "step_seconds", "compute_seconds", "loss")
 _SERVER_TOTALS = ("chunks", "received_bytes", "failed_rounds", "rejected")
@@ -53,88 +56,50 @@ def describe_reduction(servers: int, reason: str) -> str:
 
 
 def report(status: Status, now: float | None = None) -> dict[str, Any]:
-    """Return a job's state, progress, workers, nodes, checkpoints and alerts as a JSON-serializable dictionary.
+    """Return a job's state, progress, workers, nodes, checkpoints and alerts as JSON values.
 
     `now` is the caller's monotonic time, from which the age of heartbeats is computed. Pass None if
     the status was built from the event log alone.
     """
-    world = None if status.ringless else status.world
     spec = status.spec
-    end = status.finished
-    plan = status.plan
-    ranks = (
-        {m.worker: rank for rank, m in enumerate(world.members)}
-        if world and world.mode == "restart"
-        else {}
-    )
+    script = spec.script if spec else ""
+    gradient_dtype = spec.gradient_dtype if spec else "fp32"
+    reduction_reason = status.reduction.reason if status.reduction else ""
+    end = {"outcome": "", "root_worker": "", "state_hash": ""}
+    if status.finished is not None:
+        end = _fields(status.finished, "outcome root_worker state_hash")
+
     return {
         "job": status.job,
         "run": status.run,
-        "script": spec.script if spec else "",
+        "script": script,
         "mode": status.mode,
         "has_lost_events": spec is not None and spec.continuation is not None,
         "state": status.state,
-        "outcome": end.outcome if end else "",
+        "outcome": end["outcome"],
         "reason": _reason(status),
-        "root_worker": end.root_worker if end else "",
+        "root_worker": end["root_worker"],
         "failure": _failure(status),
         "resume": _resume(status),
         "numerical_faults": {
             "rollbacks": status.numerical_faults.rollbacks,
             "summary": status.numerical_faults.summarize(),
         },
-        "state_hash": end.state_hash if end else "",
+        "state_hash": end["state_hash"],
         "progress": _progress(status, now),
-        "world": {
-            "generation": world.generation if world else 0,
-            "status": world.status if world else "",
-            "size": len(world.members) if world else 0,
-            "spares": count_spares(world.members, status.slots) if world else 0,
-            "members": [m.worker for m in world.members] if world else [],
-            "reason": world.reason if world else "",
-            "planned": world.planned if world else False,
-            "awaiting": world.awaiting if world else "",
-            "size_limit": status.size_limit_reason,
-            "retry_at": world.retry_at if world else None,
-            "restarts": world.restarts if world else 0,
-        },
-        "workers": [
-            _worker(worker, now, status)
-            | ({"rank": ranks[worker.worker]} if worker.worker in ranks else {})
-            | (
-                {"state": "leasing"}
-                if worker.state == "starting" and worker.worker in status.leases.nodes
-                else {}
-            )
-            for worker in _workers_with_liveness(status, now)
-        ],
+        "world": _world(status),
+        "workers": _workers(status, now),
         "deferred_growth": deferred_growth(status),
         "lost": dict(status.lost),
         "inexact": dict(status.inexact),
-        "nodes": [
-            {
-                "node": n.node,
-                "host": n.host,
-                "up": n.up,
-                "load": n.heartbeat.load if n.heartbeat else None,
-                "standbys": n.heartbeat.standbys if n.heartbeat else None,
-                "restarts": n.restarts,
-                "flaps": max(n.join_count - 1, 0),
-            }
-            for n in status.nodes.values()
-        ],
+        "nodes": [_node(node) for node in status.nodes.values()],
         "hosts": _hosts(status),
-        "gradient_dtype": spec.gradient_dtype if spec else "fp32",
+        "gradient_dtype": gradient_dtype,
         "reduction": {
-            "reason": status.reduction.reason if status.reduction else "",
+            "reason": reduction_reason,
             "servers": _servers(status, now),
         },
-        "plan": {
-            **_fields(plan, "generation version slots reason"),
-            "ranges": {r.worker: [r.first, r.end] for r in plan.ranges},
-        }
-        if plan
-        else {},
+        "plan": _plan(status),
         "leases": progress_of(status.leases),
         "checkpoint": {
             "id": status.saving.checkpoint,
@@ -151,44 +116,108 @@ def report(status: Status, now: float | None = None) -> dict[str, Any]:
             for alert in sort_by_severity(status.alerts)
         ],
         "silences": [
-            _fields(s, "alert subject until seconds reason")
-            for _, s in sorted(status.silences.items())
+            _fields(silence, "alert subject until seconds reason")
+            for _, silence in sorted(status.silences.items())
         ],
         "worlds": [
             {
-                **_fields(w, "generation status reason planned"),
-                "size": len(w.members),
-                "added": list(w.added),
-                "removed": list(w.removed),
-                "time": w.wall,
-                "recovered_seconds": w.recovered,
+                **_fields(record, "generation status reason planned"),
+                "size": len(record.members),
+                "added": list(record.added),
+                "removed": list(record.removed),
+                "time": record.wall,
+                "recovered_seconds": record.recovered,
             }
-            for w in status.worlds
+            for record in status.worlds
         ],
     }
+
+
+def _world(status: Status) -> dict[str, Any]:
+    """Describe the current membership. The fields are the same if there is none."""
+    fields: dict[str, Any] = {
+        "generation": 0,
+        "status": "",
+        "size": 0,
+        "spares": 0,
+        "members": [],
+        "reason": "",
+        "planned": False,
+        "awaiting": "",
+        "size_limit": status.size_limit_reason,
+        "retry_at": None,
+        "restarts": 0,
+    }
+    world = status.world
+    if world is None or status.ringless:
+        return fields
+
+    fields |= _fields(world, "generation status reason planned awaiting retry_at restarts")
+    fields["size"] = len(world.members)
+    fields["spares"] = count_spares(world.members, status.slots)
+    fields["members"] = [member.worker for member in world.members]
+    return fields
+
+
+def _workers(status: Status, now: float | None) -> list[dict[str, Any]]:
+    world = status.world
+    ranks = {}
+    if world is not None and world.mode == "restart" and not status.ringless:
+        ranks = {member.worker: rank for rank, member in enumerate(world.members)}
+
+    workers = []
+    for worker in _workers_with_liveness(status, now):
+        fields = _worker(worker, now, status)
+        if worker.worker in ranks:
+            fields["rank"] = ranks[worker.worker]
+        if worker.state == "starting" and worker.worker in status.leases.nodes:
+            fields["state"] = "leasing"
+        workers.append(fields)
+    return workers
+
+
+def _node(node: Node) -> dict[str, Any]:
+    fields = {
+        **_fields(node, "node host up"),
+        "load": None,
+        "standbys": None,
+        "restarts": node.restarts,
+        "flaps": max(node.join_count - 1, 0),
+    }
+    if node.heartbeat is not None:
+        fields |= _fields(node.heartbeat, "load standbys")
+    return fields
+
+
+def _plan(status: Status) -> dict[str, Any]:
+    if status.plan is None:
+        return {}
+    ranges = {slots.worker: [slots.first, slots.end] for slots in status.plan.ranges}
+    return {**_fields(status.plan, "generation version slots reason"), "ranges": ranges}
 
 
 def _resume(status: Status) -> dict[str, Any]:
     """Describe the first resume that differed and the verdict of `--test-resume`."""
     checks = {"mismatch": status.resume_mismatch, "test": decisive_test(status)}
     fields = "verdict step generation detail compared_steps"
-    return {
-        **{name: _fields(check, fields) if check else None for name, check in checks.items()},
-        "summary": summarize_checks(status, ended=status.finished is not None),
-    }
+    resume: dict[str, Any] = {}
+    for name, check in checks.items():
+        resume[name] = _fields(check, fields) if check else None
+    resume["summary"] = summarize_checks(status, ended=status.finished is not None)
+    return resume
 
 
 def _in_memory(status: Status) -> dict[str, Any]:
-    """Describe the latest in-memory checkpoint: its step, the nodes that hold a copy, and its size in bytes."""
+    """Describe the latest in-memory checkpoint: its step, its size, and the nodes with a copy."""
     heartbeats = [
-        n.heartbeat
-        for n in status.nodes.values()
-        if n.up and n.heartbeat is not None and n.heartbeat.copied >= 0
+        node.heartbeat
+        for node in status.nodes.values()
+        if node.up and node.heartbeat is not None and node.heartbeat.copied >= 0
     ]
     return {
-        "step": max((p.copied for p in heartbeats), default=-1),
-        "nodes": sorted(p.node for p in heartbeats),
-        "bytes": max((p.copied_bytes for p in heartbeats), default=0),
+        "step": max((heartbeat.copied for heartbeat in heartbeats), default=-1),
+        "nodes": sorted(heartbeat.node for heartbeat in heartbeats),
+        "bytes": max((heartbeat.copied_bytes for heartbeat in heartbeats), default=0),
     }
 
 
@@ -199,8 +228,8 @@ def _failure(status: Status) -> dict[str, Any] | None:
     return fields | {"worker": None, "rank": None} if status.failure.unattributed else fields
 
 
-def _fields(of: object, names: str) -> dict[str, Any]:
-    return {name: getattr(of, name) for name in names.split()}
+def _fields(source: object, names: str) -> dict[str, Any]:
+    return {name: getattr(source, name) for name in names.split()}
 
 
 def _reason(status: Status) -> str:
@@ -212,16 +241,11 @@ def _reason(status: Status) -> str:
     if status.world is not None and status.world.retry_at is not None:
         clock_time = format_time_of_day(status.world.retry_at)
         return f"the script keeps failing; the next attempt starts at {clock_time}"
-    awaiting = (
-        f"waiting for {status.world.awaiting}"
-        if status.world and status.world.awaiting and not status.ringless
-        else ""
-    )
-    return (
-        awaiting
-        or status.stopping
-        or (status.degraded_reason if status.state == "degraded" else "")
-    )
+    if status.world and status.world.awaiting and not status.ringless:
+        return f"waiting for {status.world.awaiting}"
+    if status.stopping:
+        return status.stopping
+    return status.degraded_reason if status.state == "degraded" else ""
 
 
 def _hosts(status: Status) -> list[dict[str, Any]]:
@@ -229,13 +253,15 @@ def _hosts(status: Status) -> list[dict[str, Any]]:
 
     A host without nodes has not joined yet.
     """
-    on: dict[str, list[str]] = {host.host: [] for host in status.hosts}
+    nodes_by_host: dict[str, list[str]] = {host.host: [] for host in status.hosts}
     listed = HostIndex(status.hosts)
     for node in status.nodes.values():
         host = listed.find(node.node, node.host, node.labels) if node.up else None
         if host is not None:
-            on[host.host].append(node.node)
-    return [{"host": h.host, "slots": h.slots, "nodes": on[h.host]} for h in status.hosts]
+            nodes_by_host[host.host].append(node.node)
+    return [
+        {"host": h.host, "slots": h.slots, "nodes": nodes_by_host[h.host]} for h in status.hosts
+    ]
 
 
 def _servers(status: Status, now: float | None) -> list[dict[str, Any]]:
@@ -245,60 +271,61 @@ def _servers(status: Status, now: float | None) -> list[dict[str, Any]]:
     """
     if status.finished is not None:
         return []
-    choice = status.reduction
-    return [
-        {
-            **_fields(server, "server address pid"),
-            "state": state,
-            "share": choice.shares.get(name, 0.0) if choice else 0.0,
-            "bandwidth": choice.bandwidth.get(name, 0.0) if choice else 0.0,
-            **{
-                total: getattr(server.heartbeat, total) if server.heartbeat else 0
-                for total in _SERVER_TOTALS
-            },
-        }
-        for name, server in sorted(status.servers.items())
-        if (state := _server_state(server, now)) != "drained"
-    ]
+
+    servers = []
+    for name, server in sorted(status.servers.items()):
+        state = _server_state(server, now)
+        if state == "drained":
+            continue
+        fields = _fields(server, "server address pid")
+        fields |= {"state": state, "share": 0.0, "bandwidth": 0.0}
+        if status.reduction is not None:
+            fields["share"] = status.reduction.shares.get(name, 0.0)
+            fields["bandwidth"] = status.reduction.bandwidth.get(name, 0.0)
+        for total in _SERVER_TOTALS:
+            fields[total] = getattr(server.heartbeat, total) if server.heartbeat else 0
+        servers.append(fields)
+    return servers
+
+
+def _is_overdue(last_heartbeat: float | None, now: float | None) -> bool:
+    if now is None:
+        return False
+    return last_heartbeat is None or now - last_heartbeat > SILENT
 
 
 def _server_state(server: Server, now: float | None) -> str:
-    draining = server.left or (server.heartbeat is not None and server.heartbeat.draining)
-    if server.last_heartbeat is None or (now is not None and now - server.last_heartbeat > SILENT):
+    reports_draining = server.heartbeat is not None and server.heartbeat.draining
+    draining = server.left or reports_draining
+    if server.last_heartbeat is None or _is_overdue(server.last_heartbeat, now):
         return "drained" if draining else "silent"
     return "draining" if draining else "up"
 
 
 def _workers_with_liveness(status: Status, now: float | None) -> list[Worker]:
-    """Return all workers, marking joining workers as `unresponsive` if their node sends no heartbeats.
+    """Return all workers. Joining workers are `unresponsive` if their node sends no heartbeats.
 
     A node that loses power or its network publishes no event, and its departure is not recorded for
     a minute. No worker is marked if the heartbeats of all nodes are missing.
     """
     workers = _in_ring_order(status)
-
-    def is_overdue(last_heartbeat: float | None) -> bool:
-        return now is not None and (last_heartbeat is None or now - last_heartbeat > SILENT)
-
-    unresponsive = {
-        name for name, node in status.nodes.items() if node.up and is_overdue(node.last_heartbeat)
-    }
-    if not unresponsive or len(unresponsive) == sum(node.up for node in status.nodes.values()):
+    nodes = [node for node in status.nodes.values() if node.up]
+    unresponsive = {node.node for node in nodes if _is_overdue(node.last_heartbeat, now)}
+    if len(unresponsive) == len(nodes):
         return workers
-    return [
-        dataclasses.replace(w, state="unresponsive", note=f"no heartbeat from {w.node}")
-        if w.node in unresponsive
-        and is_overdue(w.last_heartbeat)
-        and w.state in ("starting", "ready", "syncing")
-        else w
-        for w in workers
-    ]
+
+    for index, worker in enumerate(workers):
+        is_joining = worker.state in ("starting", "ready", "syncing")
+        if is_joining and worker.node in unresponsive and _is_overdue(worker.last_heartbeat, now):
+            note = f"no heartbeat from {worker.node}"
+            workers[index] = dataclasses.replace(worker, state="unresponsive", note=note)
+    return workers
 
 
 def _in_ring_order(status: Status) -> list[Worker]:
     in_ring = list(status.members)
-    members = {w.worker for w in in_ring}
-    rest = [w for name, w in sorted(status.workers.items()) if name not in members]
+    members = {worker.worker for worker in in_ring}
+    rest = [worker for name, worker in sorted(status.workers.items()) if name not in members]
     return in_ring + rest
 
 
@@ -307,8 +334,10 @@ def _progress(status: Status, now: float | None) -> dict[str, Any]:
 
     Both modes have the same fields, and an unknown value is None.
     """
-    known = _ring_progress(status, now) if status.mode == "ring" else _restart_progress(status, now)
-    return dict.fromkeys(_PROGRESS_FIELDS) | known | {"metrics": metrics_of(status)}
+    progress = (
+        _ring_progress(status, now) if status.mode == "ring" else _restart_progress(status, now)
+    )
+    return dict.fromkeys(_PROGRESS_FIELDS) | progress | {"metrics": metrics_of(status)}
 
 
 def _restart_progress(status: Status, now: float | None) -> dict[str, Any]:
@@ -322,45 +351,56 @@ def _restart_progress(status: Status, now: float | None) -> dict[str, Any]:
 
 
 def _ring_progress(status: Status, now: float | None) -> dict[str, Any]:
-    heartbeats = [
-        w.heartbeat for w in status.members if w.heartbeat is not None and now is not None
-    ]
-    ahead = max(heartbeats, key=lambda p: (p.generation, p.committed), default=None)
-    committed = max(
-        status.committed,
-        ahead.committed if ahead else 0,
-        status.finished.step if status.finished else 0,
+    heartbeats = []
+    if now is not None:
+        heartbeats = [worker.heartbeat for worker in status.members if worker.heartbeat is not None]
+    ahead = max(
+        heartbeats, key=lambda heartbeat: (heartbeat.generation, heartbeat.committed), default=None
     )
-    terms = status.terms
-    rate = (
-        max((p.rate for p in heartbeats), default=0.0)
-        if status.state in ("running", "degraded", "stopping")
-        else 0.0
-    )
-    snapshot_step = _in_memory(status)["step"]
-    left = max(status.steps - committed, 0)
-    per_step = ahead.step_seconds if ahead else 0.0
-    loss = ahead.loss if ahead is not None and ahead.loss is not None else status.loss
-    return {
-        "committed": committed,
-        "steps": status.steps or None,
-        # Derive the epoch from the steps, because a worker reports epoch 0 until it has restored
-        # the state.
-        "epoch": committed // status.steps_per_epoch if status.steps_per_epoch else None,
-        "epochs": terms.epochs if terms and status.steps else None,
-        "samples": ahead.samples if ahead else None,
-        "rate": finite_or_none(rate or None),
-        "step_seconds": finite_or_none(per_step or None),
-        "seconds_left": finite_or_none(left * per_step) if per_step and status.steps else None,
-        "loss": finite_or_none(loss),
+    committed = status.committed
+    if status.finished is not None:
+        committed = max(committed, status.finished.step)
+
+    progress: dict[str, Any] = {
+        "loss": finite_or_none(status.loss),
         "loss_finite": status.not_finite < 0,
-        "computed_again": None if status.is_abridged else status.computed_again,
-        "snapshot_step": snapshot_step if snapshot_step >= 0 else None,
     }
+    if ahead is not None:
+        committed = max(committed, ahead.committed)
+        progress |= _live_progress(ahead, committed, status.steps)
+    progress["committed"] = committed
+
+    rate = max((heartbeat.rate for heartbeat in heartbeats), default=0.0)
+    if rate and status.state in ("running", "degraded", "stopping"):
+        progress["rate"] = finite_or_none(rate)
+    if status.terms and status.steps:
+        progress["steps"] = status.steps
+        progress["epochs"] = status.terms.epochs
+    if status.steps_per_epoch:
+        # A worker's heartbeat reports epoch 0 until the worker has restored the state.
+        progress["epoch"] = committed // status.steps_per_epoch
+    if not status.is_abridged:
+        progress["computed_again"] = status.computed_again
+    snapshot_step = _in_memory(status)["step"]
+    if snapshot_step >= 0:
+        progress["snapshot_step"] = snapshot_step
+    return progress
+
+
+def _live_progress(heartbeat: WorkerHeartbeat, committed: int, steps: int) -> dict[str, Any]:
+    progress: dict[str, Any] = {"samples": heartbeat.samples}
+    if heartbeat.loss is not None:
+        progress["loss"] = finite_or_none(heartbeat.loss)
+    if heartbeat.step_seconds:
+        progress["step_seconds"] = finite_or_none(heartbeat.step_seconds)
+        if steps:
+            steps_left = max(steps - committed, 0)
+            progress["seconds_left"] = finite_or_none(steps_left * heartbeat.step_seconds)
+    return progress
 
 
 def describe_sync_progress(worker: Worker, committed: int) -> str:
-    """Describe how far a joining worker is with copying the training state; empty if the worker is not doing so."""
+    """Describe the progress of a worker's state sync; empty if the worker is not syncing."""
     if worker.state != "syncing":
         return ""
     if worker.heartbeat is None or worker.heartbeat.committed <= 0:
@@ -371,24 +411,19 @@ def describe_sync_progress(worker: Worker, committed: int) -> str:
 
 def _worker(worker: Worker, now: float | None, status: Status) -> dict[str, Any]:
     heartbeat = worker.heartbeat
+    log = worker.exit.log if worker.exit else ""
     fields: dict[str, Any] = {
         **_fields(worker, "worker incarnation node pid state stuck"),
         "note": describe_sync_progress(worker, status.committed) or worker.note,
-        "log": worker.exit.log if worker.exit else "",
+        "log": log,
     }
     if heartbeat is not None:
-        fields |= {
-            **_fields(heartbeat, "phase step slots rss"),
-            **{
-                k: finite_or_none(v)
-                for k, v in _fields(
-                    heartbeat, "in_phase rate step_seconds compute_seconds loss"
-                ).items()
-            },
-            "silent": max(now - worker.last_heartbeat, 0.0)
-            if now is not None and worker.last_heartbeat is not None
-            else None,
-        }
+        fields |= _fields(heartbeat, "phase step slots rss")
+        for name in ("in_phase", "rate", "step_seconds", "compute_seconds", "loss"):
+            fields[name] = finite_or_none(getattr(heartbeat, name))
+        fields["silent"] = None
+        if now is not None and worker.last_heartbeat is not None:
+            fields["silent"] = max(now - worker.last_heartbeat, 0.0)
         if status.mode != "ring":
             fields |= dict.fromkeys(_RING_WORKER_FIELDS)
     return fields

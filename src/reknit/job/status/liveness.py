@@ -68,15 +68,13 @@ def with_exited_launchers(status: Status, exited: Collection[str]) -> Status:
 
 
 def displayed_state(status: Status, liveness: Liveness) -> tuple[str, str] | None:
-    """Return the state and reason that replace those of the event log, or None if the event log is up to date."""
+    """Return the state and the reason to display, or None if the event log is up to date."""
     if status.spec is None or status.finished is not None:
         return None
     if liveness.state == "unknown":
         return "unknown", liveness.reason
     if liveness.state == "absent":
         return None if status.interrupted else ("interrupted", liveness.reason)
-    return (
-        ("unknown", "a node responds, although the event log has no active node")
-        if status.interrupted
-        else None
-    )
+    if status.interrupted:
+        return "unknown", "a node responds, although the event log has no active node"
+    return None

@@ -1,8 +1,8 @@
-"""Pure functions that derive the state of a job's nodes from the event log, for `reknit status --nodes`."""
+"""Derives the state of a job's nodes from the event log. All functions are pure."""
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, NamedTuple
 
 from reknit._utils import frozen
 from reknit.events import (
@@ -26,14 +26,16 @@ def with_node(
     seq: int = 0,
 ) -> Status:
     """Apply an event that reports that a node joined, left or was quarantined."""
-    known = status.nodes.get(event.node) or Node(event.node)
+    node = status.nodes.get(event.node) or Node(event.node)
     match event:
         case AgentJoined():
             # The job resumes after all nodes had left, so earlier losses no longer apply.
             if status.interrupted:
                 status = frozen.replace(status, lost={}, partitioned=frozenset())
-            known = frozen.replace(
-                known,
+            unhealthy = node.unhealthy if event.again else None
+            join_count = max(node.join_count, 1) if event.again else node.join_count + 1
+            node = frozen.replace(
+                node,
                 host=event.host,
                 labels=event.labels,
                 capacity=event.capacity,
@@ -45,23 +47,20 @@ def with_node(
                 arrival=seq,
                 heartbeat=None,
                 last_heartbeat=None,
-                unhealthy=known.unhealthy if event.again else None,
-                join_count=known.join_count + (not event.again or not known.join_count),
+                unhealthy=unhealthy,
+                join_count=join_count,
             )
             # A repeated announcement comes from the same agent, whose workers are still running.
             if not event.again:
                 status = _without_workers(status, event.node, "its agent was restarted")
         case AgentLeft():
-            lives = any(
-                w.node == event.node
-                and w.state not in GONE
-                and (not event.lost or _has_joined(status, w))
-                for w in status.workers.values()
-            )
-            if lifecycle.is_stale_leave(event, known.arrival, has_live_process=lives):
+            live = _live_workers(status, event.node)
+            if event.lost:
+                live = [worker for worker in live if _has_joined(status, worker)]
+            if lifecycle.is_stale_leave(event, node.arrival, has_live_process=bool(live)):
                 return status
-            known = frozen.replace(
-                known,
+            node = frozen.replace(
+                node,
                 up=False,
                 left=event.reason,
                 left_at=wall,
@@ -71,12 +70,12 @@ def with_node(
             )
             status = _without_workers(status, event.node, f"its node left: {event.reason}")
         case NodeQuarantined():
-            known = frozen.replace(known, held={**known.held, event.cause: event})
-    return _put(status, known)
+            node = frozen.replace(node, held={**node.held, event.cause: event})
+    return _put(status, node)
 
 
 def with_dead_agent(status: Status, address: str, wall: float) -> Status:
-    """Mark a node and all of its ranks as lost if `address`, which has refused a connection, is that of its agent."""
+    """Mark a node and its ranks as lost, because its agent's address has refused a connection."""
     node = next(
         (node for node in status.nodes.values() if node.up and node.liveness == address), None
     )
@@ -84,9 +83,8 @@ def with_dead_agent(status: Status, address: str, wall: float) -> Status:
         return status
     reason = "its agent has died"
     lost = {
-        name: frozen.replace(worker, state="lost", note=reason, current=False)
-        for name, worker in status.workers.items()
-        if worker.node == node.node and worker.state not in GONE
+        worker.worker: frozen.replace(worker, state="lost", note=reason, current=False)
+        for worker in _live_workers(status, node.node)
     }
     status = frozen.replace(status, workers={**status.workers, **lost})
     return with_node(status, AgentLeft(node=node.node, reason=reason, lost=True), wall)
@@ -99,6 +97,14 @@ def with_health(status: Status, event: NodeUnhealthy | NodeReady) -> Status:
     if node is None or node.unhealthy is unhealthy:
         return status
     return _put(status, frozen.replace(node, unhealthy=unhealthy))
+
+
+def _live_workers(status: Status, node: str) -> list[Worker]:
+    return [
+        worker
+        for worker in status.workers.values()
+        if worker.node == node and worker.state not in GONE
+    ]
 
 
 def _has_joined(status: Status, worker: Worker) -> bool:
@@ -115,14 +121,14 @@ def mark_node_found(status: Status, name: str) -> Status:
 
 
 def _without_workers(status: Status, node: str, reason: str) -> Status:
-    """Mark a node's workers as dead in the job status, except those that a membership change has yet to remove."""
-    members = {m.worker for m in status.world.members} if status.world else set()
-    workers = {
-        name: frozen.replace(w, state="dead", note=reason, current=False, heartbeat=None)
-        if w.node == node and name not in members and w.state not in GONE
-        else w
-        for name, w in status.workers.items()
-    }
+    """Mark a node's workers as dead, except those that a membership change has yet to remove."""
+    members = status.member_names
+    workers = dict(status.workers)
+    for worker in _live_workers(status, node):
+        if worker.worker not in members:
+            workers[worker.worker] = frozen.replace(
+                worker, state="dead", note=reason, current=False, heartbeat=None
+            )
     return frozen.replace(status, workers=workers)
 
 
@@ -132,9 +138,8 @@ def record_last_seen(status: Status, event: Event, wall: float) -> Status:
     Events that other processes publish about the node are ignored.
     """
     node = status.nodes.get(getattr(event, "node", ""))
-    from_other_process = isinstance(event, NodeQuarantined) or (
-        isinstance(event, AgentLeft) and event.arrival > 0
-    )
+    is_reported_loss = isinstance(event, AgentLeft) and event.arrival > 0
+    from_other_process = is_reported_loss or isinstance(event, NodeQuarantined)
     if node is None or from_other_process:
         return status
     return _put(status, frozen.replace(node, seen=max(node.seen, wall)))
@@ -146,10 +151,11 @@ def count_exit(status: Status, worker: Worker, event: WorkerExited) -> Status:
     A script that exits successfully without joining is not counted.
     """
     node = status.nodes.get(event.node)
-    clean_exit = worker.state in ("finished", "leaving") or (
-        event.code == 0 and worker.state == "starting"
-    )
-    if node is None or event.expected or worker.exit is not None or clean_exit:
+    if node is None or event.expected or worker.exit is not None:
+        return status
+    if worker.state in ("finished", "leaving"):
+        return status
+    if event.code == 0 and worker.state == "starting":
         return status
     return _put(status, frozen.replace(node, restarts=node.restarts + 1))
 
@@ -192,11 +198,11 @@ def nodes(
         - `gone_at`: The Unix time at which the node left or was last seen, or 0 if it is not
           `gone`.
     """
-    return [_node(status, node, now, wall, live) for _, node in sorted(status.nodes.items())]
+    return [_node(status, node, now, wall, live=live) for _, node in sorted(status.nodes.items())]
 
 
 def deferred_growth(status: Status) -> dict[str, Any] | None:
-    """Return the `nodes` for which the running attempt has not restarted yet, the `reason`, and the time `until`."""
+    """Return the `nodes` that wait for a restart, with the `reason` and the time `until`."""
     deferred = status.deferred_growth
     if deferred is None or status.world is None or status.finished is not None:
         return None
@@ -206,73 +212,75 @@ def deferred_growth(status: Status) -> dict[str, Any] | None:
     return {"nodes": waiting, "reason": deferred.reason, "until": deferred.until}
 
 
+class _NodeCondition(NamedTuple):
+    state: str
+    reason: str = ""
+    gone_at: float = 0.0
+
+
+def _condition_without_heartbeats(status: Status, node: Node, *, live: bool) -> _NodeCondition:
+    if live:
+        reason = "no heartbeat from its agent, which may be killed, stopped or unreachable"
+        return _NodeCondition("unresponsive", reason)
+    reason = "the job is not running, and the node did not report leaving"
+    if status.finished is not None:
+        reason = "the run has finished"
+    return _NodeCondition("gone", reason, node.seen)
+
+
+def _condition_while_up(status: Status, node: Node, wall: float | None) -> _NodeCondition:
+    if node.unhealthy is not None:
+        return _NodeCondition("quarantined", f"its health check {node.unhealthy.error}")
+    if node.held and wall is not None:
+        longest = max(node.held.values(), key=lambda quarantine: quarantine.until)
+        if longest.until > wall:
+            return _NodeCondition("quarantined", longest.reason)
+    deferred = deferred_growth(status)
+    if deferred is not None and node.node in deferred["nodes"]:
+        return _NodeCondition("up", f"waiting, because {deferred['reason']}")
+    return _NodeCondition("up")
+
+
 def _node(
-    status: Status, node: Node, now: float | None, wall: float | None, live: bool
+    status: Status, node: Node, now: float | None, wall: float | None, *, live: bool
 ) -> dict[str, Any]:
-    until = {cause: quarantine.until for cause, quarantine in node.held.items()}
-    active = [
-        quarantine
-        for quarantine in node.held.values()
-        if wall is not None and quarantine.until > wall
-    ]
-    longest = max(active, key=lambda quarantine: quarantine.until, default=None)
-    workers = [w for w in status.workers.values() if w.node == node.node]
-    members = (
-        {m.worker for m in status.world.members}
-        if status.world and status.finished is None
-        else set()
-    )
-    silent = (
-        max(now - node.last_heartbeat, 0.0)
-        if now is not None and node.last_heartbeat is not None
-        else None
-    )
-    state = "up"
-    reason = ""
-    gone_at = 0.0
+    silent = None
+    if now is not None and node.last_heartbeat is not None:
+        silent = max(now - node.last_heartbeat, 0.0)
+    has_recent_heartbeat = silent is not None and silent <= SILENT
     if not node.up:
-        state = "gone"
-        reason = node.left
-        gone_at = node.left_at
-    elif now is not None and (silent is None or silent > SILENT):
-        if live:
-            state = "unresponsive"
-            reason = "no heartbeat from its agent, which may be killed, stopped or unreachable"
-        else:
-            over = status.finished is not None
-            state = "gone"
-            gone_at = node.seen
-            reason = (
-                "the run has finished"
-                if over
-                else "the job is not running, and the node did not report leaving"
-            )
-    elif node.unhealthy is not None:
-        state = "quarantined"
-        reason = f"its health check {node.unhealthy.error}"
-    elif longest is not None:
-        state = "quarantined"
-        reason = longest.reason
-    elif (deferred := deferred_growth(status)) is not None and node.node in deferred["nodes"]:
-        reason = f"waiting, because {deferred['reason']}"
+        condition = _NodeCondition("gone", node.left, node.left_at)
+    elif now is None or has_recent_heartbeat:
+        condition = _condition_while_up(status, node, wall)
+    else:
+        condition = _condition_without_heartbeats(status, node, live=live)
+
+    worker_count = 0
+    if condition.state != "gone":
+        worker_count = sum(worker.state != "refused" for worker in _live_workers(status, node.node))
+    member_count = 0
+    if status.finished is None:
+        member_count = sum(worker.node == node.node for worker in status.members)
+
+    until = {cause: quarantine.until for cause, quarantine in node.held.items()}
+    load = finite_or_none(node.heartbeat.load) if node.heartbeat else None
+    standbys = node.heartbeat.standbys if node.heartbeat else None
     return {
         "node": node.node,
         "host": node.host,
         "labels": dict(node.labels),
-        "state": state,
+        "state": condition.state,
         "up": node.up,
-        "load": finite_or_none(node.heartbeat.load) if node.heartbeat else None,
-        "standbys": node.heartbeat.standbys if node.heartbeat else None,
-        "workers": sum(w.state not in GONE and w.state != "refused" for w in workers)
-        if state != "gone"
-        else 0,
-        "members": sum(w.worker in members for w in workers),
+        "load": load,
+        "standbys": standbys,
+        "workers": worker_count,
+        "members": member_count,
         "restarts": node.restarts,
         "flaps": max(node.join_count - 1, 0),
         "held_until": until.get("flapping", 0.0),
         "quarantined_until": until.get("failing", 0.0),
-        "reason": reason,
+        "reason": condition.reason,
         "seen": node.seen,
         "silent": silent,
-        "gone_at": gone_at,
+        "gone_at": condition.gone_at,
     }

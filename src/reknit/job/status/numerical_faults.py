@@ -39,11 +39,12 @@ class NumericalFaults:
         """
         if self.ended_attempt is not None and report.generation <= self.ended_attempt:
             return self
-        return NumericalFaults(
-            latest={**self.latest, report.fault.kind: report},
-            rollbacks=self.rollbacks + (report.outcome == "detected"),
-            ended_attempt=report.generation if report.ends_attempt else self.ended_attempt,
-        )
+
+        rollbacks = self.rollbacks
+        if report.outcome == "detected":
+            rollbacks += 1
+        ended_attempt = report.generation if report.ends_attempt else self.ended_attempt
+        return NumericalFaults({**self.latest, report.fault.kind: report}, rollbacks, ended_attempt)
 
     def summarize(self) -> list[str]:
         """Return a line for the latest fault of each kind."""
@@ -51,7 +52,7 @@ class NumericalFaults:
 
 
 def _still_applies(report: NumericalFaultReported, rollback_to: int | None) -> bool:
-    """Return whether a report outlasts an operator's rollback or skip, either of which cancels a replay."""
+    """Return whether a report outlasts an operator's rollback or skip, which cancels a replay."""
     is_undone = (
         report.outcome == "ignored" and rollback_to is not None and rollback_to < report.fault.step
     )

@@ -23,24 +23,24 @@ from .status import Status, finite_or_none
 
 
 def with_event(status: Status, event: Event) -> Status:
-    """Update the reported progress with an event, so that the step is also known without heartbeats."""
-    known = status.reported
+    """Apply an event to the reported progress, so that the step is known without heartbeats."""
+    previous = status.reported
     changes: dict[str, Any]
     match event:
         case StepsCommitted() if event.metrics and event.run == status.run:
             logged = {name: LoggedValue(value, event.last) for name, value in event.metrics.items()}
-            changes = {"metrics": merge_metrics([logged, known.metrics])}
+            changes = {"metrics": merge_metrics([logged, previous.metrics])}
         case _ if status.mode == "ring":
             return status
         case MilestoneReached(milestone="restore") if event.run == status.run:
             changes = {"step": event.step}  # Only a restore can decrease the step.
         case CheckpointCommitted(step=step) | LastStepReported(step=int(step)) if step >= 0:
-            changes = {"step": max(known.step or 0, step)}
+            changes = {"step": max(previous.step or 0, step)}
         case WorldChanged() if event is status.world:
             changes = {"step_seconds": None, "collective_rate": None}
         case _:
             return status
-    return dataclasses.replace(status, reported=msgspec.structs.replace(known, **changes))
+    return dataclasses.replace(status, reported=msgspec.structs.replace(previous, **changes))
 
 
 def with_heartbeats(status: Status) -> Status:
@@ -48,28 +48,39 @@ def with_heartbeats(status: Status) -> Status:
 
     Lower ranks take precedence.
     """
-    if status.mode == "ring" or not (reports := _current_reports(status)):
+    if status.mode == "ring":
         return status
+    reports = _current_reports(status)
+    if not reports:
+        return status
+
     first = reports[0]
-    known = status.reported
+    previous = status.reported
+    step = previous.step
+    snapshot_step = previous.snapshot_step
+    if first.step is not None:
+        step = max(first.step, previous.step or 0)
+        snapshot_step = first.snapshot_step
     reported = NodeProgress(
-        step=known.step if first.step is None else max(first.step, known.step or 0),
+        step=step,
         step_seconds=first.step_seconds,
-        snapshot_step=known.snapshot_step if first.step is None else first.snapshot_step,
+        snapshot_step=snapshot_step,
         collective_rate=first.collective_rate,
-        metrics=merge_metrics([*(report.metrics for report in reports), known.metrics]),
+        metrics=merge_metrics([*(report.metrics for report in reports), previous.metrics]),
     )
     return dataclasses.replace(status, reported=reported)
 
 
 def _current_reports(status: Status) -> list[NodeProgress]:
-    """Return the progress of each node whose heartbeat belongs to the current attempt, in rank order."""
-    if status.world is None or status.world.status != "running" or status.finished is not None:
+    """Return the progress that each node reports for the current attempt, in rank order."""
+    if status.world is None or not status.is_running:
         return []
     reports = {}
     for member in status.world.members:
-        heartbeat = node.heartbeat if (node := status.nodes.get(member.node)) is not None else None
-        if member.node in reports or heartbeat is None or heartbeat.progress is None:
+        if member.node in reports or member.node not in status.nodes:
+            continue
+        heartbeat = status.nodes[member.node].heartbeat
+        if heartbeat is None or heartbeat.progress is None:
             continue
         if any(
             (rank.worker, rank.incarnation) == (member.worker, member.incarnation)
@@ -102,4 +113,5 @@ def format_step_time(seconds: float) -> str:
 
 def format_collective_rate(per_second: float) -> str:
     """Format the number of collectives per second."""
-    return f"{per_second:,.{0 if per_second >= 100 else 1}f} collectives/s"
+    decimals = 0 if per_second >= 100 else 1
+    return f"{per_second:,.{decimals}f} collectives/s"

@@ -131,10 +131,8 @@ def _with_size_limits(status: Status, event: Event) -> Status:
             limits, failed=event.size_limits.failed, retry_at=event.size_limits.retry_at
         )
         return frozen.replace(status, size_limits=limits, size_limit_reason=None)
-    if isinstance(event, SizeLimited) and (event.run, event.generation) == (
-        status.run,
-        limits.generation,
-    ):
+    attempt = (status.run, limits.generation)
+    if isinstance(event, SizeLimited) and (event.run, event.generation) == attempt:
         return frozen.replace(status, size_limit_reason=event.reason)
     return status if limits is status.size_limits else frozen.replace(status, size_limits=limits)
 
@@ -154,11 +152,7 @@ def _dispatch(  # noqa: C901, PLR0911, PLR0912 - One case per event type.
     over = status.finished is not None
     match event:
         case NodeReady() | WorldChanged(mode="restart"):
-            return (
-                _apply_restart_mode_event(status, event, now, wall)
-                if event.run == status.run
-                else status
-            )
+            return _apply_restart_mode_event(status, event, now, wall)
         case WorkerFailed(unattributed=True):
             return change(status, failure=event, restarted_in=0)
         case WorkerFailed() if event.rank >= 0:
@@ -207,13 +201,7 @@ def _dispatch(  # noqa: C901, PLR0911, PLR0912 - One case per event type.
         case LossSpikesChanged() if event.run == status.run:
             return change(status, loss_spikes=event.spikes)
         case RingRecovered():
-            worlds = tuple(
-                change(w, recovered=event.seconds) if w.generation == event.generation else w
-                for w in status.worlds
-            )
-            return change(
-                status, worlds=worlds, committed_in=max(event.generation, status.committed_in)
-            )
+            return _apply_recovery(status, event)
         case CheckpointRequested() | CheckpointCommitted() | CheckpointFailed():
             return change(status, saving=_saving(status.saving, event, now))
         case Alert():
@@ -232,7 +220,7 @@ def apply_heartbeat(status: Status, heartbeat: AnyHeartbeat, now: float) -> Stat
 
 
 def apply_heartbeats(status: Status, heartbeats: Iterable[tuple[AnyHeartbeat, float]]) -> Status:
-    """Update the job status with a batch of (heartbeat, receive time) pairs, which is faster than one at a time."""
+    """Apply a batch of (heartbeat, receive time) pairs, which is faster than one at a time."""
     nodes = dict(status.nodes)
     workers = dict(status.workers)
     servers = dict(status.servers)
@@ -262,7 +250,7 @@ def apply_heartbeats(status: Status, heartbeats: Iterable[tuple[AnyHeartbeat, fl
 def _with_ranks(
     heartbeats: Iterable[tuple[AnyHeartbeat, float]],
 ) -> Iterator[tuple[AnyHeartbeat, float]]:
-    """Yield each heartbeat, followed by the per-rank heartbeats that are embedded in it if it comes from a node."""
+    """Yield each heartbeat. That of a node is followed by the heartbeats of its ranks."""
     for heartbeat, now in heartbeats:
         yield heartbeat, now
         if isinstance(heartbeat, NodeHeartbeat):
@@ -270,14 +258,10 @@ def _with_ranks(
 
 
 def _apply_progress(status: Status, heartbeat: WorkerHeartbeat, now: float) -> Status:
-    """Update the run's progress from the heartbeat of the worker that has committed the most steps."""
+    """Update the run's progress from the heartbeat of the most advanced worker."""
     moved = now if heartbeat.committed > 0 else status.moved
     status = frozen.replace(status, ahead=(heartbeat.generation, heartbeat.committed), moved=moved)
-    if (
-        heartbeat.loss_finite
-        and heartbeat.loss is not None
-        and finite_or_none(heartbeat.loss) is not None
-    ):
+    if heartbeat.loss_finite and finite_or_none(heartbeat.loss) is not None:
         return frozen.replace(status, not_finite=-1, finite_at=heartbeat.committed)
     if not heartbeat.loss_finite and status.not_finite < 0:
         return frozen.replace(status, not_finite=max(heartbeat.committed - 1, 0))
@@ -320,11 +304,18 @@ def _resume_checked(status: Status, event: ResumeChecked) -> Status:
         # that test.
         others = (test for test in status.resume_tests if test.step != event.step)
         return frozen.replace(status, resume_tests=(*others, event))
-    return (
-        status
-        if event.verdict in {"verified", "differs"}
-        else frozen.replace(status, unverified_resume=event)
-    )
+    if event.verdict in {"verified", "differs"}:
+        return status
+    return frozen.replace(status, unverified_resume=event)
+
+
+def _apply_recovery(status: Status, event: RingRecovered) -> Status:
+    records = list(status.worlds)
+    for index, record in enumerate(records):
+        if record.generation == event.generation:
+            records[index] = frozen.replace(record, recovered=event.seconds)
+    committed_in = max(event.generation, status.committed_in)
+    return frozen.replace(status, worlds=tuple(records), committed_in=committed_in)
 
 
 def _apply_server_event(
@@ -334,37 +325,38 @@ def _apply_server_event(
 
     The address distinguishes processes that share a name.
     """
-    known = status.servers.get(event.server)
+    previous = status.servers.get(event.server)
     if isinstance(event, ReductionServerJoined):
         server = Server(event.server, event.address, event.pid, since=now)
-    elif known is not None and known.address == event.address:
-        server = frozen.replace(known, left=True)
+    elif previous is not None and previous.address == event.address:
+        server = frozen.replace(previous, left=True)
     else:
         return status
     return frozen.replace(status, servers={**status.servers, event.server: server})
 
 
 def _apply_restore(status: Status, event: CheckpointRestored) -> Status:
-    """Update the job status after a worker has loaded a checkpoint, rolling back the step count and loss curve."""
+    """Roll back the step count and the loss curve after a worker has loaded a checkpoint."""
     worker = status.workers.get(event.worker)
-    role = (
-        next((m.role for m in status.world.members if m.worker == event.worker), None)
-        if status.world
-        else None
-    )
+    role = None
+    if status.world is not None:
+        role = next(
+            (member.role for member in status.world.members if member.worker == event.worker), None
+        )
     workers = status.workers
     if worker is not None and role is not None and worker.state == "syncing":
         workers = {**workers, event.worker: frozen.replace(worker, state=role, current=True)}
     losses = tuple(point for point in status.losses if point[0] < event.step)
-    saving = (
-        frozen.replace(status.saving, restored=event.step) if event.checkpoint else status.saving
-    )
+    loss = losses[-1][1] if losses else None
+    saving = status.saving
+    if event.checkpoint:
+        saving = frozen.replace(saving, restored=event.step)
     return frozen.replace(
         status,
         committed=event.step,
         committed_in=event.generation,
         losses=losses,
-        loss=losses[-1][1] if losses else None,
+        loss=loss,
         saving=saving,
         not_finite=-1,
         finite_at=0,
@@ -392,7 +384,8 @@ def _committed(status: Status, event: StepsCommitted, now: float) -> Status:
         first = event.last if status.not_finite < 0 else status.not_finite
         return frozen.replace(status, loss=event.loss, not_finite=first)
     losses = (*status.losses, (event.last, event.loss))
-    losses = losses[::2] if len(losses) > MAX_LOSS_POINTS else losses
+    if len(losses) > MAX_LOSS_POINTS:
+        losses = losses[::2]
     return frozen.replace(status, loss=event.loss, losses=losses, not_finite=-1)
 
 
@@ -426,26 +419,34 @@ def _apply_worker_event(status: Status, event: WorkerEvent, now: float) -> Statu
     """Update the job status with an event about one worker, such as its start, failure or exit."""
     name = event.worker
     incarnation = event.incarnation
-    known = status.workers.get(name)
-    if known is not None and incarnation < known.incarnation:
+    previous = status.workers.get(name)
+    if previous is not None and incarnation < previous.incarnation:
         return status
-    if isinstance(event, WorkerUnreachable) and not (event.refused or event.lost):
+    if isinstance(event, WorkerUnreachable) and not event.refused and not event.lost:
         return status  # A timeout alone does not prove that the worker has failed.
-    if known is None or incarnation > known.incarnation:
-        known = Worker(name, incarnation, since=now)
+    if previous is None or incarnation > previous.incarnation:
+        previous = Worker(name, incarnation, since=now)
     if isinstance(event, WorkerRegistered) and status.terms is None and event.run == status.run:
         status = frozen.replace(status, terms=event.terms)
-    if isinstance(event, WorkerRegistered) and known.state not in ("starting", "refused", *GONE):
+    if isinstance(event, WorkerRegistered) and previous.state not in ("starting", "refused", *GONE):
         return status  # The worker registered again after reconnecting to the broker.
-    worker = _update_worker(known, event)
+    worker = _update_worker(previous, event)
     if isinstance(event, WorkerStarted | WorkerRegistered):
         status = mark_node_found(status, event.node)
     if isinstance(event, WorkerExited):
-        status = count_exit(status, known, event)
-    if isinstance(event, WorkerCaughtUp) and known.state == "syncing" and status.world is not None:
+        status = count_exit(status, previous, event)
+    if (
+        isinstance(event, WorkerCaughtUp)
+        and previous.state == "syncing"
+        and status.world is not None
+    ):
         members = status.world.members
         role = next(
-            (m.role for m in members if (m.worker, m.incarnation) == (name, incarnation)),
+            (
+                member.role
+                for member in members
+                if (member.worker, member.incarnation) == (name, incarnation)
+            ),
             worker.state,
         )
         worker = frozen.replace(worker, state=role)
@@ -454,7 +455,7 @@ def _apply_worker_event(status: Status, event: WorkerEvent, now: float) -> Statu
     return frozen.replace(status, workers={**status.workers, name: worker})
 
 
-def _update_worker(worker: Worker, event: WorkerEvent) -> Worker:  # noqa: PLR0911 - One case per event type.
+def _update_worker(worker: Worker, event: WorkerEvent) -> Worker:  # noqa: C901, PLR0911 - One case per event type.
     change = frozen.replace
     match event:
         case WorkerStarted():
@@ -464,13 +465,14 @@ def _update_worker(worker: Worker, event: WorkerEvent) -> Worker:  # noqa: PLR09
                 worker, node=event.node, pid=event.pid, state="ready", note="", current=False
             )
         case WorkerCaughtUp():
-            note = f"caught up at step {event.step}" if worker.state == "syncing" else worker.note
-            state = "ready" if worker.state == "syncing" else worker.state
-            return change(worker, state=state, note=note, current=True)
+            if worker.state == "syncing":
+                worker = change(worker, state="ready", note=f"caught up at step {event.step}")
+            return change(worker, current=True)
         case WorkerRefused():
             return change(worker, state="refused", note=event.reason)
         case WorkerExited():
-            state = "finished" if exited_cleanly(event) and worker.state != "lost" else "dead"
+            has_finished = exited_cleanly(event) and worker.state != "lost"
+            state = "finished" if has_finished else "dead"
             return change(
                 worker,
                 node=event.node,
@@ -487,25 +489,28 @@ def _update_worker(worker: Worker, event: WorkerEvent) -> Worker:  # noqa: PLR09
             return change(worker, state="finished", note=f"finished after step {event.step}")
         case WorkerUnreachable():
             note = event.error if event.lost else f"connection to {event.address} was refused"
-            return (
-                worker
-                if worker.state in GONE
-                else change(worker, state="lost", note=note, current=False)
-            )
+            if worker.state in GONE:
+                return worker
+            return change(worker, state="lost", note=note, current=False)
         case WorkerStuck():
-            return change(worker, stuck="" if event.state.startswith(("R", "S")) else event.state)
+            stuck = "" if event.state.startswith(("R", "S")) else event.state
+            return change(worker, stuck=stuck)
 
 
 def _apply_membership_change(
     status: Status, world: WorldChanged, now: float, wall: float
 ) -> Status:
-    """Apply a membership change in ring mode, and update which workers are active, lost or syncing."""
+    """Apply a membership change in ring mode, and update the state of each worker."""
     if world.run != status.run:
         status = Status(status.job, run=world.run, nodes=status.nodes, **alerts_of(status))
     if status.world is not None and world.generation <= status.world.generation:
         return status
-    members = {m.worker for m in world.members}
-    before = {m.worker: m.incarnation for m in status.world.members} if status.world else {}
+    members = {member.worker for member in world.members}
+    before = (
+        {member.worker: member.incarnation for member in status.world.members}
+        if status.world
+        else {}
+    )
     workers = dict(status.workers)
     lost = dict(status.lost)
     for name in world.removed:
@@ -518,36 +523,42 @@ def _apply_membership_change(
             state = "dead" if worker.exit else "lost"
             workers[name] = frozen.replace(worker, state=state, note=world.reason, current=False)
     _update_members(workers, world, now)
-    resumes = world.status == "running" and (
-        status.world is None or status.world.status != "running"
+
+    began = status.began
+    if world.status == "running" and not status.has_running_world:
+        began = now
+    lost = {name: reason for name, reason in lost.items() if name not in members}
+    is_full = 0 < status.wanted <= len(members)
+    if is_full or world.status == "finished":
+        lost = {}
+    status = frozen.replace(
+        status,
+        world=world,
+        changed=now,
+        began=began,
+        workers=workers,
+        lost=lost,
+        partitioned=(status.partitioned | frozenset(world.partitioned)) & lost.keys(),
+        worlds=_extend_records(status, world, wall),
     )
-    filled = 0 < status.wanted <= len(members)
-    lost = (
-        {}
-        if filled or world.status == "finished"
-        else {w: why for w, why in lost.items() if w not in members}
-    )
-    line = MembershipRecord(
+    return _update_joining_workers(status)
+
+
+def _extend_records(
+    status: Status, world: WorldChanged, wall: float
+) -> tuple[MembershipRecord, ...]:
+    names = tuple(member.worker for member in world.members)
+    record = MembershipRecord(
         world.generation,
         world.status,
-        tuple(m.worker for m in world.members),
+        names,
         world.reason,
         world.added,
         world.removed,
         wall,
         planned=world.planned,
     )
-    status = frozen.replace(
-        status,
-        world=world,
-        changed=now,
-        began=now if resumes else status.began,
-        workers=workers,
-        lost=lost,
-        partitioned=(status.partitioned | frozenset(world.partitioned)) & lost.keys(),
-        worlds=(*status.worlds[-MAX_MEMBERSHIP_RECORDS + 1 :], line),
-    )
-    return _update_joining_workers(status)
+    return (*status.worlds, record)[-MAX_MEMBERSHIP_RECORDS:]
 
 
 def _update_members(workers: dict[str, Worker], world: WorldChanged, now: float) -> None:
@@ -555,19 +566,22 @@ def _update_members(workers: dict[str, Worker], world: WorldChanged, now: float)
 
     If no worker has the training state yet, all start together and none needs to sync.
     """
-    members = [_member(workers.get(m.worker), m, now) for m in world.members]
-    any_current = any(w.current for w in members)
-    for m, w in zip(world.members, members, strict=True):
-        current = w.current or (not any_current and world.status == "running")
-        state = w.state
+    members = [_member(workers.get(member.worker), member, now) for member in world.members]
+    any_current = any(worker.current for worker in members)
+    start_together = not any_current and world.status == "running"
+    for member, worker in zip(world.members, members, strict=True):
+        current = worker.current or start_together
+        state = worker.state
         if state not in ("leaving", "finished"):
-            state = m.role if current or not any_current else "syncing"
-        note = "" if state in (m.role, "syncing") else w.note
-        workers[m.worker] = w
+            must_sync = any_current and not current
+            state = "syncing" if must_sync else member.role
+        note = "" if state in (member.role, "syncing") else worker.note
+        workers[member.worker] = worker
         # A copy is slow.
-        if (w.node, w.pid, w.state, w.current, w.note) != (m.node, m.pid, state, current, note):
-            workers[m.worker] = frozen.replace(
-                w, node=m.node, pid=m.pid, state=state, current=current, note=note
+        before = (worker.node, worker.pid, worker.state, worker.current, worker.note)
+        if before != (member.node, member.pid, state, current, note):
+            workers[member.worker] = frozen.replace(
+                worker, node=member.node, pid=member.pid, state=state, current=current, note=note
             )
 
 
@@ -578,28 +592,29 @@ def _member(worker: Worker | None, member: Member, now: float) -> Worker:
 
 
 def _update_joining_workers(status: Status) -> Status:
-    """Mark the workers that wait to join as `syncing` if the ring can provide the state, and as `ready` otherwise."""
-    members = {m.worker for m in status.world.members} if status.world else set()
-    before, after = ("ready", "syncing") if status.has_state_source else ("syncing", "ready")
-    workers = {
-        name: frozen.replace(w, state=after)
-        if name not in members and w.state == before and not w.current
-        else w
-        for name, w in status.workers.items()
-    }
+    """Mark joining workers as `syncing` if the ring can provide the state, or else as `ready`."""
+    members = status.member_names
+    state = "syncing" if status.has_state_source else "ready"
+    workers = dict(status.workers)
+    for name, worker in status.workers.items():
+        is_joining = name not in members and worker.state in ("ready", "syncing")
+        if is_joining and not worker.current:
+            workers[name] = frozen.replace(worker, state=state)
     return frozen.replace(status, workers=workers)
 
 
 def _apply_restart_mode_event(
     status: Status, event: NodeReady | WorldChanged, now: float, wall: float
 ) -> Status:
-    """Update the job status with an event that is specific to restart mode, such as a restart of all ranks."""
+    """Apply an event that is specific to restart mode, such as a restart of all ranks."""
+    if event.run != status.run:
+        return status
     match event:
         case NodeReady():
-            running = status.world is not None and status.world.status == "running"
+            state = "spare" if status.has_running_world else "ready"
             idle = {(member.worker, member.incarnation): "" for member in event.members}
             status = _with_processes(status, event.members, now)
-            return _with_state(with_health(status, event), idle, "spare" if running else "ready")
+            return _with_state(with_health(status, event), idle, state)
         case WorldChanged():
             return _apply_restart_membership_change(status, event, now, wall)
 
@@ -607,8 +622,8 @@ def _apply_restart_mode_event(
 def _with_processes(status: Status, members: Iterable[Member], now: float) -> Status:
     """Add the processes whose `worker.started` events an abridged replay has omitted."""
     for member in members:
-        known = status.workers.get(member.worker)
-        if known is None or known.incarnation < member.incarnation:
+        previous = status.workers.get(member.worker)
+        if previous is None or previous.incarnation < member.incarnation:
             started = WorkerStarted(member.worker, member.incarnation, member.node, member.pid)
             status = _apply_worker_event(status, started, now)
     return status
@@ -621,42 +636,29 @@ def _apply_restart_membership_change(
         return status
     lost_nodes = {evidence.about for evidence in world.evidence}
     lost = {
-        (w.worker, w.incarnation): world.reason
-        for w in status.workers.values()
-        if w.node in lost_nodes
+        (worker.worker, worker.incarnation): world.reason
+        for worker in status.workers.values()
+        if worker.node in lost_nodes
     }
     status = _with_state(status, lost, "lost")
     if world.status == "running":
         idle = {
-            (w.worker, w.incarnation): "" for w in status.workers.values() if w.state == "ready"
+            (worker.worker, worker.incarnation): ""
+            for worker in status.workers.values()
+            if worker.state == "ready"
         }
         ranks = {(member.worker, member.incarnation): "" for member in world.members}
         status = _with_state(_with_state(status, idle, "spare"), ranks, "active", revive=True)
-    names = tuple(member.worker for member in world.members)
-    line = MembershipRecord(
-        world.generation,
-        world.status,
-        names,
-        world.reason,
-        world.added,
-        world.removed,
-        wall,
-        planned=world.planned,
-    )
-    return frozen.replace(
-        status,
-        world=world,
-        worlds=(*status.worlds[-MAX_MEMBERSHIP_RECORDS + 1 :], line),
-        changed=now,
-        began=now if world.status == "running" else status.began,
-        restarted_in=status.restarted_in or (world.generation if world.status == "running" else 0),
-    )
+        restarted_in = status.restarted_in or world.generation
+        status = frozen.replace(status, began=now, restarted_in=restarted_in)
+    records = _extend_records(status, world, wall)
+    return frozen.replace(status, world=world, worlds=records, changed=now)
 
 
 def _with_state(
     status: Status, notes: dict[tuple[str, int], str], state: str, *, revive: bool = False
 ) -> Status:
-    """Set the displayed state of the running workers in `notes`, which maps each to an explanatory message.
+    """Set the state of the running workers in `notes`, which maps each to an explanation.
 
     With `revive`, workers that were considered lost are also updated.
     """
@@ -665,6 +667,7 @@ def _with_state(
         worker = workers.get(name)
         if worker is None or worker.incarnation != incarnation:
             continue
-        if worker.state not in GONE or (revive and worker.exit is None):
+        is_revived = revive and worker.exit is None
+        if worker.state not in GONE or is_revived:
             workers[name] = frozen.replace(worker, state=state, note=note)
     return frozen.replace(status, workers=workers)

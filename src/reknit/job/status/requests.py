@@ -34,21 +34,21 @@ def drain(
     """
     job = status.job
     nodes = [node.node for node in status.nodes.values() if node.up]
-    present = (
-        [w for w in status.workers.values() if w.state not in GONE]
-        if status.ringless
-        else status.members
-    )
-    known = sorted({*nodes, *(worker.worker for worker in present)})
-    if target in status.servers and target not in known:
+    present = status.members
+    if status.ringless:
+        present = tuple(worker for worker in status.workers.values() if worker.state not in GONE)
+    targets = sorted({*nodes, *(worker.worker for worker in present)})
+    if target in status.servers and target not in targets:
         raise UsageError(
             f"{target} is a reduction server", hint="to drain it, send SIGTERM to its process"
         )
-    if target not in known:
-        hint = did_you_mean(target, known, "available")
+    if target not in targets:
+        hint = did_you_mean(target, targets, "available")
         raise UsageError(f"job {job!r} has no node or worker {target!r}", hint=hint)
     if replace and target in nodes:
-        example = next((w.worker for w in status.members if w.node == target), "WORKER")
+        example = next(
+            (worker.worker for worker in status.members if worker.node == target), "WORKER"
+        )
         raise UsageError(
             f"cannot replace {target}: it is a node, and --replace applies to one worker at a time",
             hint=(
@@ -56,8 +56,17 @@ def drain(
                 "--replace`"
             ),
         )
-    others = any(w.worker != target and w.state != "leaving" for w in status.members)
-    if target not in nodes and not replace and not others and not status.ringless:
+    if target not in nodes and not replace:
+        _check_worker_can_leave(status, target)
+    return DrainRequested(target=target, reason=reason, replace=replace, is_manual=True)
+
+
+def _check_worker_can_leave(status: Status, target: str) -> None:
+    job = status.job
+    has_peers = any(
+        worker.worker != target and worker.state != "leaving" for worker in status.members
+    )
+    if not has_peers and not status.ringless:
         raise UsageError(
             f"cannot drain {target}: it is the last worker of job {job}, and no other worker has "
             "the training state",
@@ -66,14 +75,10 @@ def drain(
                 f"replace the worker with `reknit drain {target} --replace --job {job}`"
             ),
         )
-    removes_rank = target not in nodes and not replace
-    if removes_rank and (
-        cause := sizes.reason_against(status.size_limits, len(status.members) - 1)
-    ):
+    if cause := sizes.reason_against(status.size_limits, len(status.members) - 1):
         raise UsageError(
             f"cannot drain {target}: {cause}", hint="drain its node, or use `reknit scale`"
         )
-    return DrainRequested(target=target, reason=reason, replace=replace, is_manual=True)
 
 
 def scale(status: Status, workers: int) -> JobScaled:
@@ -111,7 +116,7 @@ def checkpoint(status: Status, reason: str) -> CheckpointRequested:
             f"job {status.job!r} has no checkpoint directory",
             hint="start the run with --checkpoint-dir",
         )
-    step = status.committed if status.mode == "ring" else status.reported.step
+    step = status.completed_steps
     if step is None:
         raise UsageError(
             f"job {status.job!r} has not reported a step",

@@ -1,4 +1,4 @@
-"""Describes the verdicts on a run's resumes for the status, the alerts and the launcher's final line."""
+"""Describes the verdicts on a run's resumes for the status, the alerts and the final summary."""
 
 from __future__ import annotations
 
@@ -19,7 +19,9 @@ def describe_check(check: ResumeChecked, *, detail: bool = True) -> str:
     text = f"{subject} {check.verdict} after step {check.step}"
     if check.verdict == "verified":
         return f"{text} ({format_count(check.compared_steps, 'compared step')})"
-    return f"{text}: {check.detail}" if detail and check.detail else text
+    if detail and check.detail:
+        return f"{text}: {check.detail}"
+    return text
 
 
 def summarize_checks(status: Status, *, ended: bool, detail: bool = True) -> list[str]:
@@ -41,11 +43,10 @@ def summarize_checks(status: Status, *, ended: bool, detail: bool = True) -> lis
         # A passed test must not appear to cover this resume.
         if status.unverified_resume is not None:
             lines.append(describe_check(status.unverified_resume, detail=False))
-    is_requested = status.spec is not None and (
-        status.spec.test_resume or status.spec.test_resume_at > 0
-    )
-    if ended and is_requested and not status.resume_tests:
-        lines.append(_NOT_TESTED)
+    if ended and status.spec is not None:
+        is_requested = status.spec.test_resume or status.spec.test_resume_at > 0
+        if is_requested and not status.resume_tests:
+            lines.append(_NOT_TESTED)
     return lines
 
 

@@ -140,7 +140,7 @@ class MembershipRecord:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class CheckpointStatus:
-    """The latest committed checkpoint of a run, and any checkpoint that was requested or has failed since."""
+    """A run's latest committed checkpoint, and any request or failure since then."""
 
     step: int = -1
     checkpoint: str = ""
@@ -165,14 +165,16 @@ class CheckpointStatus:
         self, step: int, checkpoint: str, path: str, at: float | None, *, finite: bool
     ) -> CheckpointStatus:
         """Return the status after a further checkpoint has been committed."""
-        last_good = (self.step, self.path) if self.finite and self.step >= 0 else self.last_good
-        return CheckpointStatus(
-            step, checkpoint, path, at, finite=finite, last_good=None if finite else last_good
-        )
+        if finite:
+            return CheckpointStatus(step, checkpoint, path, at)
+        last_good = self.last_good
+        if self.finite and self.step >= 0:
+            last_good = (self.step, self.path)
+        return CheckpointStatus(step, checkpoint, path, at, finite=False, last_good=last_good)
 
     @property
     def non_finite_warning(self) -> str:
-        """A warning that names the last good checkpoint, or an empty string if the latest one has finite weights."""
+        """A warning that names the last good checkpoint; empty if the latest one is finite."""
         if self.finite:
             return ""
         problem = f"the checkpoint of step {self.step} contains NaN or Inf"
@@ -259,36 +261,61 @@ class Status:
     def members(self) -> tuple[Worker, ...]:
         """The workers that currently take part in the job, in ring order."""
         names = self.world.members if self.world else ()
-        return tuple(self.workers[m.worker] for m in names if m.worker in self.workers)
+        return tuple(
+            self.workers[member.worker] for member in names if member.worker in self.workers
+        )
+
+    @property
+    def member_names(self) -> set[str]:
+        """The IDs of the workers in the current membership."""
+        if self.world is None:
+            return set()
+        return {member.worker for member in self.world.members}
+
+    @property
+    def has_running_world(self) -> bool:
+        """Whether a membership exists, and is neither paused nor finished."""
+        return self.world is not None and self.world.status == "running"
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the membership is running and the run has not ended."""
+        return self.has_running_world and self.finished is None
+
+    @property
+    def completed_steps(self) -> int | None:
+        """The number of completed steps, or None if a script in restart mode reports none."""
+        return self.committed if self.mode == "ring" else self.reported.step
 
     @property
     def has_state_source(self) -> bool:
-        """Whether training is running and some worker can send the training state to joining workers."""
-        running = (
-            self.world is not None and self.world.status == "running" and self.finished is None
-        )
-        return (
-            running
-            and self.mode == "ring"
-            and any(w.current and w.state not in GONE for w in self.members)
-        )
+        """Whether training is running and a worker can send its state to joining workers."""
+        if self.mode != "ring" or not self.is_running:
+            return False
+        return any(worker.current and worker.state not in GONE for worker in self.members)
 
     @property
     def slots(self) -> int:
         """The number of slots (micro-batches) per step, or 0 if it is not known yet."""
-        return self.terms.slots if self.terms else self.spec.slots if self.spec else 0
+        if self.terms is not None:
+            return self.terms.slots
+        return self.spec.slots if self.spec else 0
 
     @property
     def steps(self) -> int:
-        """The total number of steps in the run, or 0 if it is unknown or the script decides when to stop."""
+        """The total number of steps, or 0 if it is unknown or the script decides when to stop."""
         schedule = known_schedule(self.terms)
-        return schedule.steps if schedule and not schedule.open_ended else 0
+        if schedule is None or schedule.open_ended:
+            return 0
+        return schedule.steps
 
     @property
     def steps_per_epoch(self) -> int:
         """The number of steps per epoch, or 0 if it is unknown."""
         schedule = known_schedule(self.terms)
-        return schedule.steps_per_epoch if schedule and not schedule.endless else 0
+        if schedule is None or schedule.endless:
+            return 0
+        return schedule.steps_per_epoch
 
     @property
     def interrupted(self) -> bool:
@@ -301,7 +328,7 @@ class Status:
 
     @property
     def ringless(self) -> bool:
-        """Whether the job only processes leased work items and has never started distributed training."""
+        """Whether the job only processes leased work items and has never started training."""
         return self.terms is None and bool(self.leases.current_leases)
 
     @property
@@ -315,48 +342,51 @@ class Status:
             return self.finished.outcome
         if self.interrupted:
             return "interrupted"
-        if self.world is None and not self.ringless:
-            return "starting"
-        if self.world is not None and self.world.status != "running" and not self.ringless:
-            return "paused" if self.world.status == "paused" else "finishing"
+        if not self.ringless:
+            if self.world is None:
+                return "starting"
+            if self.world.status != "running":
+                return "paused" if self.world.status == "paused" else "finishing"
         if self.stopping:
             return "stopping"
         return "degraded" if self.degraded_reason else "running"
 
     @property
     def degraded_reason(self) -> str:
-        """The missing workers, delayed restores and alerts that make a running job `degraded`, or an empty string."""
-        missing = sorted(self.lost)
-        problems = (
-            [f"{format_names(missing, 4)} {'is' if len(missing) == 1 else 'are'} missing"]
-            if missing
-            else []
-        )
-        problems += [
-            f"{worker.worker} is waiting to restore a checkpoint (last error: "
-            f"{worker.heartbeat.store_error})"
-            for worker in self.workers.values()
-            if worker.heartbeat is not None
-            and worker.heartbeat.store_error
-            and worker.state not in GONE
-        ]
-        problems += [
-            alert.alert if alert.subject == self.job else f"{alert.alert} ({alert.subject})"
-            for alert in sort_by_severity(self.alerts)
-            # The job is running again, so an `insufficient-workers` alert is about to be cleared.
-            if alert.severity != "info"
-            and alert.subject not in self.lost
-            and alert.alert != "insufficient-workers"
-        ]
+        """The missing workers, delayed restores and alerts that make the job `degraded`."""
+        problems = []
+        if self.lost:
+            verb = "is" if len(self.lost) == 1 else "are"
+            problems.append(f"{format_names(sorted(self.lost), 4)} {verb} missing")
+
+        for worker in self.workers.values():
+            if worker.heartbeat is None or worker.state in GONE:
+                continue
+            if error := worker.heartbeat.store_error:
+                problems.append(
+                    f"{worker.worker} is waiting to restore a checkpoint (last error: {error})"
+                )
+
+        for alert in sort_by_severity(self.alerts):
+            if alert.severity == "info" or alert.subject in self.lost:
+                continue
+            if alert.alert == "insufficient-workers":
+                continue  # The job is running again, so this alert is about to be cleared.
+            subject = "" if alert.subject == self.job else f" ({alert.subject})"
+            problems.append(alert.alert + subject)
         return ", ".join(problems)
 
 
 def sort_by_severity(alerts: Mapping[Key, Alert]) -> list[Alert]:
     """Return the alerts sorted by severity, with the most severe first."""
     weight = {"critical": 0, "warning": 1, "info": 2}
-    return sorted(alerts.values(), key=lambda a: (weight[a.severity], a.alert, a.subject))
+    return sorted(
+        alerts.values(), key=lambda alert: (weight[alert.severity], alert.alert, alert.subject)
+    )
 
 
 def finite_or_none(value: float | None) -> float | None:
-    """Return `value` if it is finite, and None otherwise, because JSON cannot represent NaN or infinity."""
-    return value if value is not None and math.isfinite(value) else None
+    """Return `value`, or None if it is NaN or infinite, which JSON cannot represent."""
+    if value is None or not math.isfinite(value):
+        return None
+    return value

@@ -1,4 +1,4 @@
-"""Pure functions that count and describe a job's active and spare workers, which are always reported separately."""
+"""Counts and describes a job's active and spare workers, which are always reported separately."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ ADD_WORKERS_HINT = (
 
 
 def count_spares(members: Sequence[Member], slots: int) -> int:
-    """Return the number of spares: designated ones, or workers beyond the slots of a step."""
+    """Return the number of designated spares, or of workers beyond the slots of a step."""
     spares = sum(member.role == "spare" for member in members)
     return max(spares, len(members) - slots) if slots else spares
 
@@ -27,6 +27,5 @@ def describe_group_size(members: Sequence[Member], slots: int) -> str:
 
 def format_worker_counts(active: int, spares: int = 0) -> str:
     """Format the numbers of active and spare workers, such as `2 workers and 1 spare`."""
-    return format_count(active, "worker") + (
-        f" and {format_count(spares, 'spare')}" if spares else ""
-    )
+    workers = format_count(active, "worker")
+    return f"{workers} and {format_count(spares, 'spare')}" if spares else workers
