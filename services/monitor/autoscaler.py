@@ -53,7 +53,9 @@ def is_steady(view: View, now: float) -> bool:
 
 def _workload(view: View) -> Workload | None:
     world = view.status.world
-    return None if world is None else view.scalings.throughput.workload(world.generation)
+    if world is None:
+        return None
+    return view.scalings.throughput.workload(world.generation)
 
 
 def measure(view: View, now: float) -> ScalingState:
@@ -100,8 +102,9 @@ def _choose(view: View, goal: Goal, bounds: Bounds, now: float) -> Choice | None
     # The slowest rank waits only for communication.
     waiting = []
     for heartbeat in view.recent_heartbeats(now):
-        if heartbeat.waits is not None:
-            waiting.append(statistics.fmean(window.waiting for window in heartbeat.waits.windows))
+        if heartbeat.waits is None:
+            continue
+        waiting.append(statistics.fmean(window.waiting for window in heartbeat.waits.windows))
     model = ThroughputModel(step_times, usable, min(waiting, default=0.0))
     bounds = dataclasses.replace(bounds, least=allowed[0], most=allowed[-1])
     return choose(goal, model, bounds, throughput.remaining_steps() or 0, now + view.ahead)
@@ -287,7 +290,9 @@ def _workers_to_provide(view: View, now: float) -> int | None:
         return None
     # A node is released only after the job has trained without it.
     running = len(view.status.members)
-    return max(wanted, running) if wanted in _usable_sizes(view, now) else running
+    if wanted in _usable_sizes(view, now):
+        return max(wanted, running)
+    return running
 
 
 def provider_requests(view: View, event: object) -> tuple[ProviderRequest, ...]:

@@ -93,7 +93,9 @@ def _evaluation_interval(view: View) -> float:
     """Return the number of seconds between rule evaluations when no events arrive."""
     if view.due:
         return BATCH_SECONDS
-    return EVALUATION_INTERVAL if view.status.finished is None else FINISHED_INTERVAL
+    if view.status.finished is None:
+        return EVALUATION_INTERVAL
+    return FINISHED_INTERVAL
 
 
 def _silence_ends(view: View, at: float) -> float | None:

@@ -430,7 +430,9 @@ class History:
         """Return the history with fewer points, to limit the memory that finished jobs use."""
 
         def thin(series: Series) -> Series:
-            return (tuple(points_between(series, 0.0, math.inf, KEPT_AFTER)),) if series else ()
+            if series:
+                return (tuple(points_between(series, 0.0, math.inf, KEPT_AFTER)),)
+            return ()
 
         return dataclasses.replace(
             self,

@@ -151,7 +151,9 @@ class ScalingState:
     ) -> ScalingState:
         """Return the state with step time estimates that include the given heartbeats."""
         speed = self.speed.measured(heartbeats, slots, now)
-        return self if speed is self.speed else dataclasses.replace(self, speed=speed)
+        if speed is self.speed:
+            return self
+        return dataclasses.replace(self, speed=speed)
 
 
 # ------------------------------------------------------------------- Choosing the number of workers
@@ -291,4 +293,6 @@ def _choose_by_cost(
 
 
 def _format_duration(seconds: float) -> str:
-    return f"{seconds / 3600:.1f} h" if seconds >= 5400 else f"{seconds / 60:.0f} min"
+    if seconds >= 5400:
+        return f"{seconds / 3600:.1f} h"
+    return f"{seconds / 60:.0f} min"

@@ -224,7 +224,9 @@ class View:
 
     def seconds_subscribed(self, now: float) -> float:
         """Return for how many seconds the monitor has been subscribed to live heartbeats."""
-        return now - self.listening if self.listening is not None else 0.0
+        if self.listening is not None:
+            return now - self.listening
+        return 0.0
 
     def heartbeats_stopped(self, now: float) -> bool:
         """Return whether no worker or agent of the job has sent a heartbeat recently.
@@ -302,7 +304,9 @@ def with_heartbeat(view: View, heartbeat: AnyHeartbeat, now: float) -> View:
     # have stopped.
     last = view.last_heartbeat if isinstance(heartbeat, ServerHeartbeat) else now
     view = dataclasses.replace(view, waiting=(*view.waiting, (heartbeat, now)), last_heartbeat=last)
-    return view if len(view.waiting) < MAX_QUEUED else flush_heartbeats(view)
+    if len(view.waiting) < MAX_QUEUED:
+        return view
+    return flush_heartbeats(view)
 
 
 def flush_heartbeats(view: View) -> View:

@@ -40,12 +40,16 @@ class Trend:
     @property
     def span(self) -> float:
         """The number of seconds between the oldest and the latest measurement of the trend."""
-        return self.samples[-1][0] - self.samples[0][0] if self.samples else 0.0
+        if self.samples:
+            return self.samples[-1][0] - self.samples[0][0]
+        return 0.0
 
     @property
     def growth(self) -> float:
         """The increase in value from the oldest to the latest measurement of the trend."""
-        return self.samples[-1][1] - self.samples[0][1] if self.samples else 0.0
+        if self.samples:
+            return self.samples[-1][1] - self.samples[0][1]
+        return 0.0
 
     def slope(self) -> float:
         """Return the trend's growth per second by linear regression.
@@ -118,7 +122,9 @@ class HealthSignals:
             signals = self
             if trend is not previous:
                 signals = dataclasses.replace(self, disks={**self.disks, heartbeat.node: trend})
-            return signals.with_memory(heartbeat.ranks, now) if _is_training(heartbeat) else signals
+            if _is_training(heartbeat):
+                return signals.with_memory(heartbeat.ranks, now)
+            return signals
         if not heartbeat.current or heartbeat.phase in ("starting", "sync"):
             return self
         return self.with_memory([heartbeat], now)
@@ -133,7 +139,9 @@ class HealthSignals:
             trend = previous.add(now, heartbeat.rss)
             if trend is not previous:
                 changed[heartbeat.worker] = trend
-        return dataclasses.replace(self, memory={**self.memory, **changed}) if changed else self
+        if changed:
+            return dataclasses.replace(self, memory={**self.memory, **changed})
+        return self
 
     def apply(self, event: Event, before: Status, after: Status, at: float) -> HealthSignals:
         """Return the signals after one event, given the job status before and after it.
@@ -217,4 +225,6 @@ def _was_slow(event: DrainRequested) -> bool:
 
 def _incarnation(status: Status, worker: str) -> int | None:
     worker_status = status.workers.get(worker)
-    return worker_status.incarnation if worker_status is not None else None
+    if worker_status is not None:
+        return worker_status.incarnation
+    return None

@@ -238,8 +238,6 @@ async def worker_output(bus: Bus | None, view: View, worker: str) -> str:
         return output.decode(errors="replace")
     if worker_status.exit is None:
         return ""
-    return (
-        worker_status.exit.stderr_tail
-        if worker_status.exit.error is None
-        else worker_status.exit.error.traceback
-    )
+    if worker_status.exit.error is None:
+        return worker_status.exit.stderr_tail
+    return worker_status.exit.error.traceback

@@ -188,7 +188,9 @@ def _without_none(fields: JsonObject) -> JsonObject:
 
 def _round_significant(value: float | None, digits: int = 3) -> float | None:
     """Round to significant digits, so that measurement noise does not update the dashboard."""
-    return float(f"{value:.{digits}g}") if value is not None else None
+    if value is not None:
+        return float(f"{value:.{digits}g}")
+    return None
 
 
 # ------------------------------------------------------------------------------------------- Charts

@@ -57,7 +57,9 @@ class Kubernetes:
                     "a pod",
                     hint="run `kubectl proxy` and use kubernetes:job/NAME@http://127.0.0.1:8001",
                 )
-            self._server = f"https://[{host}]:{port}" if ":" in host else f"https://{host}:{port}"
+            if ":" in host:  # An IPv6 address.
+                host = f"[{host}]"
+            self._server = f"https://{host}:{port}"
 
     async def provide(self, request: ProviderRequest) -> tuple[str, ...]:
         """Set the number of pods.

@@ -110,7 +110,7 @@ def hung_rank(view: View, now: float) -> Iterable[Finding]:
     members = status.world.members
     nodes = [member.node for member in members]
     hang = find_hang(
-        [stalls.get((m.worker, m.incarnation)) for m in members],
+        [stalls.get((member.worker, member.incarnation)) for member in members],
         nodes,
         status.spec.hang_alert_after,
     )
@@ -164,7 +164,9 @@ def _job_stalled(view: View, now: float, limit: float, *, between_steps: bool) -
 
 
 def _limit(view: View) -> float:
-    return view.status.spec.ring_stuck_after if view.status.spec is not None else STUCK_AFTER
+    if view.status.spec is not None:
+        return view.status.spec.ring_stuck_after
+    return STUCK_AFTER
 
 
 RULES = (

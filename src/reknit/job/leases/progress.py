@@ -34,7 +34,9 @@ def describe_resumed(before: Leases, now: Leases) -> str:
         for entry in progress_of(now)
         if entry["done"] and entry["lease"] not in before.current_leases
     ]
-    return f"{'; '.join(opened)}; --resume never processes all shards again" if opened else ""
+    if opened:
+        return f"{'; '.join(opened)}; --resume never processes all shards again"
+    return ""
 
 
 def short_summaries(progress: Sequence[dict[str, Any]]) -> list[str]:

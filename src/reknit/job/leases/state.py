@@ -314,9 +314,10 @@ def _requeue(lease: Lease, numbers: tuple[int, ...]) -> Lease:
 
 def failed_shards(lease: Lease, limit: int | None = None) -> tuple[FailedShard, ...]:
     """Return the shards that failed too often to be retried, each with its last error."""
-    listed = (
-        lease.failed_shards if limit is None else ranges.take_lowest(lease.failed_shards, limit)
-    )
+    if limit is None:
+        listed = lease.failed_shards
+    else:
+        listed = ranges.take_lowest(lease.failed_shards, limit)
     return tuple(
         FailedShard(number=number, reason=lease.failures[number][-1])
         for number in ranges.numbers(listed)

@@ -53,11 +53,9 @@ def coverage_fault(ranges: tuple[Range, ...], slots: int) -> str:
         before = worker
     if covered < slots:
         return f"slots {covered}..{slots - 1} are not assigned to any worker"
-    return (
-        f"slots {slots}..{covered - 1} do not exist; a step has {slots} slots"
-        if covered > slots
-        else ""
-    )
+    if covered > slots:
+        return f"slots {slots}..{covered - 1} do not exist; a step has {slots} slots"
+    return ""
 
 
 def record_fault(record: StepsCommitted, schedule: SampleSchedule | None) -> str:

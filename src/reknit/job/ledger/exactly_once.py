@@ -318,7 +318,9 @@ def _claim(
         if any(epoch.how != "drawn" for epoch in epochs):
             return "every micro-batch from the sampler"
         uses_all = all(drawn.samples == schedule.samples for drawn in history.orders.values())
-        return "every sample" if uses_all else "every sample from the sampler"
+        if uses_all:
+            return "every sample"
+        return "every sample from the sampler"
     if schedule.order in _CLAIMS:
         return _CLAIMS[schedule.order]
     if schedule.left_out:
@@ -330,11 +332,10 @@ def _find_gaps(history: StepHistory) -> Iterator[str]:
     next_step = history.before
     for span in _proven_spans(history):
         if next_step < span.first:
-            steps = (
-                f"step {next_step}"
-                if next_step + 1 == span.first
-                else f"steps {next_step}..{span.first - 1}"
-            )
+            if next_step + 1 == span.first:
+                steps = f"step {next_step}"
+            else:
+                steps = f"steps {next_step}..{span.first - 1}"
             problem = f"no record of {steps}, although step {span.first} is committed"
             if next_step == 0:
                 problem += (
@@ -434,8 +435,9 @@ def _check_completion(history: StepHistory, schedule: SampleSchedule) -> tuple[l
     finished = history.finished
     if schedule.open_ended:  # The data or the script determines the last step.
         lost = finished is not None and finished.outcome == "completed" and count < finished.step
-        problems = ["the run completed, but there is no record of its last steps"] if lost else []
-        return problems, ""
+        if lost:
+            return ["the run completed, but there is no record of its last steps"], ""
+        return [], ""
     rest = f"steps {count}..{schedule.steps - 1}"
     if finished is None:
         return [], f"{rest} are not committed yet"

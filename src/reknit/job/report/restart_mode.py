@@ -119,7 +119,9 @@ def _paused(timeline: Timeline, world: WorldChanged, at: float) -> Timeline:
         return timeline.with_incident(timeline.incident.enter("waiting_to_retry", at))
     if world.awaiting:
         return timeline.with_incident(timeline.incident.enter("waiting_for_nodes", at))
-    return _planned(timeline, world.reason, "") if world.planned else timeline
+    if world.planned:
+        return _planned(timeline, world.reason, "")
+    return timeline
 
 
 def _planned(timeline: Timeline, cause: str, node: str) -> Timeline:
@@ -200,7 +202,9 @@ def _numerical_fault(
     is_result = (
         report.outcome != "ignored" and timeline.incidents[_recovery(attempt)].kind == "rollback"
     )
-    return timeline.amend(_recovery(attempt), **details) if is_result else timeline
+    if is_result:
+        return timeline.amend(_recovery(attempt), **details)
+    return timeline
 
 
 def _history_changed(

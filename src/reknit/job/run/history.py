@@ -120,7 +120,9 @@ def without_repeated_rollback(
     if request.rollback_to is None or not earlier or is_explicit:
         return request
     has_new_skips = request.skip_steps not in (None, *(previous.skip_steps for previous in earlier))
-    return replace(request, rollback_to=None) if has_new_skips else None
+    if has_new_skips:
+        return replace(request, rollback_to=None)
+    return None
 
 
 def skipped_after(request: HistoryRequest, skipped: StepRanges, latest_step: int) -> StepRanges:

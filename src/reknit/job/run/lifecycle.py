@@ -487,4 +487,6 @@ def scheduler_run_id(given: str, env: Mapping[str, str], *, at_terminal: bool) -
         step = env.get("SLURM_STEP_ID", "")
         return f"slurm-{job}.{step}" if step else f"slurm-{job}"
     torch = env.get("TORCHELASTIC_RUN_ID", "")
-    return f"torchelastic-{torch}" if torch not in ("", "none") else ""
+    if torch not in ("", "none"):
+        return f"torchelastic-{torch}"
+    return ""

@@ -57,7 +57,9 @@ def checks_after(checks: NumericalChecks, report: NumericalFaultReported) -> Num
         return replace(checks, replay=report.fault)
     if report.outcome == "transient":
         return replace(checks, replay=None)
-    return without_replica_comparison(checks) if report.outcome == "recurred" else checks
+    if report.outcome == "recurred":
+        return without_replica_comparison(checks)
+    return checks
 
 
 def without_replica_comparison(checks: NumericalChecks) -> NumericalChecks:

@@ -152,7 +152,12 @@ class SampleSchedule:
                 "changes the sample order",
                 hint=f"pass seed={earlier.seed} to ring.steps",
             )
-        epoch, steps = (0, step) if draws else divmod(step, earlier.steps_per_epoch)
+
+        if draws:
+            epoch = 0
+            steps = step
+        else:
+            epoch, steps = divmod(step, earlier.steps_per_epoch)
         if steps and self._batching() != earlier._batching():
             raise UsageError(
                 "the data loader samples or batches differently than in the earlier run, which "

@@ -103,7 +103,9 @@ class Position:
         reported = {
             layout.lane(slot): (step - self.first, note.state) for slot, note in notes if note.state
         }
-        return dataclasses.replace(self, states={**self.states, **reported}) if reported else self
+        if reported:
+            return dataclasses.replace(self, states={**self.states, **reported})
+        return self
 
 
 def count(notes: Sequence[tuple[int, LaneNote]], layout: StreamLayout) -> int:

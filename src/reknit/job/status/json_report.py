@@ -43,7 +43,9 @@ def describe_nondeterminism(worker: str, difference: str) -> str:
 
     `worker` is empty if no single worker is the cause.
     """
-    return f"{worker} was admitted although {difference}" if worker else difference
+    if worker:
+        return f"{worker} was admitted although {difference}"
+    return difference
 
 
 def describe_reduction(servers: int, reason: str) -> str:
@@ -225,7 +227,9 @@ def _failure(status: Status) -> dict[str, Any] | None:
     if status.failure is None:
         return None
     fields = _fields(status.failure, "worker rank error traceback")
-    return fields | {"worker": None, "rank": None} if status.failure.unattributed else fields
+    if status.failure.unattributed:
+        return fields | {"worker": None, "rank": None}
+    return fields
 
 
 def _fields(source: object, names: str) -> dict[str, Any]:
@@ -245,7 +249,9 @@ def _reason(status: Status) -> str:
         return f"waiting for {status.world.awaiting}"
     if status.stopping:
         return status.stopping
-    return status.degraded_reason if status.state == "degraded" else ""
+    if status.state == "degraded":
+        return status.degraded_reason
+    return ""
 
 
 def _hosts(status: Status) -> list[dict[str, Any]]:
@@ -334,9 +340,10 @@ def _progress(status: Status, now: float | None) -> dict[str, Any]:
 
     Both modes have the same fields, and an unknown value is None.
     """
-    progress = (
-        _ring_progress(status, now) if status.mode == "ring" else _restart_progress(status, now)
-    )
+    if status.mode == "ring":
+        progress = _ring_progress(status, now)
+    else:
+        progress = _restart_progress(status, now)
     return dict.fromkeys(_PROGRESS_FIELDS) | progress | {"metrics": metrics_of(status)}
 
 
@@ -406,7 +413,9 @@ def describe_sync_progress(worker: Worker, committed: int) -> str:
     if worker.heartbeat is None or worker.heartbeat.committed <= 0:
         return "receiving the state"
     behind = committed - worker.heartbeat.committed
-    return f"{format_count(behind, 'step')} behind" if behind > 0 else "up to date"
+    if behind > 0:
+        return f"{format_count(behind, 'step')} behind"
+    return "up to date"
 
 
 def _worker(worker: Worker, now: float | None, status: Status) -> dict[str, Any]:

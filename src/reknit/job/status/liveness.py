@@ -74,7 +74,9 @@ def displayed_state(status: Status, liveness: Liveness) -> tuple[str, str] | Non
     if liveness.state == "unknown":
         return "unknown", liveness.reason
     if liveness.state == "absent":
-        return None if status.interrupted else ("interrupted", liveness.reason)
+        if status.interrupted:
+            return None
+        return ("interrupted", liveness.reason)
     if status.interrupted:
         return "unknown", "a node responds, although the event log has no active node"
     return None

@@ -17,7 +17,9 @@ def describe_spike(spike: LossSpike) -> str:
     text = (
         f"the loss spiked from {spike.normal_loss:.4g} to {spike.loss:.4g} around step {spike.step}"
     )
-    return f"{text}, and has recovered" if spike.has_recovered else text
+    if spike.has_recovered:
+        return f"{text}, and has recovered"
+    return text
 
 
 def advise_rollback(spike: LossSpike, job: str, command: str) -> str:

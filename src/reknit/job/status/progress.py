@@ -103,12 +103,16 @@ def metrics_of(status: Status) -> dict[str, float | None]:
 
 def format_metric(name: str, value: float | None) -> str:
     """Format an entry of :func:`metrics_of`."""
-    return f"{name} not finite" if value is None else f"{name} {value:.4g}"
+    if value is None:
+        return f"{name} not finite"
+    return f"{name} {value:.4g}"
 
 
 def format_step_time(seconds: float) -> str:
     """Format the duration of a step."""
-    return f"{seconds * 1000:.3g} ms per step" if seconds < 0.9995 else f"{seconds:.2f} s per step"
+    if seconds < 0.9995:
+        return f"{seconds * 1000:.3g} ms per step"
+    return f"{seconds:.2f} s per step"
 
 
 def format_collective_rate(per_second: float) -> str:

@@ -121,7 +121,9 @@ def apply_event(
     status = _with_size_limits(status, event)
     if (faults := status.numerical_faults.after(event, status.run)) is not status.numerical_faults:
         status = frozen.replace(status, numerical_faults=faults)
-    return status if status.leases is leases else frozen.replace(status, leases=leases)
+    if status.leases is leases:
+        return status
+    return frozen.replace(status, leases=leases)
 
 
 def _with_size_limits(status: Status, event: Event) -> Status:
@@ -134,7 +136,9 @@ def _with_size_limits(status: Status, event: Event) -> Status:
     attempt = (status.run, limits.generation)
     if isinstance(event, SizeLimited) and (event.run, event.generation) == attempt:
         return frozen.replace(status, size_limit_reason=event.reason)
-    return status if limits is status.size_limits else frozen.replace(status, size_limits=limits)
+    if limits is status.size_limits:
+        return status
+    return frozen.replace(status, size_limits=limits)
 
 
 def _with_history(status: Status, event: Event, now: float) -> Status:
@@ -208,7 +212,9 @@ def _dispatch(  # noqa: C901, PLR0911, PLR0912 - One case per event type.
             return with_alert(status, event, wall)
         case AlertSilenced():
             return with_silence(status, event)
-    return _apply_worker_event(status, event, now) if isinstance(event, WorkerEvent) else status
+    if isinstance(event, WorkerEvent):
+        return _apply_worker_event(status, event, now)
+    return status
 
 
 def apply_heartbeat(status: Status, heartbeat: AnyHeartbeat, now: float) -> Status:
@@ -506,11 +512,10 @@ def _apply_membership_change(
     if status.world is not None and world.generation <= status.world.generation:
         return status
     members = {member.worker for member in world.members}
-    before = (
-        {member.worker: member.incarnation for member in status.world.members}
-        if status.world
-        else {}
-    )
+    if status.world:
+        before = {member.worker: member.incarnation for member in status.world.members}
+    else:
+        before = {}
     workers = dict(status.workers)
     lost = dict(status.lost)
     for name in world.removed:

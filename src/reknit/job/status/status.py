@@ -285,7 +285,9 @@ class Status:
     @property
     def completed_steps(self) -> int | None:
         """The number of completed steps, or None if a script in restart mode reports none."""
-        return self.committed if self.mode == "ring" else self.reported.step
+        if self.mode == "ring":
+            return self.committed
+        return self.reported.step
 
     @property
     def has_state_source(self) -> bool:

@@ -28,4 +28,6 @@ def describe_group_size(members: Sequence[Member], slots: int) -> str:
 def format_worker_counts(active: int, spares: int = 0) -> str:
     """Format the numbers of active and spare workers, such as `2 workers and 1 spare`."""
     workers = format_count(active, "worker")
-    return f"{workers} and {format_count(spares, 'spare')}" if spares else workers
+    if spares:
+        return f"{workers} and {format_count(spares, 'spare')}"
+    return workers
