@@ -46,7 +46,7 @@ def notified(job: MonitoredJob) -> list[tuple[str, str]]:
     return [(n.alert.subject, n.alert.state) for n in notices if n.alert.alert == "worker-stuck"]
 
 
-# ------------------------------------------------------------------------------------------------------------ silence
+# ------------------------------------------------------------------------------------------ silence
 
 
 def test_silenced_alert_is_notified_when_silence_expires() -> None:
@@ -98,7 +98,7 @@ def test_silence_expires_after_run_has_ended() -> None:
     ]
 
 
-# ------------------------------------------------------------------------------------------------------------ formats
+# ------------------------------------------------------------------------------------------ formats
 
 
 def notices(*alerts: tuple[str, str, str, str]) -> list[Notification]:
@@ -156,7 +156,7 @@ def test_url_selects_the_format_and_settings_list_all_choices() -> None:
     assert get_args(types["alert_severity"]) == SEVERITIES
 
 
-# ----------------------------------------------------------------------------------------------------------- webhooks
+# ----------------------------------------------------------------------------------------- webhooks
 
 
 async def test_webhook_delivery_is_retried_and_not_duplicated(endpoint: Endpoint) -> None:
@@ -280,7 +280,7 @@ async def test_undeliverable_notification_is_dropped_and_next_is_delivered(
             await until((tmp_path / "notified").exists, "the second notification")
 
 
-# ------------------------------------------------------------------------------------------------------- Alertmanager
+# ------------------------------------------------------------------------------------- Alertmanager
 
 
 @contextlib.contextmanager

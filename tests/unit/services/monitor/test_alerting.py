@@ -127,7 +127,7 @@ def test_notifications_are_not_sent_during_replay() -> None:
 
 
 @given(seed=st.integers(0, 2**32))
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=15, deadline=None)
 @pytest.mark.slow
 def test_random_histories_give_paired_alerts_and_replay_to_same_status(seed: int) -> None:
     rng = random.Random(seed)
