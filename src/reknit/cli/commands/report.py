@@ -19,6 +19,7 @@ from reknit.job.status.liveness import displayed_state
 _LISTED_INCIDENTS = 20
 _MIN_PHASE_SECONDS = 0.005  # A shorter phase would be shown as 0.00 s.
 _WIDTH = 100
+_NO_BREAK_SPACE = "\N{NO-BREAK SPACE}"
 
 
 @app.command()
@@ -127,7 +128,13 @@ def _show_incident(incident: dict[str, Any], bound: str) -> None:
         if value >= _MIN_PHASE_SECONDS
     ]
     if shown:
-        output.data(_wrap(", ".join(shown), "  "))
+        output.data(_wrap_list(shown, "  "))
+
+
+def _wrap_list(items: list[str], prefix: str) -> str:
+    """Join items with commas, and break lines only between items."""
+    text = ", ".join(item.replace(" ", _NO_BREAK_SPACE) for item in items)
+    return _wrap(text, prefix).replace(_NO_BREAK_SPACE, " ")
 
 
 def _wrap(text: str, prefix: str) -> str:
