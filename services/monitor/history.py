@@ -331,7 +331,7 @@ class Run:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class History:
+class JobHistory:
     """The time series, membership changes, checkpoints and earlier runs of one job.
 
     All times are Unix times on the broker's clock.
@@ -364,12 +364,12 @@ class History:
         time: float,
         trace: str = "",
         source: str = "",
-    ) -> History:
+    ) -> JobHistory:
         """Return the history after one event, given the job status before and after it."""
         history = self
         if after.run != before.run:
             earlier = self.all_runs(before)[-MAX_RUNS:]
-            history = History(started=time, earlier=earlier, checkpoints=self.checkpoints)
+            history = JobHistory(started=time, earlier=earlier, checkpoints=self.checkpoints)
         changes = history.changes.apply(event, time, trace, source, _step(after))
         history = dataclasses.replace(history, latest=max(history.latest, time), changes=changes)
         match event:
@@ -399,7 +399,7 @@ class History:
                 return dataclasses.replace(history, checkpoints=tuple(kept[-MAX_CHECKPOINTS:]))
         return history
 
-    def with_progress(self, before: NodeProgress, after: NodeProgress, time: float) -> History:
+    def with_progress(self, before: NodeProgress, after: NodeProgress, time: float) -> JobHistory:
         """Return the history with the new values from the heartbeats in restart mode."""
         step = after.step or 0
         loss = self.loss
@@ -426,7 +426,7 @@ class History:
             collective_rate=collective_rate,
         )
 
-    def downsampled(self) -> History:
+    def downsampled(self) -> JobHistory:
         """Return the history with fewer points, to limit the memory that finished jobs use."""
 
         def thin(series: Series) -> Series:
@@ -474,8 +474,8 @@ def _step(status: Status) -> int:
 
 
 def _committed(
-    history: History, event: StepsCommitted, status: Status, steps: int, time: float
-) -> History:
+    history: JobHistory, event: StepsCommitted, status: Status, steps: int, time: float
+) -> JobHistory:
     samples = steps * status.slots
     if status.terms and status.terms.micro_batch:
         samples *= status.terms.micro_batch

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 
-from reknit.job.report.incident import Incident, Span, divide
+from reknit.job.report.incident import Incident, PhaseSpan, divide
 from reknit.job.report.summary import trace_name
 from reknit.job.report.timeline import Timeline
 
@@ -15,7 +15,7 @@ class RecoveryTrace:
 
     name: str  # Determines the trace ID.
     incident: Incident
-    spans: tuple[Span, ...]
+    spans: tuple[PhaseSpan, ...]
 
 
 def count_ended(timeline: Timeline) -> int:

@@ -33,7 +33,7 @@ from reknit.job.status.status import Key, Status
 
 from .alerting import PendingAlerts
 from .counters import Totals
-from .history import History
+from .history import JobHistory
 from .notifications.notification import Muted
 from .scaling_policy import ScalingState
 from .trends import HealthSignals
@@ -155,7 +155,7 @@ class View:
 
     status: Status  # Derived from the event log and from heartbeats.
     # The job's history, for the dashboard.
-    history: History = dataclasses.field(default_factory=History)
+    history: JobHistory = dataclasses.field(default_factory=JobHistory)
     # The use of the job's time, for the report.
     timeline: Timeline = dataclasses.field(default_factory=Timeline)
     # Whether `history`, `timeline` and `totals` still lack the old periodic events.

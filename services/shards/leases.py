@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from reknit.bus.service_runner.reducer_types import Publication
 from reknit.events import Grant, LeaseGranted, RunEndRequested, Spans
 from reknit.job.leases import ranges
-from reknit.job.leases.state import Lease, Leases, failed_shards
+from reknit.job.leases.state import Leases, WorkQueue, failed_shards
 
 # Number of failed work items after which the run fails, if no item has succeeded or is still in
 # progress.
@@ -46,7 +46,7 @@ def grant_leases(leases: Leases, job: str, granted_seq: int) -> list[Publication
     return [Publication(event, id=f"lease/{job}/{event.token}", expect_last=granted_seq)]
 
 
-def _reason_to_fail(name: str, lease: Lease) -> str | None:
+def _reason_to_fail(name: str, lease: WorkQueue) -> str | None:
     if lease.moved or lease.held:
         return None
     failures = list(itertools.chain.from_iterable(lease.failures.values()))
@@ -58,7 +58,7 @@ def _reason_to_fail(name: str, lease: Lease) -> str | None:
     )
 
 
-def _grants(name: str, lease: Lease) -> Iterator[Grant]:
+def _grants(name: str, lease: WorkQueue) -> Iterator[Grant]:
     free = lease.free
     holding = {held.holder for held in lease.held}
     workers = len(holding | lease.requests.keys())
@@ -91,7 +91,7 @@ def _grants(name: str, lease: Lease) -> Iterator[Grant]:
     yield from _grant_returned(name, lease, returned=free[0])
 
 
-def _grant_returned(name: str, lease: Lease, returned: Spans) -> Iterator[Grant]:
+def _grant_returned(name: str, lease: WorkQueue, returned: Spans) -> Iterator[Grant]:
     """Divide returned shards among the prefetching workers, without waiting for their requests."""
     recipients = sorted(lease.ahead - lease.requests.keys())
     for index, (worker, incarnation) in enumerate(recipients):

@@ -10,7 +10,7 @@ from typing import Any
 
 from reknit.job.status.json_report import report
 from reknit.job.status.status import Status
-from reknit.services.monitor.history import Change, History, Run
+from reknit.services.monitor.history import Change, JobHistory, Run
 from reknit.services.monitor.state import View
 from reknit.services.monitor.time_series import Point, Series, points_between, rate_of_change
 
@@ -101,7 +101,7 @@ def _progress(progress: JsonObject) -> JsonObject:
     return _without_none(fields)
 
 
-def _history_fields(history: History, status: Status, *, live: bool) -> JsonObject:
+def _history_fields(history: JobHistory, status: Status, *, live: bool) -> JsonObject:
     changes = history.changes
     checkpoints = {}
     for time, event in history.checkpoints:
@@ -200,7 +200,7 @@ MAX_POINTS = 2000
 
 
 def curves(
-    history: History, since: float = 0.0, until: float = math.inf, most: int = 600
+    history: JobHistory, since: float = 0.0, until: float = math.inf, most: int = 600
 ) -> JsonObject:
     """Return the current run's time series between two Unix times, with up to `most` points."""
     most = min(max(most, 2), MAX_POINTS)
@@ -247,7 +247,7 @@ def _short(value: float) -> float:
     return float(f"{value:.6g}")
 
 
-def spans(history: History, generation: int) -> list[JsonObject]:
+def spans(history: JobHistory, generation: int) -> list[JsonObject]:
     """Return the stages of a membership change, from its detection to the first committed step."""
     stages: list[JsonObject] = []
     for change in history.changes.known:
@@ -257,6 +257,6 @@ def spans(history: History, generation: int) -> list[JsonObject]:
     return stages
 
 
-def runs(history: History, status: Status) -> JsonObject:
+def runs(history: JobHistory, status: Status) -> JsonObject:
     """Return the loss curve of each run of a job, for the dashboard chart that compares runs."""
     return {run.run: _columns(run.loss) for run in history.all_runs(status) if run.loss}

@@ -175,7 +175,7 @@ class RunRecords:
             completed = msgspec.structs.replace(latest, completed=True)
             _write(self._path(latest.term), _encode(completed), overwrite=True)
 
-    def renew(self, term: int, holder: str, lease: terms.Lease) -> None:
+    def renew(self, term: int, holder: str, lease: terms.LauncherLease) -> None:
         """Create or renew a launcher's lease."""
         _overwrite(self._lease_path(term, holder), msgspec.json.encode(lease))
 
@@ -183,7 +183,7 @@ class RunRecords:
         """Remove a launcher's lease."""
         self._lease_path(term, holder).unlink(missing_ok=True)
 
-    def leases(self, since_term: int) -> dict[str, terms.Lease | None]:
+    def leases(self, since_term: int) -> dict[str, terms.LauncherLease | None]:
         """Return the leases of a term and of later ones. A lease that is being written is None."""
         leases: dict[str, terms.Lease | None] = {}
         for term, path in _numbered(self._directory / "leases", _LEASE):

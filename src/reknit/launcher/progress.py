@@ -29,7 +29,7 @@ from reknit.job.status.progress import (
     format_step_time,
     metrics_of,
 )
-from reknit.job.status.status import GONE, Status, Worker
+from reknit.job.status.status import GONE, Status, WorkerStatus
 from reknit.job.status.worker_counts import (
     ADD_WORKERS_HINT,
     describe_group_size,
@@ -230,7 +230,7 @@ def _format_time_left(seconds: float) -> str:
     return f"{minutes}:{rest:02}"
 
 
-def _joining_workers(status: Status) -> list[Worker]:
+def _joining_workers(status: Status) -> list[WorkerStatus]:
     """Return the workers that have started but have not joined the ring yet."""
     return [
         worker

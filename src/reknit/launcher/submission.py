@@ -203,7 +203,7 @@ class Submission:
             alive | self._directory.claimed(),
             has_launcher=has_launcher,
         )
-        if isinstance(decision, StartDecision) and decision.gives_up and has_launcher:
+        if isinstance(decision, StartDecision) and decision.canceled_run and has_launcher:
             # The leases protect a run only if this node shares its checkpoint directory.
             alive = await responding_nodes(
                 bus, launch.job, run_state.nodes, timeout=_LIVENESS_TIMEOUT
@@ -280,7 +280,7 @@ class Submission:
     ) -> tuple[JobSubmitted, str]:
         launch = self._launch
         await in_thread(wait_for_checkpoint_dir, launch.spec.checkpoint_dir, launch.job)
-        is_independent = not (launch.named or launch.spec.resume or decision.gives_up)
+        is_independent = not (launch.named or launch.spec.resume or decision.canceled_run)
         term = await next_term(
             launch, self._broker, self._screen.note, is_independent=is_independent
         )
@@ -312,8 +312,8 @@ async def _decide_with_record(
     )
     interrupted = run_state.open and bool(run_state.parts) and not alive
     if interrupted and same_directory and await _is_obsolete(launch, run_state):
-        return StartDecision(launch.spec, run_state.seq, gives_up=run_state.run)
-    return lifecycle.decide_join(launch.job, run_state, joining, alive, attended=has_launcher)
+        return StartDecision(launch.spec, run_state.seq, canceled_run=run_state.run)
+    return lifecycle.decide_join(launch.job, run_state, joining, alive, has_launcher=has_launcher)
 
 
 async def _is_obsolete(launch: LaunchSpec, run_state: lifecycle.RunState) -> bool:
@@ -408,7 +408,7 @@ def _build_submission(
 ) -> tuple[JobSubmitted, str]:
     """Return the `JobSubmitted` event for a new run, and a message about its starting point."""
     previous = resume.previous_run(run_state, _read_latest_record(launch))
-    may_resume = decision.obeyed or not decision.spec.fresh
+    may_resume = decision.has_started_fresh or not decision.spec.fresh
     automatic = launch.named and may_resume
     spec, notice = choose_starting_point(decision.spec, launch.job, previous, automatic=automatic)
     return with_weights(spec), notice

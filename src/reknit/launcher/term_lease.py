@@ -27,7 +27,13 @@ from reknit.deploy.notify import Notify
 from reknit.events import JobSubmitted
 from reknit.events.job import JOIN_TIMEOUT
 from reknit.job.run.resume import RunRecord
-from reknit.job.run.terms import EXPIRY_SECONDS, RENEW_SECONDS, Lease, LeaseState, LeaseWatch
+from reknit.job.run.terms import (
+    EXPIRY_SECONDS,
+    RENEW_SECONDS,
+    LauncherLease,
+    LeaseState,
+    LeaseWatch,
+)
 
 from .run_spec import LaunchSpec
 
@@ -109,7 +115,7 @@ async def read_own_record(spec: JobSubmitted, job: str) -> RunRecord | None:
     return None
 
 
-def _read_leases(spec: JobSubmitted, job: str) -> tuple[int, dict[str, Lease | None]]:
+def _read_leases(spec: JobSubmitted, job: str) -> tuple[int, dict[str, LauncherLease | None]]:
     records = RunRecords.of(spec, job)
     # A launcher writes its lease before its record, so read them in the other order.
     latest = records.latest_term()
@@ -117,7 +123,7 @@ def _read_leases(spec: JobSubmitted, job: str) -> tuple[int, dict[str, Lease | N
     return latest, {name: lease for name, lease in leases.items() if not _has_died(lease)}
 
 
-def _has_died(lease: Lease | None) -> bool:
+def _has_died(lease: LauncherLease | None) -> bool:
     if lease is None or lease.machine is None or lease.machine != _machine():
         return False
     return not ProcessId(pid=lease.pid, started=lease.started).alive
@@ -163,7 +169,7 @@ class TermLease:
         self._notify = notify
         process = ProcessId.of(os.getpid())
         self._new_lease = functools.partial(
-            Lease,
+            LauncherLease,
             node=node,
             broker=broker,
             machine=_machine(),

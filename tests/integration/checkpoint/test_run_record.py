@@ -25,7 +25,7 @@ from reknit.checkpoint.object_store import storage_path
 from reknit.checkpoint.run_record import Fenced, RunRecords
 from reknit.events import Continuation, JobSubmitted
 from reknit.job.run.resume import RunRecord, run_to_resume
-from reknit.job.run.terms import Lease, registration
+from reknit.job.run.terms import LauncherLease, registration
 from reknit.launcher.starting_point import choose_starting_point
 from reknit.services.checkpoint.cleanup import clean_up_checkpoints
 from reknit.services.checkpoint.decide import Catalog
@@ -204,7 +204,7 @@ def test_inaccessible_checkpoint_does_not_prevent_a_claim(tmp_path: Path) -> Non
 
 
 def test_leases_end_with_their_release_or_their_term(job: Job) -> None:
-    lease = Lease(node="a", renewals=1, state="running", broker="b")
+    lease = LauncherLease(node="a", renewals=1, state="running", broker="b")
     for holder in ("graceful", "crashed"):
         job.records.renew(1, holder, lease)
     job.records.release(1, "graceful")

@@ -254,12 +254,14 @@ def decide(
     run_state = lifecycle.RunState()
     for seq, event in enumerate((spec, JOINED, *events), 1):
         run_state = lifecycle.read(run_state, event, seq)
-    return lifecycle.decide_join("j", run_state, joining_node, alive.split(), attended=bool(alive))
+    return lifecycle.decide_join(
+        "j", run_state, joining_node, alive.split(), has_launcher=bool(alive)
+    )
 
 
 def test_abandoned_run_is_replaced_unless_it_is_in_ring_mode() -> None:
     assert decide(JoiningNode(OTHER_COMMAND, "a"), AgentLeft(node="a")) == StartDecision(
-        OTHER_COMMAND, 1, gives_up="old"
+        OTHER_COMMAND, 1, canceled_run="old"
     )
     assert decide(JoiningNode(RING, "a"), AgentLeft(node="a"), spec=RING) == JoinDecision(
         RING, "a", interrupted=True

@@ -25,7 +25,7 @@ from reknit._utils.errors import UnsupportedInRingMode, UsageError, WireError
 from reknit.events import Content
 from reknit.job.sampling import stream_position
 from reknit.job.sampling.sample_order import SampleSchedule, slot_seed
-from reknit.job.sampling.stream_position import LaneNote, Position, StreamLayout
+from reknit.job.sampling.stream_position import LaneNote, StreamLayout, StreamPosition
 from reknit.worker.process.global_generators import seed_all
 from reknit.worker.state.tensors import content_digest
 
@@ -61,7 +61,7 @@ class BatchPosition:
     step_in_epoch: int  # Number of steps since the start of the epoch.
     slot: int
     is_last_epoch: bool  # Whether this is the last epoch of the run.
-    # The latest known state of the partition, as stored in `Position`.
+    # The latest known state of the partition, as stored in `StreamPosition`.
     state: tuple[int, bytes] | None = None
     # Whether the position was inferred from the step number, and may be past the end.
     is_guessed: bool = False
@@ -233,7 +233,7 @@ class StreamBatches(Batches):
     ) -> None:
         super().__init__(loader.dataset, schedule, collate)
         self._layout = layout
-        self._position = Position()
+        self._position = StreamPosition()
         self._previous_epoch = self._position
         self._counts: dict[int, int] = {}  # The samples of the last committed step, by its index.
         self._ranges: dict[tuple[int, int], _ReadRange] = {}  # By step and slot.
@@ -297,15 +297,15 @@ class StreamBatches(Batches):
         """
         if position is None:
             self._guessed_step = step
-            self._position = Position()
+            self._position = StreamPosition()
         else:
             self._guessed_step = None
-            self._position = msgpack_codec.typed(position, Position)
+            self._position = msgpack_codec.typed(position, StreamPosition)
         self._previous_epoch = self._position
         self._reached.clear()
         self._load.close()
 
-    def _position_at(self, step: int) -> Position:
+    def _position_at(self, step: int) -> StreamPosition:
         """Return the position for ``step``, which may be the last step of the previous epoch."""
         return self._position if step >= self._position.first else self._previous_epoch
 

@@ -17,7 +17,7 @@ from reknit.deploy.job_reader import JobReader, open_active_job, read_job
 from reknit.events import ShardsRequeued
 from reknit.job.leases import ranges
 from reknit.job.leases.progress import progress_of
-from reknit.job.leases.state import AREAS, Lease, Leases, apply_event
+from reknit.job.leases.state import AREAS, Leases, WorkQueue, apply_event
 
 group = typer.Typer(
     no_args_is_help=True,
@@ -122,7 +122,7 @@ async def _read_leases(reader: JobReader) -> tuple[str, Leases]:
     return reader.job, leases
 
 
-def _find_lease(leases: Leases, name: str, job: str) -> Lease:
+def _find_lease(leases: Leases, name: str, job: str) -> WorkQueue:
     if name not in leases.leases:
         hint = "the job has no leases"
         if leases.leases:
@@ -131,7 +131,7 @@ def _find_lease(leases: Leases, name: str, job: str) -> Lease:
     return leases.leases[name]
 
 
-def _rows(lease: Lease) -> list[dict[str, Any]]:
+def _rows(lease: WorkQueue) -> list[dict[str, Any]]:
     """Return the table rows for the work items that are in progress or have failed."""
     rows = []
     for assignment in lease.held:

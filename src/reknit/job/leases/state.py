@@ -2,7 +2,7 @@
 
 All functions are pure.
 
-A `Lease` is a named work queue. Each of its shards is in exactly one of the sets `again`, `todo`,
+A `WorkQueue` is a named work queue. Each of its shards is in exactly one of the sets `again`, `todo`,
 `later`, `held`, `done` and `failed_shards`.
 
 Assignments have no timeout, because agents report the failures of their workers. The shards of a
@@ -68,7 +68,7 @@ class Assignment:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Lease:
+class WorkQueue:
     """A named queue of work items (shards) that are distributed among workers.
 
     Shards are assigned in this order: returned shards (`again`), new shards (`todo`), shards of
@@ -114,9 +114,9 @@ class Lease:
         return ranges.size(self.done) + ranges.size(self.failed_shards) == self.total
 
 
-def _new_lease(opened: WorkerLeasing) -> Lease:
+def _new_lease(opened: WorkerLeasing) -> WorkQueue:
     """Create a queue of work items (shards) in which none has been assigned to a worker yet."""
-    return Lease(opened, todo=ranges.union(((0, opened.shards * opened.epochs),)))
+    return WorkQueue(opened, todo=ranges.union(((0, opened.shards * opened.epochs),)))
 
 
 def difference(opened: WorkerLeasing, other: WorkerLeasing) -> str:
@@ -137,7 +137,7 @@ def difference(opened: WorkerLeasing, other: WorkerLeasing) -> str:
     return ""
 
 
-def _apply_grant(lease: Lease, grant: Grant, token: int) -> Lease:
+def _apply_grant(lease: WorkQueue, grant: Grant, token: int) -> WorkQueue:
     """Assign shards to a worker, unless they are already taken or the worker has left."""
     holder = grant.worker, grant.incarnation
     if holder not in lease.requests and holder not in lease.ahead:
@@ -161,7 +161,7 @@ def _apply_grant(lease: Lease, grant: Grant, token: int) -> Lease:
     )
 
 
-def _apply_report(lease: Lease, event: ShardsReported) -> Lease:
+def _apply_report(lease: WorkQueue, event: ShardsReported) -> WorkQueue:
     """Record the shards that a worker has completed, returned or failed, and its next request.
 
     Items that are no longer assigned to the worker under the reported fencing token are ignored.
@@ -199,7 +199,9 @@ def _apply_report(lease: Lease, event: ShardsReported) -> Lease:
     )
 
 
-def _release(lease: Lease, holder: Holder, token: int, shards: Spans) -> tuple[Lease, Spans]:
+def _release(
+    lease: WorkQueue, holder: Holder, token: int, shards: Spans
+) -> tuple[WorkQueue, Spans]:
     """Remove shards from a worker's assignment, and return the lease and the removed shards.
 
     Only items that were assigned to the worker with the fencing token `token` are removed.
@@ -214,12 +216,12 @@ def _release(lease: Lease, holder: Holder, token: int, shards: Spans) -> tuple[L
     return lease, ()
 
 
-def _return_to_queue(lease: Lease, shards: Spans) -> Lease:
+def _return_to_queue(lease: WorkQueue, shards: Spans) -> WorkQueue:
     """Return shards to the front of the queue, so that they are assigned next."""
     return _defer_failed(dataclasses.replace(lease, again=ranges.union(lease.again, shards)))
 
 
-def _count_failure(lease: Lease, number: int, reason: str) -> Lease:
+def _count_failure(lease: WorkQueue, number: int, reason: str) -> WorkQueue:
     """Record a failed attempt to process a work item (shard).
 
     A worker that is processing it keeps it.
@@ -230,7 +232,7 @@ def _count_failure(lease: Lease, number: int, reason: str) -> Lease:
     return _defer_failed(dataclasses.replace(lease, failures={**lease.failures, number: reasons}))
 
 
-def _defer_failed(lease: Lease) -> Lease:
+def _defer_failed(lease: WorkQueue) -> WorkQueue:
     """Move failed shards to the end of the queue, or out of it if they have failed too often."""
     failed = ranges.intersection(
         ranges.from_numbers(lease.failures), ranges.union(lease.again, lease.todo, lease.later)
@@ -254,8 +256,8 @@ def _defer_failed(lease: Lease) -> Lease:
 
 
 def _release_holders(
-    lease: Lease, gone: Callable[[Holder], bool]
-) -> tuple[Lease, dict[Holder, int]]:
+    lease: WorkQueue, gone: Callable[[Holder], bool]
+) -> tuple[WorkQueue, dict[Holder, int]]:
     """Requeue the work items of all workers that match `gone`.
 
     Returns the updated lease, and the item that each of these workers was processing.
@@ -277,7 +279,7 @@ def _release_holders(
     return _return_to_queue(lease, freed), in_progress
 
 
-def _mark_lapsed(lease: Lease, matches: Callable[[Holder], bool], *, lapsed: bool) -> Lease:
+def _mark_lapsed(lease: WorkQueue, matches: Callable[[Holder], bool], *, lapsed: bool) -> WorkQueue:
     """Make the shards of unresponsive workers available, or revert this when they reconnect.
 
     An unresponsive worker's pending request is dropped. The worker repeats the request after
@@ -296,7 +298,7 @@ def _mark_lapsed(lease: Lease, matches: Callable[[Holder], bool], *, lapsed: boo
     return dataclasses.replace(lease, requests=requests, ahead=ahead)
 
 
-def _requeue(lease: Lease, numbers: tuple[int, ...]) -> Lease:
+def _requeue(lease: WorkQueue, numbers: tuple[int, ...]) -> WorkQueue:
     """Requeue the given permanently failed shards, or all of them if `numbers` is empty."""
     wanted = lease.failed_shards
     if numbers:
@@ -312,7 +314,7 @@ def _requeue(lease: Lease, numbers: tuple[int, ...]) -> Lease:
     return _return_to_queue(lease, wanted)
 
 
-def failed_shards(lease: Lease, limit: int | None = None) -> tuple[FailedShard, ...]:
+def failed_shards(lease: WorkQueue, limit: int | None = None) -> tuple[FailedShard, ...]:
     """Return the shards that failed too often to be retried, each with its last error."""
     if limit is None:
         listed = lease.failed_shards
@@ -334,7 +336,7 @@ class Leases:
 
     run: str = ""
     outcome: str = ""  # The run's outcome; empty until the run ends.
-    leases: Mapping[str, Lease] = dataclasses.field(default_factory=dict)
+    leases: Mapping[str, WorkQueue] = dataclasses.field(default_factory=dict)
     token: int = 0  # Fencing token of the job's latest grant.
     # The node of each worker that uses leases.
     nodes: Mapping[str, str] = dataclasses.field(default_factory=dict)
@@ -345,7 +347,7 @@ class Leases:
     in_progress: Mapping[str, tuple[str, int]] = dataclasses.field(default_factory=dict)
 
     @property
-    def current_leases(self) -> dict[str, Lease]:
+    def current_leases(self) -> dict[str, WorkQueue]:
         """The work queues (leases) that workers have opened in the latest run, by name."""
         return {name: lease for name, lease in self.leases.items() if lease.opened.run == self.run}
 
@@ -398,7 +400,7 @@ def apply_event(state: Leases, event: Event) -> Leases:  # noqa: C901, PLR0911, 
     return state
 
 
-def _with(state: Leases, name: str, lease: Lease) -> Leases:
+def _with(state: Leases, name: str, lease: WorkQueue) -> Leases:
     return dataclasses.replace(state, leases={**state.leases, name: lease})
 
 

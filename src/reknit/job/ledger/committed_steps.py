@@ -78,7 +78,7 @@ def record_fault(record: StepsCommitted, schedule: SampleSchedule | None) -> str
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Restore:
+class LedgerRollback:
     """A rollback, which discards the steps of earlier generations from `step` onward."""
 
     generation: int
@@ -89,7 +89,7 @@ class Restore:
         return generation < self.generation and step >= self.step
 
 
-def end_after_restores(record: StepsCommitted, restores: Iterable[Restore]) -> int:
+def end_after_restores(record: StepsCommitted, restores: Iterable[LedgerRollback]) -> int:
     """Return the end of a record's steps, without those that rollbacks have discarded."""
     return min(
         [
@@ -112,7 +112,7 @@ class Contradiction:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Span:
+class StepSpan:
     """The consecutive steps `[first, end)`, all computed with the same micro-batch assignment."""
 
     first: int
@@ -126,7 +126,7 @@ class Span:
     # Number of failed members that the ring bypassed. Higher means later within a generation.
     dead: int = 0
 
-    def part(self, first: int, end: int) -> Span:
+    def part(self, first: int, end: int) -> StepSpan:
         """Return a copy of this span that is restricted to the steps `[first, end)`."""
         dropped = self.end - len(self.chains)
         chains = self.chains[max(first - dropped, 0) : max(end - dropped, 0)]
@@ -144,7 +144,7 @@ class Inherited:
 class StepHistory:
     """A run's committed training steps, including which workers computed which micro-batches.
 
-    The steps are stored as ordered, non-overlapping ranges (`Span`). Each step has a rolling hash,
+    The steps are stored as ordered, non-overlapping ranges (`StepSpan`). Each step has a rolling hash,
     which summarizes the results of all steps so far. To limit memory use, only the latest `recent`
     ranges keep all their hashes. Older ranges are merged, and each merged range keeps only its last
     hash.
@@ -160,14 +160,14 @@ class StepHistory:
         self.run = run
         self.schedule: SampleSchedule | None = None
         self.finished: JobFinished | None = None
-        self.spans: list[Span] = []
+        self.spans: list[StepSpan] = []
         self.missed: set[tuple[int, int]] = set()
         self.known_owners: list[tuple[tuple[str, int, int], ...]] = []
         self._owner_numbers: dict[tuple[tuple[str, int, int], ...], int] = {}
         self._recent = recent
         self._keep = tuple(keep)
         self._full = 2 * recent  # Number of spans at which old spans are merged.
-        self.restores: list[Restore] = []
+        self.restores: list[LedgerRollback] = []
         # The order that the script's sampler drew, by epoch.
         self.orders: dict[int, OrderDrawn] = {}
         # `report.Proof` describes these counters.
@@ -216,7 +216,7 @@ class StepHistory:
             return  # A rollback has discarded these steps.
         owner = self._owner(owners_of(record.ranges))
         chains = array("Q", record.chains[: end - record.first])
-        span = Span(record.first, end, record.generation, owner, seq, seq, chains, record.dead)
+        span = StepSpan(record.first, end, record.generation, owner, seq, seq, chains, record.dead)
         if self._put(span):
             self._stepped = True
             self.computed_again += record.computed_again
@@ -231,7 +231,7 @@ class StepHistory:
                 f"different orders for epoch {event.epoch + 1}"
             )
 
-    def _put(self, new: Span) -> bool:
+    def _put(self, new: StepSpan) -> bool:
         """Insert a range of committed steps, and return whether the history changed."""
         self.begun = True
         if new.first >= self.end:
@@ -263,7 +263,7 @@ class StepHistory:
         self.spans[start:end] = resolved
         return changed
 
-    def _first_difference(self, old: Span, new: Span) -> int:
+    def _first_difference(self, old: StepSpan, new: StepSpan) -> int:
         """Return the first step at which two overlapping spans have different rolling hashes.
 
         If no hash differs, the result is the end of the steps that both reports cover.
@@ -283,7 +283,7 @@ class StepHistory:
                 return end + offset
         return end
 
-    def _resolve(self, old: Span, new: Span) -> tuple[Span, bool]:
+    def _resolve(self, old: StepSpan, new: StepSpan) -> tuple[StepSpan, bool]:
         """Choose which of two reports of the same steps to keep, and record any conflict.
 
         Returns the chosen report and whether it changes the history.
@@ -304,7 +304,7 @@ class StepHistory:
         # A later restore event may still resolve the conflict in favor of the newer span.
         return latest, False
 
-    def _record_contradiction(self, old: Span, new: Span) -> None:
+    def _record_contradiction(self, old: StepSpan, new: StepSpan) -> None:
         difference = "different workers"
         if new.owner == old.owner:
             difference = "the same workers but different results"
@@ -324,7 +324,7 @@ class StepHistory:
         cut = max(len(self.spans) - recent, 0)
         old = self.spans[:cut]
         self.spans = self.spans[cut:]
-        joined: list[Span] = []
+        joined: list[StepSpan] = []
         after_kept = True
         for span in old:
             kept = any(first < span.end and span.first < end for first, end in self._keep)
@@ -344,10 +344,10 @@ class StepHistory:
 
     def restore(self, event: CheckpointRestored, seq: int) -> None:
         """Record that training resumed from a checkpoint, and discard the steps after it."""
-        restore = Restore(event.generation, event.step)
+        restore = LedgerRollback(event.generation, event.step)
         self.restores.append(restore)
         self.verified = max(min(self.verified, event.step), event.verified_steps)
-        kept: list[Span] = []
+        kept: list[StepSpan] = []
         for span in self.spans:
             cut = span.end
             if restore.fences(span.generation, span.end - 1):
@@ -374,7 +374,7 @@ class StepHistory:
                 f"{before:016x} for that step"
             )
 
-    def at(self, step: int) -> Span | None:
+    def at(self, step: int) -> StepSpan | None:
         """Return the span that contains a step, or None if the step is not committed."""
         place = bisect.bisect_right(self.spans, step, key=lambda span: span.end)
         if place < len(self.spans) and self.spans[place].first <= step:
@@ -427,7 +427,7 @@ class StepHistory:
             self.known_owners.append(owners)
         return number
 
-    def _name(self, span: Span) -> str:
+    def _name(self, span: StepSpan) -> str:
         assignment = ", ".join(
             f"{worker} {first}..{end - 1}" for worker, first, end in self.known_owners[span.owner]
         )

@@ -45,7 +45,7 @@ from reknit.events import (
 from reknit.job.sampling.permutation import permute
 from reknit.job.sampling.sample_order import SampleSchedule, schedule_of
 
-from .committed_steps import Span, StepHistory
+from .committed_steps import StepHistory, StepSpan
 from .report import EpochProof, Proof
 
 MAX_PROBLEMS = 20  # Further problems are only counted.
@@ -281,11 +281,11 @@ def prove(history: StepHistory | None, max_counted: int = MAX_COUNTED) -> Proof:
     )
 
 
-def _proven_spans(history: StepHistory) -> list[Span]:
+def _proven_spans(history: StepHistory) -> list[StepSpan]:
     """Return the committed steps, including those that only a checkpoint records as verified."""
     if not history.verified:
         return history.spans
-    stored = Span(
+    stored = StepSpan(
         first=0,
         end=history.verified,
         generation=0,
@@ -355,7 +355,7 @@ def _find_stale_records(history: StepHistory) -> Iterator[str]:
             )
 
 
-def _by_epoch(spans: Sequence[Span], size: int) -> Iterator[tuple[int, list[tuple[int, int]]]]:
+def _by_epoch(spans: Sequence[StepSpan], size: int) -> Iterator[tuple[int, list[tuple[int, int]]]]:
     """Yield each epoch with its committed steps `[first, end)`, relative to the epoch's start."""
     segments = (
         (epoch, max(span.first - epoch * size, 0), min(span.end - epoch * size, size))
@@ -367,7 +367,7 @@ def _by_epoch(spans: Sequence[Span], size: int) -> Iterator[tuple[int, list[tupl
 
 
 def _epochs(
-    schedule: SampleSchedule, spans: Sequence[Span], max_counted: int
+    schedule: SampleSchedule, spans: Sequence[StepSpan], max_counted: int
 ) -> tuple[EpochProof, ...]:
     size = schedule.steps_per_epoch
     proofs = []

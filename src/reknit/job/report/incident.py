@@ -47,7 +47,7 @@ class Mark(NamedTuple):
     has_nodes: bool = True
 
 
-class Span(NamedTuple):
+class PhaseSpan(NamedTuple):
     """One phase of an incident."""
 
     phase: Phase
@@ -99,7 +99,9 @@ class Incident:
             return "startup"
         return "detection" if self.kind in FAILURES else "stopping"
 
-    def spans(self, start: float, limit: float, step_seconds: float | None = None) -> list[Span]:
+    def spans(
+        self, start: float, limit: float, step_seconds: float | None = None
+    ) -> list[PhaseSpan]:
         """Return the consecutive phases of the incident, as far as they lie between two times.
 
         ``step_seconds`` is used if the incident does not know the duration of a normal step.
@@ -129,7 +131,7 @@ class Incident:
             times.append(min(max(times[-1], mark.at), end))
         times.append(end)
         spans = (
-            Span(mark.phase, span_start, span_end, mark.has_nodes)
+            PhaseSpan(mark.phase, span_start, span_end, mark.has_nodes)
             for mark, (span_start, span_end) in zip(marks, itertools.pairwise(times), strict=True)
         )
         return [span for span in spans if span.seconds > 0]
@@ -137,7 +139,7 @@ class Incident:
 
 def divide(
     incidents: Sequence[Incident], until: float, step_seconds: float | None = None
-) -> Iterator[list[Span]]:
+) -> Iterator[list[PhaseSpan]]:
     """Yield the phases of each of a job's incidents up to a time.
 
     An incident ends when the next one starts.

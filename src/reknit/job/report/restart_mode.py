@@ -21,7 +21,7 @@ from reknit.job.run.numerical_faults import describe_report
 from reknit.job.status.status import Status
 
 from .incident import FAILURES, Kind
-from .timeline import Attempt, Timeline
+from .timeline import Timeline, TimelineAttempt
 
 
 def apply_event(timeline: Timeline, event: Event, status: Status, at: float) -> Timeline:
@@ -39,7 +39,7 @@ def apply_event(timeline: Timeline, event: Event, status: Status, at: float) -> 
 
 
 def _apply_to_attempt(
-    timeline: Timeline, attempt: Attempt, event: Event, status: Status, at: float
+    timeline: Timeline, attempt: TimelineAttempt, event: Event, status: Status, at: float
 ) -> Timeline:
     match event:
         case WorkerLeaving() if (event.worker, event.incarnation) in attempt.running:
@@ -91,7 +91,7 @@ def forget_attempt(timeline: Timeline) -> Timeline:
     return dataclasses.replace(timeline, attempt=None, progress_at=None)
 
 
-def _recovery(attempt: Attempt) -> int:
+def _recovery(attempt: TimelineAttempt) -> int:
     """Return the index of the incident from which an attempt recovers."""
     return -2 if attempt.disrupted else -1
 
@@ -110,7 +110,7 @@ def _started(timeline: Timeline, world: WorldChanged, at: float) -> Timeline:
     if not timeline.counts_steps:  # No milestone may follow.
         timeline = timeline.amend(recovered_at=at)
     running = frozenset((member.worker, member.incarnation) for member in world.members)
-    return dataclasses.replace(timeline, attempt=Attempt(world.generation, nodes, running))
+    return dataclasses.replace(timeline, attempt=TimelineAttempt(world.generation, nodes, running))
 
 
 def _paused(timeline: Timeline, world: WorldChanged, at: float) -> Timeline:
@@ -148,7 +148,7 @@ def _exited(timeline: Timeline, event: WorkerExited, at: float) -> Timeline:
 
 
 def _last_step(
-    timeline: Timeline, attempt: Attempt, event: LastStepReported, reported_at: float
+    timeline: Timeline, attempt: TimelineAttempt, event: LastStepReported, reported_at: float
 ) -> Timeline:
     """Record when training stopped, and derive the normal step time from the ended attempt."""
     step = event.step or 0
@@ -177,7 +177,9 @@ def _last_step(
     return dataclasses.replace(timeline, step_seconds=step_seconds)
 
 
-def _failed(timeline: Timeline, event: WorkerFailed, attempt: Attempt, at: float) -> Timeline:
+def _failed(
+    timeline: Timeline, event: WorkerFailed, attempt: TimelineAttempt, at: float
+) -> Timeline:
     node = "" if event.unattributed else attempt.nodes[event.rank]
     if event.signature.startswith("hang "):
         return timeline.amend(kind="hang", cause=event.error, node=node)
@@ -189,7 +191,7 @@ def _failed(timeline: Timeline, event: WorkerFailed, attempt: Attempt, at: float
 
 
 def _numerical_fault(
-    timeline: Timeline, attempt: Attempt, report: NumericalFaultReported, at: float
+    timeline: Timeline, attempt: TimelineAttempt, report: NumericalFaultReported, at: float
 ) -> Timeline:
     """Start the incident of a rollback, or add the result of its replay."""
     details = {"cause": describe_report(report), "node": report.fault.node or ""}
@@ -208,7 +210,7 @@ def _numerical_fault(
 
 
 def _history_changed(
-    timeline: Timeline, attempt: Attempt, event: HistoryChanged, at: float
+    timeline: Timeline, attempt: TimelineAttempt, event: HistoryChanged, at: float
 ) -> Timeline:
     """Show an operator's rollback, without hiding a failure or a stop that has preceded it."""
     if (step := event.request.rollback_to) is None:
@@ -224,7 +226,7 @@ def _history_changed(
 
 
 def _milestone(
-    timeline: Timeline, attempt: Attempt, event: MilestoneReached, at: float
+    timeline: Timeline, attempt: TimelineAttempt, event: MilestoneReached, at: float
 ) -> Timeline:
     # Rank 0 may reach a milestone after another rank has failed.
     incident = timeline.incidents[_recovery(attempt)]

@@ -12,7 +12,7 @@ from reknit.events import WorkerHeartbeat
 from reknit.job.status.status import Status
 
 from .advice import advise
-from .incident import FAILURES, Incident, Phase, Span, abandoned_seconds, divide
+from .incident import FAILURES, Incident, Phase, PhaseSpan, abandoned_seconds, divide
 from .timeline import Timeline
 
 LABELS: Mapping[str, str] = {
@@ -134,7 +134,7 @@ def _saving_between_incidents(timeline: Timeline, heartbeat: WorkerHeartbeat | N
 
 
 def _describe(
-    timeline: Timeline, status: Status, number: int, spans: list[Span], *, ongoing: bool
+    timeline: Timeline, status: Status, number: int, spans: list[PhaseSpan], *, ongoing: bool
 ) -> dict[str, Any]:
     incident: Incident = timeline.incidents[number]
     is_latest = incident is timeline.incident

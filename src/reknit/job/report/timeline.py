@@ -12,7 +12,7 @@ from .incident import Incident, Kind
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Attempt:
+class TimelineAttempt:
     """One launch of all ranks in restart mode."""
 
     generation: int
@@ -39,7 +39,7 @@ class Timeline:
     counts_steps: bool = False  # False until a script in restart mode uses `State`.
     # Whether the event log was lost, so that the start of the run is missing.
     has_lost_events: bool = False
-    attempt: Attempt | None = None
+    attempt: TimelineAttempt | None = None
     reached: int = 0  # Ring mode: the highest number of committed steps.
     progress_at: float | None = None  # The end of the latest step that an event has reported.
     step_seconds: float | None = None  # The mean duration of the latest steps.

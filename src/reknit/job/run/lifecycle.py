@@ -234,8 +234,8 @@ class StartDecision:
     spec: JobSubmitted
     expect_last: int
     # The platform repeats a command whose `--resume never` has already been applied.
-    obeyed: bool = False
-    gives_up: str = ""  # ID of the open run that the new run cancels, if any.
+    has_started_fresh: bool = False
+    canceled_run: str = ""  # ID of the open run that the new run cancels, if any.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -266,11 +266,11 @@ def decide_join(
     joining: JoiningNode,
     alive: Collection[str],
     *,
-    attended: bool = True,
+    has_launcher: bool = True,
 ) -> StartDecision | JoinDecision | ExitDecision:
     """Decide whether a node starts a run, joins the open run, or exits because its run ended.
 
-    ``alive`` holds the node names that are in use. ``attended`` is False if all launchers have
+    ``alive`` holds the node names that are in use. ``has_launcher`` is False if all launchers have
     abandoned the run.
 
     Raises:
@@ -288,12 +288,14 @@ def decide_join(
     has_other_secret = bool(spec.secret_check) and spec.secret_check != submitted.secret_check
     # A batch script may generate a new secret each time that it is requeued.
     can_be_rejoined = run_state.mode == "ring" and bool(run_state.parts)
-    is_abandoned = not attended
+    is_abandoned = not has_launcher
     if can_be_rejoined:
         is_abandoned = has_other_secret and not alive
     if is_abandoned:
-        obeyed = submitted.fresh and _is_repeated(run_state, joining)
-        return StartDecision(submitted, run_state.seq, obeyed=obeyed, gives_up=spec.run)
+        has_started_fresh = submitted.fresh and _is_repeated(run_state, joining)
+        return StartDecision(
+            submitted, run_state.seq, has_started_fresh=has_started_fresh, canceled_run=spec.run
+        )
     if has_other_secret:
         raise Unauthorized(
             f"this node's secret does not match the secret of job {job!r}",
@@ -303,7 +305,7 @@ def decide_join(
             ),
         )
     if can_be_rejoined and not alive and _has_new_resume_option(run_state, joining):
-        return StartDecision(submitted, run_state.seq, gives_up=spec.run)
+        return StartDecision(submitted, run_state.seq, canceled_run=spec.run)
     return _join_open_run(job, run_state, joining, alive)
 
 
@@ -332,8 +334,8 @@ def _decide_after_end(
 
     is_repeated = _is_repeated(run_state, joining)
     if end.outcome != "completed":
-        obeyed = is_repeated and joining.spec.fresh
-        return StartDecision(joining.spec, run_state.seq, obeyed=obeyed)
+        has_started_fresh = is_repeated and joining.spec.fresh
+        return StartDecision(joining.spec, run_state.seq, has_started_fresh=has_started_fresh)
     if is_repeated or _was_cut_off(run_state, joining):
         return ExitDecision(end)
     return StartDecision(joining.spec, run_state.seq)

@@ -78,7 +78,7 @@ def is_late(checkpoint: str, unfinished: Container[str]) -> bool:
     return checkpoint in unfinished
 
 
-class Lease(msgspec.Struct, frozen=True, kw_only=True):
+class LauncherLease(msgspec.Struct, frozen=True, kw_only=True):
     """One launcher's evidence that it still takes part in a term."""
 
     node: str
@@ -99,14 +99,14 @@ class LeaseWatch:
     """
 
     # None if a file is incomplete.
-    leases: Mapping[str, Lease | None] = dataclasses.field(default_factory=dict)
+    leases: Mapping[str, LauncherLease | None] = dataclasses.field(default_factory=dict)
     unchanged_seconds: float = 0.0
     read_at: float | None = None
     # A lease that was renewed since the previous reading, and is not stopping.
-    alive: Lease | None = None
+    alive: LauncherLease | None = None
     was_slow: bool = False  # Whether any reading of these same leases was delayed.
 
-    def after(self, leases: Mapping[str, Lease | None], now: float) -> LeaseWatch:
+    def after(self, leases: Mapping[str, LauncherLease | None], now: float) -> LeaseWatch:
         """Apply one successful reading of all leases of the latest term."""
         changed = {
             name: lease

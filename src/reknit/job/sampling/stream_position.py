@@ -83,7 +83,7 @@ class StreamLayout:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Position:
+class StreamPosition:
     """The read position in a stream between two steps, which is the same on all workers."""
 
     epoch: int = 0
@@ -96,10 +96,10 @@ class Position:
 
     def after(
         self, step: int, notes: Sequence[tuple[int, LaneNote]], layout: StreamLayout
-    ) -> Position:
+    ) -> StreamPosition:
         """Return the read position after a step, given the workers' reports."""
         if sum(note.ended for _, note in notes) == layout.slots:
-            return Position(self.epoch + 1, step + 1, {}, all(note.last for _, note in notes))
+            return StreamPosition(self.epoch + 1, step + 1, {}, all(note.last for _, note in notes))
         reported = {
             layout.lane(slot): (step - self.first, note.state) for slot, note in notes if note.state
         }

@@ -15,7 +15,15 @@ from .alerts import silenced_until
 from .nodes import deferred_growth
 from .progress import metrics_of
 from .resume_checks import decisive_test, summarize_checks
-from .status import SILENT, Node, Server, Status, Worker, finite_or_none, sort_by_severity
+from .status import (
+    SILENT,
+    NodeStatus,
+    ServerStatus,
+    Status,
+    WorkerStatus,
+    finite_or_none,
+    sort_by_severity,
+)
 from .worker_counts import count_spares
 
 _PROGRESS_FIELDS = (
@@ -178,7 +186,7 @@ def _workers(status: Status, now: float | None) -> list[dict[str, Any]]:
     return workers
 
 
-def _node(node: Node) -> dict[str, Any]:
+def _node(node: NodeStatus) -> dict[str, Any]:
     fields = {
         **_fields(node, "node host up"),
         "load": None,
@@ -300,7 +308,7 @@ def _is_overdue(last_heartbeat: float | None, now: float | None) -> bool:
     return last_heartbeat is None or now - last_heartbeat > SILENT
 
 
-def _server_state(server: Server, now: float | None) -> str:
+def _server_state(server: ServerStatus, now: float | None) -> str:
     reports_draining = server.heartbeat is not None and server.heartbeat.draining
     draining = server.left or reports_draining
     if server.last_heartbeat is None or _is_overdue(server.last_heartbeat, now):
@@ -308,7 +316,7 @@ def _server_state(server: Server, now: float | None) -> str:
     return "draining" if draining else "up"
 
 
-def _workers_with_liveness(status: Status, now: float | None) -> list[Worker]:
+def _workers_with_liveness(status: Status, now: float | None) -> list[WorkerStatus]:
     """Return all workers. Joining workers are `unresponsive` if their node sends no heartbeats.
 
     A node that loses power or its network publishes no event, and its departure is not recorded for
@@ -328,7 +336,7 @@ def _workers_with_liveness(status: Status, now: float | None) -> list[Worker]:
     return workers
 
 
-def _in_ring_order(status: Status) -> list[Worker]:
+def _in_ring_order(status: Status) -> list[WorkerStatus]:
     in_ring = list(status.members)
     members = {worker.worker for worker in in_ring}
     rest = [worker for name, worker in sorted(status.workers.items()) if name not in members]
@@ -406,7 +414,7 @@ def _live_progress(heartbeat: WorkerHeartbeat, committed: int, steps: int) -> di
     return progress
 
 
-def describe_sync_progress(worker: Worker, committed: int) -> str:
+def describe_sync_progress(worker: WorkerStatus, committed: int) -> str:
     """Describe the progress of a worker's state sync; empty if the worker is not syncing."""
     if worker.state != "syncing":
         return ""
@@ -418,7 +426,7 @@ def describe_sync_progress(worker: Worker, committed: int) -> str:
     return "up to date"
 
 
-def _worker(worker: Worker, now: float | None, status: Status) -> dict[str, Any]:
+def _worker(worker: WorkerStatus, now: float | None, status: Status) -> dict[str, Any]:
     heartbeat = worker.heartbeat
     log = worker.exit.log if worker.exit else ""
     fields: dict[str, Any] = {

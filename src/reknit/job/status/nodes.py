@@ -16,7 +16,7 @@ from reknit.events import (
 )
 from reknit.job.run import lifecycle
 
-from .status import GONE, SILENT, Node, Status, Worker, finite_or_none
+from .status import GONE, SILENT, NodeStatus, Status, WorkerStatus, finite_or_none
 
 
 def with_node(
@@ -26,7 +26,7 @@ def with_node(
     seq: int = 0,
 ) -> Status:
     """Apply an event that reports that a node joined, left or was quarantined."""
-    node = status.nodes.get(event.node) or Node(event.node)
+    node = status.nodes.get(event.node) or NodeStatus(event.node)
     match event:
         case AgentJoined():
             # The job resumes after all nodes had left, so earlier losses no longer apply.
@@ -99,7 +99,7 @@ def with_health(status: Status, event: NodeUnhealthy | NodeReady) -> Status:
     return _put(status, frozen.replace(node, unhealthy=unhealthy))
 
 
-def _live_workers(status: Status, node: str) -> list[Worker]:
+def _live_workers(status: Status, node: str) -> list[WorkerStatus]:
     return [
         worker
         for worker in status.workers.values()
@@ -107,7 +107,7 @@ def _live_workers(status: Status, node: str) -> list[Worker]:
     ]
 
 
-def _has_joined(status: Status, worker: Worker) -> bool:
+def _has_joined(status: Status, worker: WorkerStatus) -> bool:
     """Return whether the job has accepted the worker's registration, or the worker uses leases."""
     return worker.state not in ("starting", "refused") or worker.worker in status.leases.nodes
 
@@ -145,7 +145,7 @@ def record_last_seen(status: Status, event: Event, wall: float) -> Status:
     return _put(status, frozen.replace(node, seen=max(node.seen, wall)))
 
 
-def count_exit(status: Status, worker: Worker, event: WorkerExited) -> Status:
+def count_exit(status: Status, worker: WorkerStatus, event: WorkerExited) -> Status:
     """Count an unexpected worker exit for its node.
 
     A script that exits successfully without joining is not counted.
@@ -160,7 +160,7 @@ def count_exit(status: Status, worker: Worker, event: WorkerExited) -> Status:
     return _put(status, frozen.replace(node, restarts=node.restarts + 1))
 
 
-def _put(status: Status, node: Node) -> Status:
+def _put(status: Status, node: NodeStatus) -> Status:
     return frozen.replace(status, nodes={**status.nodes, node.node: node})
 
 
@@ -218,7 +218,9 @@ class _NodeCondition(NamedTuple):
     gone_at: float = 0.0
 
 
-def _condition_without_heartbeats(status: Status, node: Node, *, live: bool) -> _NodeCondition:
+def _condition_without_heartbeats(
+    status: Status, node: NodeStatus, *, live: bool
+) -> _NodeCondition:
     if live:
         reason = "no heartbeat from its agent, which may be killed, stopped or unreachable"
         return _NodeCondition("unresponsive", reason)
@@ -228,7 +230,7 @@ def _condition_without_heartbeats(status: Status, node: Node, *, live: bool) -> 
     return _NodeCondition("gone", reason, node.seen)
 
 
-def _condition_while_up(status: Status, node: Node, wall: float | None) -> _NodeCondition:
+def _condition_while_up(status: Status, node: NodeStatus, wall: float | None) -> _NodeCondition:
     if node.unhealthy is not None:
         return _NodeCondition("quarantined", f"its health check {node.unhealthy.error}")
     if node.held and wall is not None:
@@ -242,7 +244,7 @@ def _condition_while_up(status: Status, node: Node, wall: float | None) -> _Node
 
 
 def _node(
-    status: Status, node: Node, now: float | None, wall: float | None, *, live: bool
+    status: Status, node: NodeStatus, now: float | None, wall: float | None, *, live: bool
 ) -> dict[str, Any]:
     silent = None
     if now is not None and node.last_heartbeat is not None:

@@ -80,10 +80,10 @@ from .status import (
     MAX_MEMBERSHIP_RECORDS,
     CheckpointStatus,
     MembershipRecord,
-    Node,
-    Server,
+    NodeStatus,
+    ServerStatus,
     Status,
-    Worker,
+    WorkerStatus,
     finite_or_none,
 )
 
@@ -232,7 +232,7 @@ def apply_heartbeats(status: Status, heartbeats: Iterable[tuple[AnyHeartbeat, fl
     servers = dict(status.servers)
     for heartbeat, now in _with_ranks(heartbeats):
         if isinstance(heartbeat, NodeHeartbeat):
-            node = nodes.get(heartbeat.node) or Node(heartbeat.node)
+            node = nodes.get(heartbeat.node) or NodeStatus(heartbeat.node)
             nodes[heartbeat.node] = frozen.replace(node, heartbeat=heartbeat, last_heartbeat=now)
             continue
         if isinstance(heartbeat, ServerHeartbeat):
@@ -286,7 +286,7 @@ def _submitted(status: Status, event: JobSubmitted, now: float) -> Status:
         mode=event.mode,
         changed=now,
         nodes={
-            name: Node(
+            name: NodeStatus(
                 name,
                 node.host,
                 labels=node.labels,
@@ -333,7 +333,7 @@ def _apply_server_event(
     """
     previous = status.servers.get(event.server)
     if isinstance(event, ReductionServerJoined):
-        server = Server(event.server, event.address, event.pid, since=now)
+        server = ServerStatus(event.server, event.address, event.pid, since=now)
     elif previous is not None and previous.address == event.address:
         server = frozen.replace(previous, left=True)
     else:
@@ -431,7 +431,7 @@ def _apply_worker_event(status: Status, event: WorkerEvent, now: float) -> Statu
     if isinstance(event, WorkerUnreachable) and not event.refused and not event.lost:
         return status  # A timeout alone does not prove that the worker has failed.
     if previous is None or incarnation > previous.incarnation:
-        previous = Worker(name, incarnation, since=now)
+        previous = WorkerStatus(name, incarnation, since=now)
     if isinstance(event, WorkerRegistered) and status.terms is None and event.run == status.run:
         status = frozen.replace(status, terms=event.terms)
     if isinstance(event, WorkerRegistered) and previous.state not in ("starting", "refused", *GONE):
@@ -461,7 +461,7 @@ def _apply_worker_event(status: Status, event: WorkerEvent, now: float) -> Statu
     return frozen.replace(status, workers={**status.workers, name: worker})
 
 
-def _update_worker(worker: Worker, event: WorkerEvent) -> Worker:  # noqa: C901, PLR0911 - One case per event type.
+def _update_worker(worker: WorkerStatus, event: WorkerEvent) -> WorkerStatus:  # noqa: C901, PLR0911 - One case per event type.
     change = frozen.replace
     match event:
         case WorkerStarted():
@@ -566,7 +566,7 @@ def _extend_records(
     return (*status.worlds, record)[-MAX_MEMBERSHIP_RECORDS:]
 
 
-def _update_members(workers: dict[str, Worker], world: WorldChanged, now: float) -> None:
+def _update_members(workers: dict[str, WorkerStatus], world: WorldChanged, now: float) -> None:
     """Mark each worker as active, spare or syncing after a membership change.
 
     If no worker has the training state yet, all start together and none needs to sync.
@@ -590,9 +590,9 @@ def _update_members(workers: dict[str, Worker], world: WorldChanged, now: float)
             )
 
 
-def _member(worker: Worker | None, member: Member, now: float) -> Worker:
+def _member(worker: WorkerStatus | None, member: Member, now: float) -> WorkerStatus:
     if worker is None or worker.incarnation != member.incarnation:
-        return Worker(member.worker, member.incarnation, since=now)
+        return WorkerStatus(member.worker, member.incarnation, since=now)
     return worker
 
 

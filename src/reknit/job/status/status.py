@@ -56,7 +56,7 @@ Key = tuple[str, str]  # (alert, subject)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Worker:
+class WorkerStatus:
     """The status of a worker process. It is reset when the worker restarts."""
 
     worker: str
@@ -79,7 +79,7 @@ class Worker:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Node:
+class NodeStatus:
     """The status of a node, as reported by its agent."""
 
     node: str
@@ -108,7 +108,7 @@ class Node:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Server:
+class ServerStatus:
     """The status of a reduction server.
 
     It is reset when a new process offers itself under the same name.
@@ -216,9 +216,9 @@ class Status:
     changed: float = 0.0  # Monotonic time of the latest membership change.
     began: float = 0.0  # Monotonic time at which training last started or resumed after a pause.
     worlds: tuple[MembershipRecord, ...] = ()
-    workers: Mapping[str, Worker] = dataclasses.field(default_factory=dict)
-    nodes: Mapping[str, Node] = dataclasses.field(default_factory=dict)
-    servers: Mapping[str, Server] = dataclasses.field(default_factory=dict)
+    workers: Mapping[str, WorkerStatus] = dataclasses.field(default_factory=dict)
+    nodes: Mapping[str, NodeStatus] = dataclasses.field(default_factory=dict)
+    servers: Mapping[str, ServerStatus] = dataclasses.field(default_factory=dict)
     reduction: ReductionSelected | None = None  # The workers' latest choice of reduction servers.
     hosts: tuple[ListedHost, ...] = ()  # The hosts that a discovery script or host file lists.
     wanted: int = 0
@@ -258,7 +258,7 @@ class Status:
     silences: Mapping[Key, AlertSilenced] = dataclasses.field(default_factory=dict)
 
     @property
-    def members(self) -> tuple[Worker, ...]:
+    def members(self) -> tuple[WorkerStatus, ...]:
         """The workers that currently take part in the job, in ring order."""
         names = self.world.members if self.world else ()
         return tuple(

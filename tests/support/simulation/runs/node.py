@@ -133,7 +133,7 @@ class Node:
             if node.is_alive and node.log is log
         )
         decision = lifecycle.decide_join(
-            "job", run_state, joining, attending, attended=bool(attending) or is_new
+            "job", run_state, joining, attending, has_launcher=bool(attending) or is_new
         )
         if isinstance(decision, lifecycle.JoinDecision):
             self._join(log, decision.spec)
@@ -219,7 +219,7 @@ class Node:
                     if self.is_registered
                     else "disconnected"
                 )
-                lease = terms.Lease(
+                lease = terms.LauncherLease(
                     node=self.name, renewals=self.history.unique(), state=state, broker=self.site
                 )
                 storage.leases[spec.term, self.name] = lease

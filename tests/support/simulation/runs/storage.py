@@ -34,7 +34,7 @@ class Storage:
         self.ends: dict[int, frozenset[str]] = {}
         self.uncommitted: set[str] = set()
         self._directories = 0
-        self.leases: dict[tuple[int, str], terms.Lease] = {}
+        self.leases: dict[tuple[int, str], terms.LauncherLease] = {}
         self.checkpoints: list[Checkpoint] = []
         self.acknowledged: list[Checkpoint] = []
         self.written_late: list[Checkpoint] = []

@@ -114,8 +114,8 @@ def test_phases() -> None:
         (INTERRUPTED, {}, JoinDecision(spec(max_nodes=4), "n", interrupted=True)),
         (KILLED, {}, JoinDecision(spec(max_nodes=4), "n", interrupted=True)),
         (STARTED, {}, JoinDecision(spec(max_nodes=4), "n", interrupted=True)),
-        (INTERRUPTED, {"mine": FRESH}, StartDecision(FRESH, 1, gives_up="r1")),
-        (INTERRUPTED, {"mine": RESUMES}, StartDecision(RESUMES, 1, gives_up="r1")),
+        (INTERRUPTED, {"mine": FRESH}, StartDecision(FRESH, 1, canceled_run="r1")),
+        (INTERRUPTED, {"mine": RESUMES}, StartDecision(RESUMES, 1, canceled_run="r1")),
         # After completion, a node that saw the run finish starts a new run, and a node that missed
         # the end exits.
         (DONE, {"node": "a"}, StartDecision(spec("r9"), 1)),
@@ -200,7 +200,7 @@ def test_resume_never_applies_once_per_run_id() -> None:
         decision(*run, finished("completed"), mine=FRESH, identity="uid-1"), ExitDecision
     )
     assert decision(*run, finished("failed"), mine=FRESH, identity="uid-1") == StartDecision(
-        FRESH, 1, obeyed=True
+        FRESH, 1, has_started_fresh=True
     )
 
 
@@ -263,7 +263,7 @@ def test_node_limit_includes_spares(spares: int, nproc: int, most: int) -> None:
 
 def test_requeue_with_a_new_secret_replaces_an_interrupted_run() -> None:
     requeued = spec("r9", secret_check="other")
-    assert decision(*INTERRUPTED, mine=requeued) == StartDecision(requeued, 1, gives_up="r1")
+    assert decision(*INTERRUPTED, mine=requeued) == StartDecision(requeued, 1, canceled_run="r1")
 
 
 def test_wrong_secret_is_rejected_before_other_checks() -> None:

@@ -7,11 +7,11 @@ from __future__ import annotations
 import pytest
 
 from reknit.job.run.exit_code import NodeEnd, exit_code
-from reknit.job.run.terms import EXPIRY_SECONDS, Lease, LeaseState, LeaseWatch
+from reknit.job.run.terms import EXPIRY_SECONDS, LauncherLease, LeaseState, LeaseWatch
 
 
-def lease(renewals: int, state: LeaseState = "running") -> dict[str, Lease]:
-    return {"a": Lease(node="a", renewals=renewals, state=state, broker="theirs")}
+def lease(renewals: int, state: LeaseState = "running") -> dict[str, LauncherLease]:
+    return {"a": LauncherLease(node="a", renewals=renewals, state=state, broker="theirs")}
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ from __future__ import annotations
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from reknit.job.sampling.stream_position import LaneNote, Position, StreamLayout, count
+from reknit.job.sampling.stream_position import LaneNote, StreamLayout, StreamPosition, count
 
 
 def run(
@@ -18,7 +18,7 @@ def run(
     Returns:
         The (partition, offset) samples of each step, and the steps that end an epoch.
     """
-    position, steps, ends = Position(), [], []
+    position, steps, ends = StreamPosition(), [], []
     while not position.over:
         step = len(steps)
         into, samples, notes = step - position.first, [], []
@@ -81,8 +81,8 @@ def test_single_partition_is_shared_by_all_slots(
 def test_partition_states_are_saved_in_turn_and_reset_each_epoch() -> None:
     cut = StreamLayout(2, 4, 2)
     assert [place for place in range(4, 200) if cut.marked(1, place)] == [60, 124, 188]
-    position = Position().after(15, [(1, LaneNote(4, state=b"s"))], cut)
+    position = StreamPosition().after(15, [(1, LaneNote(4, state=b"s"))], cut)
     assert position.states == {1: (15, b"s")}
     assert position.after(
         16, [(0, LaneNote(4, ended=True)), (1, LaneNote(1, ended=True))], cut
-    ) == Position(1, 17)
+    ) == StreamPosition(1, 17)

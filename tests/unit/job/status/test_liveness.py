@@ -16,13 +16,13 @@ from reknit.job.status.liveness import (
     liveness_without_heartbeats,
     with_exited_launchers,
 )
-from reknit.job.status.status import Node, Status
+from reknit.job.status.status import NodeStatus, Status
 from reknit.services.monitor.dashboard.snapshot import state_of
 from support.services.history import world
 
 
 def job(membership: WorldChanged | None = None, **up: bool) -> Status:
-    nodes = {name: Node(name, up=is_up) for name, is_up in up.items()}
+    nodes = {name: NodeStatus(name, up=is_up) for name, is_up in up.items()}
     return Status(
         "j", run="r1", spec=JobSubmitted(run="r1", script="t.py"), nodes=nodes, world=membership
     )

@@ -25,7 +25,7 @@ from reknit.events import (
     WorkerHeartbeat,
 )
 from reknit.job.sampling.micro_batch_assignment import split
-from reknit.job.status.status import Status, Worker
+from reknit.job.status.status import Status, WorkerStatus
 from reknit.security.dashboard_token import view_token
 from reknit.services.monitor.dashboard.access import AccessPolicy
 from reknit.services.monitor.dashboard.event_stream import UPDATE_INTERVAL, JobStream, patch
@@ -108,7 +108,7 @@ def test_evaluation_does_not_compare_workers_pairwise(monkeypatch: pytest.Monkey
         raise AssertionError("Worker objects must not be compared")
 
     view = with_heartbeats(make_view(8), 10, 40.0)
-    monkeypatch.setattr(Worker, "__eq__", compared)
+    monkeypatch.setattr(WorkerStatus, "__eq__", compared)
     for now in (40.0, 41.0):
         view = decide(view, ReducerInput("j", Tick(), now)).state
     assert view.last_evaluation == 41.0

@@ -27,7 +27,7 @@ from reknit.events import (
 from reknit.job.sampling.micro_batch_assignment import split
 from reknit.job.status.reducer import apply_event
 from reknit.job.status.status import Status
-from reknit.services.monitor.history import MAX_CHANGES, History
+from reknit.services.monitor.history import MAX_CHANGES, JobHistory
 from reknit.services.monitor.time_series import (
     KEPT,
     Series,
@@ -98,7 +98,7 @@ class Job:
     """Applies events one second apart and holds the resulting status and history."""
 
     def __init__(self) -> None:
-        self.status, self.history, self.time = Status("j"), History(), 1000.0
+        self.status, self.history, self.time = Status("j"), JobHistory(), 1000.0
 
     def receive(self, *events: Event, trace: str = "", source: str = "") -> Job:
         for event in events:

@@ -32,7 +32,7 @@ from reknit.events import (
     WorkerStuck,
 )
 from reknit.job.leases import ranges
-from reknit.job.leases.state import Lease, results_of
+from reknit.job.leases.state import WorkQueue, results_of
 from reknit.services.shards.decide import decide
 from reknit.services.shards.state import ShardsState
 from support.services.reducer_harness import ReducerHarness
@@ -61,7 +61,7 @@ def done(token: int, *numbers: int) -> tuple[Taken, ...]:
     return (Taken(token=token, shards=ranges.from_numbers(numbers)),)
 
 
-def lease(log: ReducerHarness[ShardsState]) -> Lease:
+def lease(log: ReducerHarness[ShardsState]) -> WorkQueue:
     return log.state.leases.leases["l"]
 
 
@@ -323,7 +323,7 @@ class Worker:
     alive: bool = True
 
 
-def assert_partitioned(one: Lease) -> None:
+def assert_partitioned(one: WorkQueue) -> None:
     """Assert that each shard of the lease is in exactly one state."""
     parts = [
         one.again,

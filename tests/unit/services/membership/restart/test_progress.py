@@ -26,7 +26,7 @@ from reknit.job.status.json_report import report
 from reknit.job.status.reducer import apply_event, apply_heartbeat
 from reknit.job.status.status import Status
 from reknit.launcher.progress import restart_mode_line
-from reknit.services.monitor.history import History
+from reknit.services.monitor.history import JobHistory
 from reknit.services.monitor.metrics import MetricSet, add_job
 from reknit.services.monitor.state import View
 from reknit.worker.agent.progress import RankProgress, RateMeter, node_progress
@@ -143,7 +143,7 @@ def test_non_finite_loss_is_named_and_is_valid_json() -> None:
 
 
 def test_curve_gets_one_point_for_a_value_that_several_heartbeats_repeat() -> None:
-    history, before = History(), NodeProgress()
+    history, before = JobHistory(), NodeProgress()
     for step in (10, 20, 30):
         now = NodeProgress(
             step=step, metrics={"loss": LoggedValue(1.0, step), "val_loss": LoggedValue(2.0, 5)}
