@@ -2,7 +2,7 @@
 
 All functions are pure.
 
-A `WorkQueue` is a named work queue. Each of its shards is in exactly one of the sets `again`, `todo`,
+A `WorkQueue` is the state of one lease. Each shard is in exactly one of the sets `again`, `todo`,
 `later`, `held`, `done` and `failed_shards`.
 
 Assignments have no timeout, because agents report the failures of their workers. The shards of a

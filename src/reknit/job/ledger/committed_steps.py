@@ -144,10 +144,10 @@ class Inherited:
 class StepHistory:
     """A run's committed training steps, including which workers computed which micro-batches.
 
-    The steps are stored as ordered, non-overlapping ranges (`StepSpan`). Each step has a rolling hash,
-    which summarizes the results of all steps so far. To limit memory use, only the latest `recent`
-    ranges keep all their hashes. Older ranges are merged, and each merged range keeps only its last
-    hash.
+    The steps are stored as ordered, non-overlapping ranges (`StepSpan`). Each step has a rolling
+    hash, which summarizes the results of all steps so far. To limit memory use, only the latest
+    `recent` ranges keep all their hashes. Older ranges are merged, and each merged range keeps only
+    its last hash.
 
     A discarded hash may be needed later, for example when a run resumes from an old checkpoint. The
     affected steps are then added to `missed`, and the caller must rebuild the history from the

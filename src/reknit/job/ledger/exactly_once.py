@@ -318,9 +318,7 @@ def _claim(
         if any(epoch.how != "drawn" for epoch in epochs):
             return "every micro-batch from the sampler"
         uses_all = all(drawn.samples == schedule.samples for drawn in history.orders.values())
-        if uses_all:
-            return "every sample"
-        return "every sample from the sampler"
+        return "every sample" if uses_all else "every sample from the sampler"
     if schedule.order in _CLAIMS:
         return _CLAIMS[schedule.order]
     if schedule.left_out:
@@ -435,9 +433,10 @@ def _check_completion(history: StepHistory, schedule: SampleSchedule) -> tuple[l
     finished = history.finished
     if schedule.open_ended:  # The data or the script determines the last step.
         lost = finished is not None and finished.outcome == "completed" and count < finished.step
+        problems = []
         if lost:
-            return ["the run completed, but there is no record of its last steps"], ""
-        return [], ""
+            problems.append("the run completed, but there is no record of its last steps")
+        return problems, ""
     rest = f"steps {count}..{schedule.steps - 1}"
     if finished is None:
         return [], f"{rest} are not committed yet"

@@ -35,9 +35,7 @@ def exit_code(end: NodeEnd) -> int:
     if end.has_timed_out or end.agent_code == MISSING_NODES_EXIT_CODE:
         return MISSING_NODES_EXIT_CODE
     if end.outcome == "drained":
-        if end.is_dismissed:
-            return 0
-        return ControlPlaneUnreachable.exit_code
+        return 0 if end.is_dismissed else ControlPlaneUnreachable.exit_code
     if end.outcome == "failed":
         return RunFailed.exit_code
     return _SIGNAL_OFFSET + signal.SIGTERM

@@ -257,9 +257,7 @@ def _reason(status: Status) -> str:
         return f"waiting for {status.world.awaiting}"
     if status.stopping:
         return status.stopping
-    if status.state == "degraded":
-        return status.degraded_reason
-    return ""
+    return status.degraded_reason if status.state == "degraded" else ""
 
 
 def _hosts(status: Status) -> list[dict[str, Any]]:
