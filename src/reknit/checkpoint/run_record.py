@@ -185,12 +185,12 @@ class RunRecords:
 
     def leases(self, since_term: int) -> dict[str, terms.LauncherLease | None]:
         """Return the leases of a term and of later ones. A lease that is being written is None."""
-        leases: dict[str, terms.Lease | None] = {}
+        leases: dict[str, terms.LauncherLease | None] = {}
         for term, path in _numbered(self._directory / "leases", _LEASE):
             if term < since_term:
                 continue
             try:
-                leases[path.name] = msgspec.json.decode(path.read_bytes(), type=terms.Lease)
+                leases[path.name] = msgspec.json.decode(path.read_bytes(), type=terms.LauncherLease)
             except FileNotFoundError:
                 continue
             except msgspec.DecodeError:
