@@ -94,10 +94,7 @@ def reconcile(
         pair: since for pair, since in pending.found_since.items() if pair[0] not in evaluated
     }
     found_since |= {pair: pending.found_since.get(pair, now) for pair in detected}
-    due: dict[Key, Finding] = {}
-    for finding in sorted(detected.values(), key=lambda finding: _PRECEDENCE[finding.alert]):
-        if now - found_since[finding.alert, finding.subject] >= finding.hold:
-            due[finding.alert.value.name, finding.subject] = finding
+    due = _due_findings(detected.values(), found_since, now)
 
     raised_at = _within_flap_window(pending.raised_at, now)
     absent_since: dict[Key, float] = {}
@@ -132,6 +129,17 @@ def reconcile(
             key = (event.alert, event.subject)
             raised_at[key] = (*raised_at.get(key, ()), now)
     return PendingAlerts(found_since, absent_since, releases, raised_at, in_flight), new
+
+
+def _due_findings(
+    findings: Collection[Finding], found_since: Mapping[tuple[AlertType, str], float], now: float
+) -> dict[Key, Finding]:
+    """Return, for each alert and subject, the highest variant that has lasted long enough."""
+    due = {}
+    for finding in sorted(findings, key=lambda finding: _PRECEDENCE[finding.alert]):
+        if now - found_since[finding.alert, finding.subject] >= finding.hold:
+            due[finding.alert.value.name, finding.subject] = finding
+    return due
 
 
 def _is_replaced(alert: Alert, status: Status, observed_at: float) -> bool:

@@ -9,7 +9,7 @@ import os
 import secrets
 import socket
 import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AbstractAsyncContextManager
 from typing import Any
 
@@ -63,7 +63,7 @@ async def _run() -> None:
             notifier.notify(action)
 
     @contextlib.asynccontextmanager
-    async def beside(bus: Bus, runner: Runner[View]) -> AsyncIterator[None]:
+    async def run_background_tasks(bus: Bus, runner: Runner[View]) -> AsyncIterator[None]:
         await bus.serve("monitor", "status", _status_handler(runner))
 
         def active_alerts() -> Iterator[Notification]:
@@ -96,7 +96,7 @@ async def _run() -> None:
         quiet_tick=QUIET_TICK,
         heartbeats=True,
         act=act,
-        resources=beside,
+        resources=run_background_tasks,
         span="alert",
     )
     await run_service(service)
@@ -107,7 +107,7 @@ def statuses(runner: Runner[View]) -> dict[str, Status]:
     return {job: view.status for job, view in runner.states.items()}
 
 
-def _status_handler(runner: Runner[View]) -> Any:
+def _status_handler(runner: Runner[View]) -> Callable[[bytes], Awaitable[bytes]]:
     async def handle(request: bytes) -> bytes:
         job = request.decode()
         if not runner.ready:

@@ -55,28 +55,28 @@ def _workload(view: View) -> Workload | None:
     world = view.status.world
     if world is None:
         return None
-    return view.scalings.throughput.workload(world.generation)
+    return view.scaling.throughput.workload(world.generation)
 
 
 def measure(view: View, now: float) -> ScalingState:
     """Return the autoscaler's state with the current speed of a steady job."""
     status = view.status
     if status.mode == "ring":
-        return view.scalings.measured(view.recent_heartbeats(now), status.slots, now)
+        return view.scaling.measured(view.recent_heartbeats(now), status.slots, now)
     workload = _workload(view)
     if workload is None or status.reported.step is None or status.reported.step_seconds is None:
-        return view.scalings
-    throughput = view.scalings.throughput.observed(
+        return view.scaling
+    throughput = view.scaling.throughput.observed(
         len(status.members), status.reported.step, workload.step_work, now
     )
-    return dataclasses.replace(view.scalings, throughput=throughput)
+    return dataclasses.replace(view.scaling, throughput=throughput)
 
 
 def _usable_sizes(view: View, now: float) -> list[int]:
     """Return the usable world sizes of whole nodes, ignoring limits that end with the epoch."""
     spec = view.status.spec
     assert spec is not None
-    limits = sizes.without_temporary(sizes.in_effect(view.status.size_limits, now + view.ahead))
+    limits = sizes.without_temporary(sizes.in_effect(view.status.size_limits, view.broker_time(now)))
     permitted = (nodes * spec.nproc_per_node for nodes in spec.permitted_node_counts)
     return [size for size in permitted if sizes.is_usable(limits, size)]
 
@@ -86,18 +86,18 @@ def _choose(view: View, goal: Goal, bounds: Bounds, now: float) -> Choice | None
     if status.mode == "ring":
         return choose(
             goal,
-            view.scalings.speed,
+            view.scaling.speed,
             bounds,
             max(status.steps - status.committed, 0),
-            now + view.ahead,
+            view.broker_time(now),
         )
     workload = _workload(view)
     assert workload is not None
-    throughput = view.scalings.throughput
+    throughput = view.scaling.throughput
     step_times = throughput.step_times(workload.step_work)
     usable = _usable_sizes(view, now)
-    allowed = [size for size in usable if bounds.least <= size <= bounds.most]
-    if not allowed or bounds.now not in step_times:
+    allowed = [size for size in usable if bounds.minimum <= size <= bounds.maximum]
+    if not allowed or bounds.current not in step_times:
         return None
     # The slowest rank waits only for communication.
     waiting = []
@@ -106,8 +106,8 @@ def _choose(view: View, goal: Goal, bounds: Bounds, now: float) -> Choice | None
             continue
         waiting.append(statistics.fmean(window.waiting for window in heartbeat.waits.windows))
     model = ThroughputModel(step_times, usable, min(waiting, default=0.0))
-    bounds = dataclasses.replace(bounds, least=allowed[0], most=allowed[-1])
-    return choose(goal, model, bounds, throughput.remaining_steps() or 0, now + view.ahead)
+    bounds = dataclasses.replace(bounds, minimum=allowed[0], maximum=allowed[-1])
+    return choose(goal, model, bounds, throughput.remaining_steps() or 0, view.broker_time(now))
 
 
 def scale(view: View, now: float) -> Iterable[Finding] | None:
@@ -131,7 +131,7 @@ def scale(view: View, now: float) -> Iterable[Finding] | None:
             Finding(AlertType.SCALING_UNAVAILABLE, view.job, reason, hint, hold=NO_STATE_DELAY),
         )
 
-    since_manual_scaling = now + view.ahead - view.scalings.manually_scaled_at
+    since_manual_scaling = view.broker_time(now) - view.scaling.manually_scaled_at
     if not is_steady(view, now) or since_manual_scaling < MANUAL_OVERRIDE_SECONDS:
         return None
     bounds = bounds_of(view, goal)
@@ -146,7 +146,7 @@ def scale(view: View, now: float) -> Iterable[Finding] | None:
         additional = nodes_for(choice.workers, bounds, view) - len(node_capacities(view))
         if additional > 0:
             suggestion += f", with {format_count(additional, 'more node')}"
-    delay = SCALE_UP_DELAY if choice.workers > bounds.now else SCALE_DOWN_DELAY
+    delay = SCALE_UP_DELAY if choice.workers > bounds.current else SCALE_DOWN_DELAY
     finding = Finding(
         AlertType.SCALING_RECOMMENDED,
         f"{choice.workers}-workers",
@@ -195,19 +195,16 @@ def node_capacities(view: View) -> dict[str, int]:
     if spec is not None and spec.mode == "restart":
         return {name: spec.nproc_per_node for name, node in view.status.nodes.items() if node.up}
     capacities = {}
-    largest = max(
-        (worker.heartbeat.rss for worker in view.status.members if worker.heartbeat is not None),
-        default=0,
-    )
+    heartbeats = [worker.heartbeat for worker in view.status.members if worker.heartbeat]
+    largest = max((heartbeat.rss for heartbeat in heartbeats), default=0)
     for name, node in view.status.nodes.items():
         if not node.up:
             continue
         running = sum(worker.node == name for worker in view.status.members)
         additional = max(node.capacity - running, 0)
         if largest and node.heartbeat is not None and node.heartbeat.memory_free:
-            additional = min(
-                additional, int(node.heartbeat.memory_free / (MEMORY_HEADROOM * largest))
-            )
+            memory_limit = int(node.heartbeat.memory_free / (MEMORY_HEADROOM * largest))
+            additional = min(additional, memory_limit)
         capacities[name] = running + additional
     return capacities
 
@@ -238,7 +235,7 @@ def _scales_nodes(view: View, goal: Goal) -> bool:
         return False
     if status.world is not None and status.world.status == "finished":
         return False
-    return goal.act and view.has_provider and bool(view.scalings.wanted)
+    return goal.act and view.has_provider and bool(view.scaling.wanted)
 
 
 def nodes_due(view: View, now: float) -> tuple[Publication, ...]:
@@ -247,20 +244,20 @@ def nodes_due(view: View, now: float) -> tuple[Publication, ...]:
     The event is published with compare-and-set, so only one of several monitors calls the provider.
     """
     goal = goal_of(view)
-    scaling = view.scalings
+    scaling = view.scaling
     spec = view.status.spec
     if goal is None or spec is None or not _scales_nodes(view, goal):
         return ()
 
     node_count = len(node_capacities(view))
-    before = scaling.asked.nodes if scaling.asked is not None else node_count
+    before = scaling.request.nodes if scaling.request is not None else node_count
     # Without any node, the capacity of a node is unknown, so keep the previous request.
     workers = _workers_to_provide(view, now)
     nodes = before
     if node_count and workers is not None:
         nodes = min(nodes_for(workers, bounds_of(view, goal), view), spec.max_nodes)
 
-    request_age = now + view.ahead - scaling.asked_at
+    request_age = view.broker_time(now) - scaling.requested_at
     is_overdue = request_age > NODE_REQUEST_RETRY and nodes != node_count
     if nodes == before and not is_overdue:
         return ()
@@ -277,13 +274,13 @@ def nodes_due(view: View, now: float) -> tuple[Publication, ...]:
     event = NodesRequested(
         run=view.status.run, nodes=nodes, reason=reason, decided_by=view.instance_id
     )
-    message_id = f"nodes/{view.job}/{scaling.asked_seq}/{nodes}/{view.instance_id}"
-    return (Publication(event, message_id, expect_last=scaling.asked_seq),)
+    message_id = f"nodes/{view.job}/{scaling.request_seq}/{nodes}/{view.instance_id}"
+    return (Publication(event, message_id, expect_last=scaling.request_seq),)
 
 
 def _workers_to_provide(view: View, now: float) -> int | None:
     """Return the number of workers that need nodes, or None to keep the previous request."""
-    wanted = view.scalings.wanted
+    wanted = view.scaling.wanted
     if view.status.mode == "ring":
         return wanted
     if not is_steady(view, now):
@@ -304,10 +301,9 @@ def provider_requests(view: View, event: object) -> tuple[ProviderRequest, ...]:
         return ()
 
     threads = view.status.terms.numerics.get("threads", "") if view.status.terms else ""
-    number = int(threads) if threads.isdecimal() else 0
-    return (
-        ProviderRequest(view.job, event.nodes, tuple(sorted(node_capacities(view))), spec, number),
-    )
+    thread_count = int(threads) if threads.isdecimal() else 0
+    current_nodes = tuple(sorted(node_capacities(view)))
+    return (ProviderRequest(view.job, event.nodes, current_nodes, spec, thread_count),)
 
 
 RULES = (

@@ -73,7 +73,7 @@ class Totals:
     # Time from the request of each checkpoint to its commit.
     saved: Histogram = dataclasses.field(default_factory=Histogram)
     failed_saves: int = 0
-    saved_at: float = 0.0  # Unix time of the latest checkpoint, or 0 if there is none.
+    saved_at: float | None = None  # Unix time of the latest checkpoint.
     saved_bytes: int = 0
 
     def apply(self, event: Event, before: Status, after: Status, wall: float) -> Totals:  # noqa: PLR0911 - One case per event type.
@@ -81,7 +81,6 @@ class Totals:
 
         Duplicate and outdated events are not counted.
         """
-        change = dataclasses.replace
         match event:
             case StepsCommitted() if after.committed > before.committed and event.run == after.run:
                 return self._committed(event, before, after)
@@ -92,20 +91,20 @@ class Totals:
                     if record.generation == event.generation
                 )
                 histogram = self.recoveries.get(planned, Histogram())
-                return change(
+                return dataclasses.replace(
                     self, recoveries={**self.recoveries, planned: histogram.observe(event.seconds)}
                 )
             case WorldChanged() if _is_membership_change(event, before, after):
-                return change(self, worlds=_increment(self.worlds, event.planned))
+                return dataclasses.replace(self, worlds=_increment(self.worlds, event.planned))
             case WorkerExited() if not event.expected and _is_first_exit(event, before):
-                return change(self, exits=_increment(self.exits, _cause(event)))
+                return dataclasses.replace(self, exits=_increment(self.exits, _cause(event)))
             case Alert(state="raised") if _is_new_incident(event, before):
-                return change(self, alerts=_increment(self.alerts, (event.alert, event.severity)))
+                return dataclasses.replace(self, alerts=_increment(self.alerts, (event.alert, event.severity)))
             case CheckpointCommitted():
                 saved = self.saved.observe(event.seconds)
-                return change(self, saved=saved, saved_at=wall, saved_bytes=event.bytes)
+                return dataclasses.replace(self, saved=saved, saved_at=wall, saved_bytes=event.bytes)
             case CheckpointFailed() if after.saving.failures > before.saving.failures:
-                return change(self, failed_saves=self.failed_saves + 1)
+                return dataclasses.replace(self, failed_saves=self.failed_saves + 1)
         return self
 
     def _committed(self, event: StepsCommitted, before: Status, after: Status) -> Totals:

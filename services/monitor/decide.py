@@ -38,8 +38,8 @@ def decide(view: View, item: ReducerInput) -> Decision[View]:
     """
     event = item.event
     now = item.now
-    if item.live and view.listening is None:
-        view = dataclasses.replace(view, listening=now)
+    if item.live and view.subscribed_at is None:
+        view = dataclasses.replace(view, subscribed_at=now)
     if isinstance(event, Heartbeat):
         if item.live:
             view = with_heartbeat(view, event, now)
@@ -51,8 +51,8 @@ def decide(view: View, item: ReducerInput) -> Decision[View]:
         view = with_event(view, event, item)
         if view.status.finished is event:
             view = dataclasses.replace(view, history=view.history.downsampled())
-    elif item.at and abs(item.at - now - view.ahead) > CLOCK_TOLERANCE:
-        return decide(dataclasses.replace(view, ahead=item.at - now), item)
+    elif item.at and abs(item.at - now - view.clock_offset) > CLOCK_TOLERANCE:
+        return decide(dataclasses.replace(view, clock_offset=item.at - now), item)
     elif now - view.last_evaluation < _evaluation_interval(view):
         return Decision(view, wake=_silence_ends(view, item.at))
 
@@ -134,7 +134,7 @@ def _evaluate_rules(view: View, now: float) -> tuple[View, tuple[Publication, ..
     """Evaluate all alert rules, and return the new state and the events to publish."""
     view = dataclasses.replace(view, signals=view.signals.compare(slowness(view, now), now))
     if autoscaler.is_steady(view, now):
-        view = dataclasses.replace(view, scalings=autoscaler.measure(view, now))
+        view = dataclasses.replace(view, scaling=autoscaler.measure(view, now))
 
     findings: list[Finding] = []
     evaluated: set[AlertType] = set()

@@ -125,21 +125,7 @@ class Changes:
     def _changed(self, event: WorldChanged, time: float, trace: str, step: int) -> Changes:
         before = self.known[-1] if self.known else None
         kind = _kind(event, before)
-        about = {*event.removed, *(evidence.about for evidence in event.evidence)}
-        observations = [
-            (name, span)
-            for name, span in self.observations
-            if time - span.begin <= OBSERVATION_WINDOW and name in about
-        ]
-        seen = [span for _, span in observations]
-        reported = {name for name, _ in observations}
-        for evidence in event.evidence[:MAX_LINKS]:
-            if evidence.about not in reported:
-                observer = evidence.observer or evidence.source
-                detail = evidence.detail or evidence.source
-                message = f"{evidence.about}: {detail}"
-                seen.append(ChangeSpan("evidence", observer, time, time, message, failed=True))
-
+        seen = self._evidence_spans(event, time)
         startup = [span for name in event.added[:3] for span in self.joining.get(name, ())]
         message = event.reason
         if event.awaiting:
@@ -168,6 +154,24 @@ class Changes:
             observations=(),
             joining={name: startup for name, startup in self.joining.items() if name not in added},
         )
+
+    def _evidence_spans(self, event: WorldChanged, time: float) -> list[ChangeSpan]:
+        """Return the observations and the further evidence that have led to a change."""
+        affected = {*event.removed, *(evidence.about for evidence in event.evidence)}
+        spans = []
+        observed = set()
+        for name, span in self.observations:
+            if name in affected and time - span.begin <= OBSERVATION_WINDOW:
+                spans.append(span)
+                observed.add(name)
+
+        for evidence in event.evidence[:MAX_LINKS]:
+            if evidence.about not in observed:
+                observer = evidence.observer or evidence.source
+                detail = evidence.detail or evidence.source
+                message = f"{evidence.about}: {detail}"
+                spans.append(ChangeSpan("evidence", observer, time, time, message, failed=True))
+        return spans
 
     def _add_spans(
         self, generation: int, *spans: ChangeSpan, recovered: float | None = None
@@ -262,23 +266,18 @@ def _observation(event: Event, time: float) -> tuple[str, ChangeSpan] | None:  #
 
     Returns None for all other events.
     """
+
+    def failure(observer: str, message: str) -> ChangeSpan:
+        return ChangeSpan("detected", observer, time, time, message, failed=True)
+
     match event:
         case WorkerDying() if not event.expected:
-            message = f"{event.worker} is terminating"
-            return event.worker, ChangeSpan(
-                "detected", event.node, time, time, message, failed=True
-            )
+            return event.worker, failure(event.node, f"{event.worker} is terminating")
         case WorkerExited() if not event.expected:
             cause = event.signal or f"exit code {event.code}"
-            message = f"{event.worker} exited: {cause}"
-            return event.worker, ChangeSpan(
-                "detected", event.node, time, time, message, failed=True
-            )
+            return event.worker, failure(event.node, f"{event.worker} exited: {cause}")
         case WorkerFailed() if not event.unattributed:
-            message = f"{event.worker} failed: {event.error}"
-            return event.worker, ChangeSpan(
-                "detected", event.worker, time, time, message, failed=True
-            )
+            return event.worker, failure(event.worker, f"{event.worker} failed: {event.error}")
         case WorkerLeaving():
             message = event.reason or "requested to leave"
             return event.worker, ChangeSpan("requested", event.worker, time, time, message)
@@ -286,9 +285,7 @@ def _observation(event: Event, time: float) -> tuple[str, ChangeSpan] | None:  #
             message = f"lost its connection to {event.peer}"
             if event.error:
                 message += f": {event.error}"
-            return event.peer, ChangeSpan(
-                "detected", event.worker, time, time, message, failed=True
-            )
+            return event.peer, failure(event.worker, message)
         case AgentLeft():
             message = event.reason or "the node left"
             return event.node, ChangeSpan("detected", event.node, time, time, message)

@@ -208,7 +208,7 @@ def _add_totals(metrics: MetricSet, job: str, view: View) -> None:
     metrics.counter(
         "checkpoint_failures", totals.failed_saves, "Checkpoints that failed.", job_name=job
     )
-    if any(totals.saved.counts):
+    if totals.saved_at is not None:
         help_text = "Unix time at which the latest checkpoint was committed."
         metrics.gauge(
             "checkpoint_last_success_timestamp_seconds", totals.saved_at, help_text, job_name=job

@@ -26,11 +26,10 @@ def count_ended(timeline: Timeline) -> int:
     """
     if not timeline.incidents or timeline.incident.recovered_at is not None:
         return len(timeline.incidents)
-    # If the ranks fail again during a recovery, their exits still have to tell when that recovery
-    # ended.
-    is_stopping = (
-        timeline.ended is None and timeline.attempt is not None and timeline.attempt.disrupted
-    )
+
+    # If the ranks fail again during a recovery, only their exits show when that recovery ended.
+    is_disrupted = timeline.attempt is not None and timeline.attempt.disrupted
+    is_stopping = is_disrupted and timeline.ended is None
     if is_stopping and timeline.incidents[-2].recovered_at is None:
         return len(timeline.incidents) - 2
     return len(timeline.incidents) - 1

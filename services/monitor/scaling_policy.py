@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 import statistics
 from collections.abc import Mapping, Sequence
 
@@ -97,7 +98,7 @@ SpeedModel = StepTimeModel | ThroughputModel
 
 def max_slots_per_worker(slots: int, workers: int) -> int:
     """Return the number of micro-batches that the busiest worker computes per step."""
-    return -(-slots // workers)
+    return math.ceil(slots / workers)
 
 
 # ----------------------------------------------------------------------- The scaling state of a run
@@ -118,9 +119,9 @@ class ScalingState:
     manually_scaled_at: float = float("-inf")
     # Worker count that the autoscaler last set, or 0 if there is none or a user has overridden it.
     wanted: int = 0
-    asked: NodesRequested | None = None  # The latest request for nodes.
-    asked_at: float = 0.0
-    asked_seq: int = 0  # Stream sequence of that request, for the compare-and-set of the next one.
+    request: NodesRequested | None = None  # The latest request for nodes.
+    requested_at: float = 0.0
+    request_seq: int = 0  # Stream sequence of that request, for the compare-and-set of the next one.
 
     def apply(
         self, event: Event, before: Status, after: Status, at: float, seq: int
@@ -130,7 +131,7 @@ class ScalingState:
         `at` is the event's time on the broker's clock.
         """
         if after.run != before.run:
-            return ScalingState(asked_seq=self.asked_seq)
+            return ScalingState(request_seq=self.request_seq)
         match event:
             case JobScaled() if event.alert:
                 return dataclasses.replace(self, wanted=event.workers)
@@ -142,7 +143,7 @@ class ScalingState:
                 )
             case NodesRequested():
                 return dataclasses.replace(
-                    self, asked=event, asked_at=at, asked_seq=max(seq, self.asked_seq)
+                    self, request=event, requested_at=at, request_seq=max(seq, self.request_seq)
                 )
         return self
 
@@ -172,9 +173,9 @@ COST_THRESHOLD = 0.95  # Another worker count must cost less than this fraction 
 class Bounds:
     """The current worker count of a job, and the range within which the autoscaler may choose."""
 
-    now: int  # The current number of workers.
-    least: int
-    most: int  # The number of workers that the available nodes can run.
+    current: int
+    minimum: int
+    maximum: int  # The number of workers that the available nodes can run.
     per_node: int = 1  # The number of workers that one node can run.
 
 
@@ -186,35 +187,35 @@ class Choice:
     reason: str
 
 
-def choose(goal: Goal, speed: SpeedModel, bounds: Bounds, left: int, now: float) -> Choice | None:
+def choose(goal: Goal, speed: SpeedModel, bounds: Bounds, steps_left: int, now: float) -> Choice | None:
     """Recommend a number of workers, or None if no change is needed or nothing is measured.
 
     Args:
         goal: The job's `--autoscale` goal.
         speed: The step time model of the run.
         bounds: The current worker count and its allowed range.
-        left: The number of remaining steps, or 0 if unknown.
+        steps_left: The number of remaining steps, or 0 if unknown.
         now: The current Unix time.
     """
-    most = max(bounds.most, bounds.least)
-    candidates = speed.candidate_counts(bounds.least, most)
+    most = max(bounds.maximum, bounds.minimum)
+    candidates = speed.candidate_counts(bounds.minimum, most)
     if not candidates:
         return None
     # A worker count outside the allowed range is evaluated as if it were at the nearest bound.
-    current = min(max(bounds.now, bounds.least), most)
+    current = min(max(bounds.current, bounds.minimum), most)
     match goal.kind:
         case "efficiency":
             choice = _choose_by_efficiency(goal.value, speed, candidates, current)
         case "deadline":
-            choice = _meet_deadline(goal.value - now, speed, candidates, current, left)
+            choice = _meet_deadline(goal.value - now, speed, candidates, current, steps_left)
         case _:
             choice = _choose_by_cost(speed, candidates, current, bounds.per_node)
-    if choice is None and current != bounds.now:
+    if choice is None and current != bounds.current:
         choice = Choice(
             current,
-            f"the job has {bounds.now} workers, but the allowed range is {bounds.least} to {most}",
+            f"the job has {bounds.current} workers, but the allowed range is {bounds.minimum} to {most}",
         )
-    if choice is None or choice.workers == bounds.now:
+    if choice is None or choice.workers == bounds.current:
         return None
     return choice
 
@@ -247,12 +248,12 @@ def _choose_by_efficiency(
 
 
 def _meet_deadline(
-    seconds: float, speed: SpeedModel, candidates: list[int], current: int, left: int
+    seconds: float, speed: SpeedModel, candidates: list[int], current: int, steps_left: int
 ) -> Choice | None:
     """Choose the smallest worker count that completes the remaining steps within `seconds`."""
-    if left <= 0:
+    if steps_left <= 0:
         return None
-    needs = {count: left * speed.step_seconds(count) for count in {*candidates, current}}
+    needs = {count: steps_left * speed.step_seconds(count) for count in {*candidates, current}}
     late = needs[current] * RESERVE > seconds
     reserve = RESERVE if late else SCALE_DOWN_RESERVE
     enough = [count for count in candidates if needs[count] * reserve <= seconds]
@@ -278,9 +279,11 @@ def _choose_by_cost(
     speed: SpeedModel, candidates: list[int], current: int, per_node: int
 ) -> Choice | None:
     """Choose the worker count with the lowest node time per step. Ties are broken by step time."""
-    cost = {
-        count: -(-count // per_node) * speed.step_seconds(count) for count in {*candidates, current}
-    }
+    cost = {}
+    for count in {*candidates, current}:
+        nodes = math.ceil(count / per_node)
+        cost[count] = nodes * speed.step_seconds(count)
+
     count = min(candidates, key=lambda count: (cost[count], -count))
     if count == current or cost[count] > COST_THRESHOLD * cost[current]:
         return None

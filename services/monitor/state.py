@@ -108,7 +108,7 @@ class Incidents:
     ) -> Incidents:
         assert self.not_finite is not None
         older = isinstance(event, StepsCommitted) and event.last <= self.not_finite.latest.step
-        if older or event.run != status.run or status.not_finite >= 0:
+        if older or event.run != status.run or status.non_finite_since is not None:
             return self
         return dataclasses.replace(self, not_finite=None)
 
@@ -166,7 +166,7 @@ class View:
     # Trends from which failures are predicted.
     signals: HealthSignals = dataclasses.field(default_factory=HealthSignals)
     # The state of the autoscaler.
-    scalings: ScalingState = dataclasses.field(default_factory=ScalingState)
+    scaling: ScalingState = dataclasses.field(default_factory=ScalingState)
     has_provider: bool = False  # Whether a node provider is configured.
     # The unique name of this monitor instance, which identifies its own requests for nodes.
     instance_id: str = ""
@@ -175,14 +175,14 @@ class View:
     pending_alerts: PendingAlerts = dataclasses.field(default_factory=PendingAlerts)
     muted: Muted = dataclasses.field(default_factory=dict)
     # Heartbeats that are not applied yet, with their receive times.
-    waiting: tuple[tuple[AnyHeartbeat, float], ...] = ()
+    pending_heartbeats: tuple[tuple[AnyHeartbeat, float], ...] = ()
     # Monotonic time at which the replay of the event log ended, or None during replay.
-    listening: float | None = None
+    subscribed_at: float | None = None
     # Monotonic time of the latest heartbeat from any worker or agent.
     last_heartbeat: float = float("-inf")
     last_evaluation: float = float("-inf")  # Monotonic time at which the rules were last evaluated.
     due: bool = False  # Whether events have arrived since the rules were last evaluated.
-    ahead: float = 0.0  # The broker's clock minus the local monotonic clock, in seconds.
+    clock_offset: float = 0.0  # The broker's clock minus the local monotonic clock, in seconds.
     # Monotonic time at which a worker last started a micro-batch of an evaluation.
     evaluated: float = float("-inf")
 
@@ -206,7 +206,11 @@ class View:
         """Whether a script in restart mode has not started a loop of ``reknit.State``."""
         if self.status.mode != "restart":
             return False
-        return self.status.reported.step is None and self.scalings.throughput.first_step is None
+        return self.status.reported.step is None and self.scaling.throughput.first_step is None
+
+    def broker_time(self, now: float) -> float:
+        """Convert a local monotonic time to Unix time on the broker's clock."""
+        return now + self.clock_offset
 
     def is_raised(self, alert: AlertType, subject: str) -> bool:
         """Return whether any variant of an alert is active for a subject."""
@@ -219,13 +223,13 @@ class View:
         is not training.
         """
         has_heartbeats = self.last_heartbeat > float("-inf")
-        until = self.last_heartbeat + self.ahead if has_heartbeats else None
+        until = self.broker_time(self.last_heartbeat) if has_heartbeats else None
         return summarize(self.timeline, self.status, until)
 
     def seconds_subscribed(self, now: float) -> float:
         """Return for how many seconds the monitor has been subscribed to live heartbeats."""
-        if self.listening is not None:
-            return now - self.listening
+        if self.subscribed_at is not None:
+            return now - self.subscribed_at
         return 0.0
 
     def heartbeats_stopped(self, now: float) -> bool:
@@ -254,7 +258,7 @@ def with_event(view: View, event: Event, item: ReducerInput) -> View:
         event, before, status, time=item.at or item.wall, trace=item.trace, source=item.source
     )
     incidents = view.incidents if status.run == before.run else Incidents()
-    at = item.at or item.now + view.ahead
+    at = item.at or view.broker_time(item.now)
     timeline = report_reducer.apply_event(view.timeline, event, status, at)
     traced = view.traced if timeline.first_run == view.timeline.first_run else 0
     return dataclasses.replace(
@@ -263,7 +267,7 @@ def with_event(view: View, event: Event, item: ReducerInput) -> View:
         history=history,
         incidents=incidents.apply(event, status),
         signals=view.signals.apply(event, before, status, at),
-        scalings=view.scalings.apply(event, before, status, at, item.seq),
+        scaling=view.scaling.apply(event, before, status, at, item.seq),
         totals=view.totals.apply(event, before, status, item.wall),
         timeline=timeline,
         traced=traced,
@@ -303,20 +307,20 @@ def with_heartbeat(view: View, heartbeat: AnyHeartbeat, now: float) -> View:
     # A reduction server can outlive the job's nodes, so its heartbeats must not hide that theirs
     # have stopped.
     last = view.last_heartbeat if isinstance(heartbeat, ServerHeartbeat) else now
-    view = dataclasses.replace(view, waiting=(*view.waiting, (heartbeat, now)), last_heartbeat=last)
-    if len(view.waiting) < MAX_QUEUED:
+    view = dataclasses.replace(view, pending_heartbeats=(*view.pending_heartbeats, (heartbeat, now)), last_heartbeat=last)
+    if len(view.pending_heartbeats) < MAX_QUEUED:
         return view
     return flush_heartbeats(view)
 
 
 def flush_heartbeats(view: View) -> View:
     """Return the monitor's state after applying all buffered heartbeats."""
-    if not view.waiting:
+    if not view.pending_heartbeats:
         return view
-    status = apply_heartbeats(view.status, view.waiting)
+    status = apply_heartbeats(view.status, view.pending_heartbeats)
     signals = view.signals
     evaluated = view.evaluated
-    for heartbeat, now in view.waiting:
+    for heartbeat, now in view.pending_heartbeats:
         if isinstance(heartbeat, ServerHeartbeat):
             continue
         if isinstance(heartbeat, WorkerHeartbeat):
@@ -326,10 +330,10 @@ def flush_heartbeats(view: View) -> View:
                 evaluated = max(evaluated, now)
         signals = signals.apply_heartbeat(heartbeat, now)
     history = view.history
-    if status.reported is not view.status.reported and view.ahead:
-        _, received_at = view.waiting[-1]
-        time = received_at + view.ahead
+    if status.reported is not view.status.reported and view.clock_offset:
+        _, received_at = view.pending_heartbeats[-1]
+        time = view.broker_time(received_at)
         history = history.with_progress(view.status.reported, status.reported, time)
     return dataclasses.replace(
-        view, status=status, history=history, signals=signals, evaluated=evaluated, waiting=()
+        view, status=status, history=history, signals=signals, evaluated=evaluated, pending_heartbeats=()
     )

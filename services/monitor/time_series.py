@@ -59,11 +59,14 @@ def _compact(curve: Series, level: int) -> Series:
     points = curve[level]
     if len(points) < 2 * KEPT:
         return curve
-    joined = tuple(merge_points(points[i : i + JOINED]) for i in range(0, KEPT, JOINED))
-    older = curve[level + 1] if level + 1 < len(curve) else ()
-    return _compact(
-        (*curve[:level], points[KEPT:], (*older, *joined), *curve[level + 2 :]), level + 1
-    )
+
+    merged = tuple(merge_points(points[i : i + JOINED]) for i in range(0, KEPT, JOINED))
+    levels = list(curve)
+    if level + 1 == len(levels):
+        levels.append(())
+    levels[level] = points[KEPT:]
+    levels[level + 1] += merged
+    return _compact(tuple(levels), level + 1)
 
 
 def merge_points(points: Sequence[Point]) -> Point:

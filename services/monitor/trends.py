@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import statistics
 from collections.abc import Iterable, Mapping
+from typing import NamedTuple
 
 from reknit.events import (
     DrainRequested,
@@ -25,30 +26,38 @@ MAX_SAMPLES = 90
 MIN_TREND_SECONDS = 8.0  # Seconds that the samples must span before a slope is estimated.
 
 
+class Sample(NamedTuple):
+    """One measurement of a trend."""
+
+    at: float  # On the monotonic clock.
+    value: float
+
+
 @dataclasses.dataclass(frozen=True, slots=True)
 class Trend:
-    """A sliding window of (monotonic seconds, value) samples for estimating a linear trend."""
+    """A sliding window of samples, oldest first, for estimating a linear trend."""
 
-    samples: tuple[tuple[float, float], ...] = ()
+    samples: tuple[Sample, ...] = ()
 
     def add(self, now: float, value: float) -> Trend:
         """Return the trend with a new sample, unless the previous sample is too recent."""
-        if self.samples and now - self.samples[-1][0] < SAMPLE_INTERVAL:
+        if self.samples and now - self.samples[-1].at < SAMPLE_INTERVAL:
             return self
-        return Trend((*self.samples[-MAX_SAMPLES + 1 :], (now, value)))
+        samples = (*self.samples, Sample(now, value))
+        return Trend(samples[-MAX_SAMPLES:])
 
     @property
     def span(self) -> float:
         """The number of seconds between the oldest and the latest measurement of the trend."""
         if self.samples:
-            return self.samples[-1][0] - self.samples[0][0]
+            return self.samples[-1].at - self.samples[0].at
         return 0.0
 
     @property
     def growth(self) -> float:
         """The increase in value from the oldest to the latest measurement of the trend."""
         if self.samples:
-            return self.samples[-1][1] - self.samples[0][1]
+            return self.samples[-1].value - self.samples[0].value
         return 0.0
 
     def slope(self) -> float:
@@ -74,7 +83,7 @@ def is_exhaustion_imminent(left: float, span: float, soon: float) -> bool:
     return left < horizon
 
 
-def _slope(samples: tuple[tuple[float, float], ...]) -> float:
+def _slope(samples: tuple[Sample, ...]) -> float:
     times, values = zip(*samples, strict=True)
     return statistics.linear_regression(times, values).slope
 
@@ -117,17 +126,22 @@ class HealthSignals:
         Memory that a worker allocates while starting or syncing does not count as growth.
         """
         if isinstance(heartbeat, NodeHeartbeat):
-            previous = self.disks.get(heartbeat.node, Trend())
-            trend = previous.add(now, -heartbeat.disk_free) if heartbeat.disk_free > 0 else previous
-            signals = self
-            if trend is not previous:
-                signals = dataclasses.replace(self, disks={**self.disks, heartbeat.node: trend})
+            signals = self._with_disk(heartbeat, now)
             if _is_training(heartbeat):
                 return signals.with_memory(heartbeat.ranks, now)
             return signals
         if not heartbeat.current or heartbeat.phase in ("starting", "sync"):
             return self
         return self.with_memory([heartbeat], now)
+
+    def _with_disk(self, heartbeat: NodeHeartbeat, now: float) -> HealthSignals:
+        if heartbeat.disk_free <= 0:
+            return self
+        previous = self.disks.get(heartbeat.node, Trend())
+        trend = previous.add(now, -heartbeat.disk_free)
+        if trend is previous:
+            return self
+        return dataclasses.replace(self, disks={**self.disks, heartbeat.node: trend})
 
     def with_memory(self, heartbeats: Iterable[WorkerHeartbeat], now: float) -> HealthSignals:
         """Record the memory use of workers that are training."""
@@ -160,20 +174,10 @@ class HealthSignals:
                 nodes = {member.worker: member.node for member in event.members}
                 recent = (link for link in self.breaks if at - link.at < LINK_FAILURE_WINDOW)
                 return dataclasses.replace(self, breaks=(*recent, *_broken_links(event, nodes, at)))
-            case DrainRequested(replace=True, target=target) if (
-                _was_slow(event) and target in after.workers
-            ):
-                return dataclasses.replace(
-                    self, replaced=self.replaced | {after.workers[target].node}
-                )
-        # In restart mode, the membership change resets all trends.
-        candidates = self.memory if after.mode == "ring" else ()
-        restarted = [
-            worker
-            for worker in candidates
-            if _incarnation(before, worker) != _incarnation(after, worker)
-        ]
-        return self._without(restarted) if restarted else self
+            case DrainRequested(replace=True) if _was_slow(event) and event.target in after.workers:
+                node = after.workers[event.target].node
+                return dataclasses.replace(self, replaced=self.replaced | {node})
+        return self._without_restarted(before, after)
 
     def compare(self, ratios: Mapping[str, float], now: float) -> HealthSignals:
         """Record the ratio of each worker's compute time to that of the other workers."""
@@ -186,8 +190,14 @@ class HealthSignals:
             return self
         return dataclasses.replace(self, slowness=slow)
 
-    def _without(self, workers: Iterable[str]) -> HealthSignals:
-        memory = {worker: trend for worker, trend in self.memory.items() if worker not in workers}
+    def _without_restarted(self, before: Status, after: Status) -> HealthSignals:
+        if after.mode != "ring":
+            return self  # The membership change resets all trends.
+        memory = {
+            worker: trend
+            for worker, trend in self.memory.items()
+            if _incarnation(before, worker) == _incarnation(after, worker)
+        }
         return dataclasses.replace(self, memory=memory)
 
 

@@ -187,10 +187,12 @@ def _describe_difference(planned: tuple[str, ...], chosen: tuple[str, ...]) -> s
     if before == after:
         return "the ring order changed"
 
+    added = [worker for worker in chosen if worker not in before]
+    removed = [worker for worker in planned if worker not in after]
     clauses = []
-    if added := [worker for worker in chosen if worker not in before]:
+    if added:
         clauses.append(f"{', '.join(added)} caught up")
-    if removed := [worker for worker in planned if worker not in after]:
+    if removed:
         clauses.append(f"no more slots for {', '.join(removed)}")
     return "; ".join(clauses)
 

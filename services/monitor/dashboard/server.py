@@ -59,7 +59,7 @@ def application(
     )
 
 
-BIND_AGAIN = 5.0
+BIND_RETRY_SECONDS = 5.0
 _log = log.get("monitor")
 
 
@@ -124,7 +124,7 @@ async def _serve(
                     "failed to start the dashboard; will retry", reason=last_error, hint=error.hint
                 )
                 _write_port_file(port_file, f"{last_error}; {error.hint}")
-            await asyncio.sleep(BIND_AGAIN)
+            await asyncio.sleep(BIND_RETRY_SECONDS)
     port = listener.getsockname()[1]
     address = f"http://{join(host, port)}"
     on_listening(address, port)

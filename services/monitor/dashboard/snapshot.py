@@ -23,6 +23,7 @@ JsonObject = dict[str, Any]
 # Seconds that a phase or a heartbeat gap must last to be displayed. Shorter ones would flicker.
 MIN_DISPLAY_SECONDS = 2.0
 ROUTINE_PHASES = ("compute", "reduce", "user")
+_MAX_LISTED_WORKERS = 4
 _PROGRESS_FIELDS = (
     "committed",
     "steps",
@@ -59,42 +60,40 @@ def snapshot(view: View, now: float | None) -> JsonObject:
     state = state_of(status, live=now is not None)
     # The reason applies only to the state in the event log.
     reason = details["reason"] if state == status.state else ""
-    return _without_none(
-        {
-            **{
-                name: details[name]
-                for name in ("job", "run", "script", "mode", "root_worker", "state_hash")
-            },
-            "state": state,
-            "resume": details["resume"]["mismatch"] or details["resume"]["test"],
-            "rollbacks": details["numerical_faults"]["rollbacks"],
-            "reason": reason,
-            "started": view.history.started,
-            "training_started": view.history.training_started,
-            "latest": view.history.latest,
-            "live": now is not None and status.finished is None and not status.interrupted,
-            "progress": _progress(details["progress"]),
-            "world": {name: details["world"][name] for name in _WORLD_FIELDS},
-            "leases": {lease["lease"]: lease for lease in details["leases"]},
-            "slots": status.slots,
-            "ring": details["world"]["members"],
-            "workers": {worker["worker"]: _worker_row(worker) for worker in details["workers"]},
-            "nodes": {node["node"]: _node(status, node, now) for node in details["nodes"]},
-            "servers": {server["server"]: server for server in details["reduction"]["servers"]},
-            "reduction": details["reduction"]["reason"],
-            "alerts": {
-                f"{alert['alert']} {alert['subject']}": alert for alert in details["alerts"]
-            },
-            "checkpoint": _without_none(
-                {name: details["checkpoint"][name] for name in ("requested", "failed")}
-            ),
-            **_history_fields(view.history, status, live=now is not None),
-        }
-    )
+    resume = details["resume"]["mismatch"] or details["resume"]["test"]
+    is_live = now is not None and status.finished is None and not status.interrupted
+    fields = {
+        **_select(details, ("job", "run", "script", "mode", "root_worker", "state_hash")),
+        "state": state,
+        "resume": resume,
+        "rollbacks": details["numerical_faults"]["rollbacks"],
+        "reason": reason,
+        "started": view.history.started,
+        "training_started": view.history.training_started,
+        "latest": view.history.latest,
+        "live": is_live,
+        "progress": _progress(details["progress"]),
+        "world": _select(details["world"], _WORLD_FIELDS),
+        "leases": {lease["lease"]: lease for lease in details["leases"]},
+        "slots": status.slots,
+        "ring": details["world"]["members"],
+        "workers": {worker["worker"]: _worker_row(worker) for worker in details["workers"]},
+        "nodes": {node["node"]: _node(status, node, now) for node in details["nodes"]},
+        "servers": {server["server"]: server for server in details["reduction"]["servers"]},
+        "reduction": details["reduction"]["reason"],
+        "alerts": {f"{alert['alert']} {alert['subject']}": alert for alert in details["alerts"]},
+        "checkpoint": _select(details["checkpoint"], ("requested", "failed")),
+        **_history_fields(view.history, status, live=now is not None),
+    }
+    return _without_none(fields)
+
+
+def _select(fields: JsonObject, names: Sequence[str]) -> JsonObject:
+    return {name: fields[name] for name in names}
 
 
 def _progress(progress: JsonObject) -> JsonObject:
-    fields = {name: progress[name] for name in _PROGRESS_FIELDS}
+    fields = _select(progress, _PROGRESS_FIELDS)
     fields["rate"] = _round_significant(progress["rate"])
     fields["collective_rate"] = _round_significant(progress["collective_rate"])
     fields["seconds_left"] = _round_significant(progress["seconds_left"], 2)
@@ -121,9 +120,9 @@ def _summarize_change(change: Change) -> JsonObject:
     """Return the JSON summary of a membership change that the dashboard shows on its timeline."""
     names = ("time", "kind", "reason", "step", "size", "recovered", "planned", "trace")
     fields = {name: getattr(change, name) for name in names}
-    return _without_none(
-        fields | {"added": list(change.added[:4]), "removed": list(change.removed[:4])}
-    )
+    fields["added"] = list(change.added[:_MAX_LISTED_WORKERS])
+    fields["removed"] = list(change.removed[:_MAX_LISTED_WORKERS])
+    return _without_none(fields)
 
 
 def _run(run: Run, status: Status, *, live: bool) -> JsonObject:

@@ -27,7 +27,7 @@ def check_failed(view: View, _now: float) -> Iterable[Finding]:
     saving = view.status.saving
     if saving.failed:
         kept = "there is no earlier checkpoint"
-        if saving.step >= 0:
+        if saving.step is not None:
             kept = f"the checkpoint of step {saving.step} is intact"
         hint = (
             "check the free space and permissions of the storage; the next checkpoint will be "
@@ -49,16 +49,16 @@ def check_overdue(view: View, now: float) -> Iterable[Finding]:
     if spec is None or not status.is_running or status.stopping:
         return
 
-    assert view.listening is not None
+    assert view.subscribed_at is not None
     step = status.completed_steps
     first_step, started_at = saving.started or (0, 0.0)
-    saved_step = max(saving.step, saving.restored, first_step)
+    saved_step = max(saving.resumable_step or 0, first_step)
     # A script without `State` has no step, and one that has saved its last step may do other work
     # for hours.
     if step is None or step <= saved_step:
         return
 
-    elapsed = now - max(saving.at or 0.0, started_at, status.began, view.listening)
+    elapsed = now - max(saving.at or 0.0, started_at, status.running_since, view.subscribed_at)
     steps = step - saved_step
     schedule = CheckpointSchedule(spec.checkpoint_every_steps, spec.checkpoint_every_seconds)
     interval = schedule.seconds

@@ -50,7 +50,7 @@ def _workers(view: View, now: float) -> Iterable[Finding]:
     if not view.status.has_running_world or view.status.mode != "ring":
         return
     for worker in view.status.members:
-        last = max(worker.last_heartbeat or 0.0, worker.since, view.listening or 0.0)
+        last = max(worker.last_heartbeat or 0.0, worker.since, view.subscribed_at or 0.0)
         if worker.state not in ("finished", "dead") and now - last > TIMEOUT:
             phase = f" (last phase: {worker.heartbeat.phase})" if worker.heartbeat else ""
             reason = (
@@ -69,7 +69,7 @@ def _check_agent_heartbeats(view: View, now: float) -> Iterable[Finding]:
     for node in view.status.nodes.values():
         if not node.up or node.node not in needed_since:
             continue
-        last = max(node.last_heartbeat or needed_since[node.node], view.listening or 0.0)
+        last = max(node.last_heartbeat or needed_since[node.node], view.subscribed_at or 0.0)
         if now - last > TIMEOUT:
             reason = f"no heartbeat from the agent of {node.node} for more than {TIMEOUT:.0f} s"
             hint = f"check that {node.host or node.node} is reachable and that its agent is running"
@@ -143,9 +143,8 @@ def _check_unreachable_nodes(view: View, now: float) -> Iterable[Finding]:
     }
     reports = {name: heartbeat.silent for name, heartbeat in heartbeats.items() if heartbeat.silent}
     if reports:
-        for name, reporters in aggregate_reports(
-            reports, observers(heartbeats, TRAIN), TRAIN
-        ).out.items():
+        reachability = aggregate_reports(reports, observers(heartbeats, TRAIN), TRAIN)
+        for name, reporters in reachability.out.items():
             if name in heartbeats:
                 reasons[name] = (
                     f"{', '.join(reporters)} cannot reach {name}; it is not evicted, because its "
@@ -169,7 +168,7 @@ def _link_errors(view: View, now: float) -> Iterable[Finding]:
     recent = [
         link.nodes
         for link in view.signals.breaks
-        if now + view.ahead - link.at < LINK_FAILURE_WINDOW
+        if view.broker_time(now) - link.at < LINK_FAILURE_WINDOW
     ]
     if len(recent) < MIN_LINK_FAILURES:
         return

@@ -125,7 +125,7 @@ def _check_failed_sizes(view: View, now: float) -> Iterable[Finding]:
     working_size = None
     if status.world is not None and is_training:
         working_size = len(status.world.members)
-    for failed in sizes.in_effect(status.size_limits, now + view.ahead).failed:
+    for failed in sizes.in_effect(status.size_limits, view.broker_time(now)).failed:
         if failed.size != working_size:
             hint = "the job avoids this size for now; after fixing the cause, run `reknit restart`"
             yield Finding(
@@ -137,7 +137,7 @@ def _check_quarantined(view: View, now: float) -> Iterable[Finding]:
     """Report the nodes that are quarantined because of flapping or repeated failures."""
     for name, node in view.status.nodes.items():
         active = [
-            quarantine for quarantine in node.held.values() if quarantine.until > now + view.ahead
+            quarantine for quarantine in node.held.values() if quarantine.until > view.broker_time(now)
         ]
         if node.up and active:
             longest = max(active, key=lambda quarantine: quarantine.until)
@@ -164,7 +164,7 @@ def _is_recovering(view: View) -> bool:
     """Return whether a running job has not committed a step since its latest membership change."""
     status = view.status
     world = status.world
-    if world is None or not status.is_running or status.moved is None:
+    if world is None or not status.is_running or status.progressed_at is None:
         return False
     return len(status.worlds) > 1 and status.committed_in < world.generation
 
@@ -183,7 +183,7 @@ def _check_flapping(view: View, now: float) -> Iterable[Finding]:
         quarantine = node.held.get("flapping")
         if quarantine is None or not node.up:
             continue
-        if quarantine.seconds < FLAPPING_QUARANTINE or quarantine.until <= now + view.ahead:
+        if quarantine.seconds < FLAPPING_QUARANTINE or quarantine.until <= view.broker_time(now):
             continue
         reason = f"{name} is flapping: it has joined {quarantine.count} times"
         action = remediation.drain(

@@ -175,19 +175,19 @@ def _non_finite_loss(view: View, _now: float) -> Iterable[Finding]:
     status = view.status
     if status.mode != "ring":
         yield from _non_finite_logged_loss(view)
-    elif status.not_finite >= 0:
+    elif status.non_finite_since is not None:
         reason = "the loss has been non-finite"
         if status.loss is not None and math.isnan(status.loss):
             reason += " (nan)"
-        reason += f" since step {status.not_finite}"
+        reason += f" since step {status.non_finite_since}"
         events = view.incidents.not_finite
-        if events is not None and events.first.step <= status.not_finite:
+        if events is not None and events.first.step <= status.non_finite_since:
             reason += _origin(events.first)
 
         hint = "stop the job, and check the samples and the learning rate of that step"
         if not status.saving.finite:
             hint += f"; {status.saving.non_finite_warning}"
-        elif status.saving.step >= 0:
+        elif status.saving.step is not None:
             hint += f"; the latest checkpoint is at step {status.saving.step}"
         yield Finding(AlertType.NON_FINITE_LOSS, view.job, reason, hint)
 
@@ -210,7 +210,7 @@ def _non_finite_logged_loss(view: View) -> Iterable[Finding]:
 def _non_finite_gradient(view: View, _now: float) -> Iterable[Finding]:
     """Report a NaN or infinite gradient while the loss is finite."""
     events = view.incidents.not_finite
-    if events is not None and view.status.not_finite < 0:
+    if events is not None and view.status.non_finite_since is None:
         latest = events.latest
         reason = f"the gradient of step {latest.step} is not finite{_origin(latest)}"
         hint = (

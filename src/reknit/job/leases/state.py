@@ -16,6 +16,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable, Iterable, Mapping
 
+from typing import NamedTuple
 from reknit._utils.errors import EXTERNAL_EXIT_CODES, StateError
 from reknit.events import (
     AgentJoined,
@@ -52,8 +53,13 @@ READ = (*AREAS, "results")
 """The event categories that must be read from the event log to collect the results of leased work
 items.
 """
-Holder = tuple[str, int]
-"""A worker process, identified by its ID and its initial incarnation."""
+
+
+class Holder(NamedTuple):
+    """A worker process, identified by its ID and its initial incarnation."""
+
+    worker: str
+    incarnation: int
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -119,8 +125,8 @@ def _new_lease(opened: WorkerLeasing) -> WorkQueue:
     return WorkQueue(opened, todo=ranges.union(((0, opened.shards * opened.epochs),)))
 
 
-def difference(opened: WorkerLeasing, other: WorkerLeasing) -> str:
-    """Describe how a worker's items differ from those of the open lease; empty if they match."""
+def difference(opened: WorkerLeasing, other: WorkerLeasing) -> str | None:
+    """Describe how a worker's items differ from those of the open lease, if they do."""
     for name, unit in (
         ("items", "items"),
         ("size", "items per shard"),
@@ -134,12 +140,12 @@ def difference(opened: WorkerLeasing, other: WorkerLeasing) -> str:
             )
     if opened.source and other.source and opened.source != other.source:
         return "this worker has different items or a different item order"
-    return ""
+    return None
 
 
 def _apply_grant(lease: WorkQueue, grant: Grant, token: int) -> WorkQueue:
     """Assign shards to a worker, unless they are already taken or the worker has left."""
-    holder = grant.worker, grant.incarnation
+    holder = Holder(grant.worker, grant.incarnation)
     if holder not in lease.requests and holder not in lease.ahead:
         return lease
     lease = dataclasses.replace(lease, requests=_without(lease.requests, holder))
@@ -166,16 +172,12 @@ def _apply_report(lease: WorkQueue, event: ShardsReported) -> WorkQueue:
 
     Items that are no longer assigned to the worker under the reported fencing token are ignored.
     """
-    holder = event.worker, event.incarnation
+    holder = Holder(event.worker, event.incarnation)
     # The report shows that the worker is alive.
     lease = _mark_lapsed(lease, lambda other: other == holder, lapsed=False)
     for part in event.done:
         lease, accepted = _release(lease, holder, part.token, part.shards)
-        failures = {
-            number: reason
-            for number, reason in lease.failures.items()
-            if not ranges.contains(accepted, number)
-        }
+        failures = _failures_except(lease, accepted)
         late = lease.late + ranges.size(part.shards) - ranges.size(accepted)
         done = ranges.union(lease.done, accepted)
         moved = lease.moved or bool(accepted)
@@ -197,6 +199,10 @@ def _apply_report(lease: WorkQueue, event: ShardsReported) -> WorkQueue:
     return dataclasses.replace(
         lease, requests={**_without(lease.requests, holder), holder: event.want}, ahead=ahead
     )
+
+
+def _failures_except(lease: WorkQueue, shards: Spans) -> dict[int, tuple[str, ...]]:
+    return {number: reasons for number, reasons in lease.failures.items() if not ranges.contains(shards, number)}
 
 
 def _release(
@@ -303,11 +309,7 @@ def _requeue(lease: WorkQueue, numbers: tuple[int, ...]) -> WorkQueue:
     wanted = lease.failed_shards
     if numbers:
         wanted = ranges.intersection(wanted, ranges.from_numbers(numbers))
-    failures = {
-        number: reason
-        for number, reason in lease.failures.items()
-        if not ranges.contains(wanted, number)
-    }
+    failures = _failures_except(lease, wanted)
     lease = dataclasses.replace(
         lease, failed_shards=ranges.subtract(lease.failed_shards, wanted), failures=failures
     )
@@ -363,44 +365,39 @@ def apply_event(state: Leases, event: Event) -> Leases:  # noqa: C901, PLR0911, 
         case WorkerLeasing() if event.run == state.run or not state.run:
             if event.over:
                 return state
-            return _opened(dataclasses.replace(state, run=event.run), event)
+            return _on_opened(dataclasses.replace(state, run=event.run), event)
         case LeaseGranted():  # A grant from an earlier run also consumes its token.
-            return _granted(state, event)
+            return _on_granted(state, event)
     if not state.leases:
         return state
     match event:
         case ShardsReported() if event.run == state.run and event.lease in state.leases:
-            return _reported(state, event)
+            return _on_reported(state, event)
         case ShardsRequeued() if event.lease in state.leases:
-            return _with(state, event.lease, _requeue(state.leases[event.lease], event.shards))
+            return _with_lease(state, event.lease, _requeue(state.leases[event.lease], event.shards))
         case WorkerFailed():
-            return _record_item_failure(
-                _freed(state, event.worker, event.incarnation), event.worker, event.error
-            )
+            state = _requeue_worker_shards(state, event.worker, event.incarnation)
+            return _record_item_failure(state, event.worker, event.error)
         case WorkerDying():
             return _release_dead_worker(state, event.worker, event.incarnation)
         case WorkerExited():
-            return _record_item_failure(
-                _release_dead_worker(state, event.worker, event.incarnation),
-                event.worker,
-                _describe_worker_failure(event),
-            )
+            state = _release_dead_worker(state, event.worker, event.incarnation)
+            return _record_item_failure(state, event.worker, _describe_worker_failure(event))
         case WorkerStarted():
             return _release_dead_worker(state, event.worker, event.incarnation - 1)
-        case WorkerStuck() if event.state[:1] in ("T", "R"):
-            return _lapse(
-                state, lambda holder: holder[0] == event.worker, lapsed=event.state[:1] == "T"
-            )
+        case WorkerStuck() if event.state.startswith(("T", "R")):  # Stopped, or running again.
+            is_stopped = event.state.startswith("T")
+            return _lapse(state, lambda holder: holder.worker == event.worker, lapsed=is_stopped)
         case AgentLeft() | AgentJoined(again=0):
             return _lapse(
-                state, lambda holder: state.nodes.get(holder[0]) == event.node, lapsed=True
+                state, lambda holder: state.nodes.get(holder.worker) == event.node, lapsed=True
             )
         case WorldChanged(mode="ring") if event.removed:
-            return _lapse(state, lambda holder: holder[0] in event.removed, lapsed=True)
+            return _lapse(state, lambda holder: holder.worker in event.removed, lapsed=True)
     return state
 
 
-def _with(state: Leases, name: str, lease: WorkQueue) -> Leases:
+def _with_lease(state: Leases, name: str, lease: WorkQueue) -> Leases:
     return dataclasses.replace(state, leases={**state.leases, name: lease})
 
 
@@ -422,26 +419,26 @@ def _reset_for_new_run(state: Leases, event: JobSubmitted) -> Leases:
     return Leases(event.run, leases=kept, token=state.token)
 
 
-def _opened(state: Leases, event: WorkerLeasing) -> Leases:
+def _on_opened(state: Leases, event: WorkerLeasing) -> Leases:
     lease = state.leases.get(event.lease)
-    holder = (event.worker, event.incarnation)
+    holder = Holder(event.worker, event.incarnation)
     state = dataclasses.replace(
         state,
         nodes={**state.nodes, event.worker: event.node},
         in_progress=_clear_in_progress(state, event),
     )
     if lease is None:
-        return _with(state, event.lease, _new_lease(event))
+        return _with_lease(state, event.lease, _new_lease(event))
 
     mismatch = difference(lease.opened, event)
     if lease.opened.run != event.run:
         lease = _new_lease(event) if mismatch else dataclasses.replace(lease, opened=event)
     elif mismatch:
         lease = dataclasses.replace(lease, refused={**lease.refused, holder: mismatch})
-    return _with(state, event.lease, lease)
+    return _with_lease(state, event.lease, lease)
 
 
-def _granted(state: Leases, event: LeaseGranted) -> Leases:
+def _on_granted(state: Leases, event: LeaseGranted) -> Leases:
     leases = dict(state.leases)
     grants = event.grants if event.run == state.run else ()
     for grant in grants:
@@ -450,10 +447,10 @@ def _granted(state: Leases, event: LeaseGranted) -> Leases:
     return dataclasses.replace(state, leases=leases, token=max(state.token, event.token))
 
 
-def _reported(state: Leases, event: ShardsReported) -> Leases:
+def _on_reported(state: Leases, event: ShardsReported) -> Leases:
     if event.incarnation <= state.gone.get(event.worker, 0):
         return state  # The worker is dead, and its shards have been released.
-    holder = event.worker, event.incarnation
+    holder = Holder(event.worker, event.incarnation)
     state = dataclasses.replace(state, in_progress=_clear_in_progress(state, event))
     lease = _apply_report(state.leases[event.lease], event)
     if event.left:
@@ -463,7 +460,7 @@ def _reported(state: Leases, event: ShardsReported) -> Leases:
                 state,
                 in_progress={**state.in_progress, event.worker: (event.lease, in_progress[holder])},
             )
-    return _with(state, event.lease, lease)
+    return _with_lease(state, event.lease, lease)
 
 
 def _clear_in_progress(
@@ -482,23 +479,23 @@ def _release_dead_worker(state: Leases, worker: str, incarnation: int) -> Leases
     if worker not in state.nodes or incarnation <= state.gone.get(worker, 0):
         return state
     return dataclasses.replace(
-        _freed(state, worker, incarnation), gone={**state.gone, worker: incarnation}
+        _requeue_worker_shards(state, worker, incarnation), gone={**state.gone, worker: incarnation}
     )
 
 
-def _freed(state: Leases, worker: str, incarnation: int) -> Leases:
+def _requeue_worker_shards(state: Leases, worker: str, incarnation: int) -> Leases:
     leases = {}
     in_progress = dict(state.in_progress)
     for name, lease in state.leases.items():
         leases[name], unfinished = _release_holders(
-            lease, lambda holder: holder[0] == worker and holder[1] <= incarnation
+            lease, lambda holder: holder.worker == worker and holder.incarnation <= incarnation
         )
         if unfinished:
             in_progress[worker] = name, next(iter(unfinished.values()))
     return dataclasses.replace(state, leases=leases, in_progress=in_progress)
 
 
-def _record_item_failure(state: Leases, worker: str, reason: str) -> Leases:
+def _record_item_failure(state: Leases, worker: str, reason: str | None) -> Leases:
     """Count a failed attempt of the shard that a worker was processing, if there is a reason."""
     if worker not in state.in_progress:
         return state
@@ -508,18 +505,18 @@ def _record_item_failure(state: Leases, worker: str, reason: str) -> Leases:
     )
     if not reason:
         return state
-    return _with(state, name, _count_failure(state.leases[name], shard, reason))
+    return _with_lease(state, name, _count_failure(state.leases[name], shard, reason))
 
 
-def _describe_worker_failure(event: WorkerExited) -> str:
-    """Describe why a worker process failed; empty if it succeeded or the cause was external."""
+def _describe_worker_failure(event: WorkerExited) -> str | None:
+    """Describe why a worker process failed; None if it succeeded or the cause was external."""
     if event.expected or event.code in EXTERNAL_EXIT_CODES:
-        return ""
+        return None
     if event.out_of_memory:
         return "out of memory"
     if event.code in _CRASHES:
         return event.signal or f"signal {-event.code}"
-    return f"exit code {event.code}" if event.code > 0 else ""
+    return f"exit code {event.code}" if event.code > 0 else None
 
 
 def _lapse(state: Leases, matches: Callable[[Holder], bool], *, lapsed: bool) -> Leases:
@@ -549,13 +546,14 @@ def results_of(log: Iterable[Logged], lease: str) -> tuple[dict[int, bytes], int
         event = logged.event
         if isinstance(event, ResultsPublished):
             if event.lease == lease:
-                published.setdefault((event.worker, event.incarnation), []).extend(event.results)
+                holder = Holder(event.worker, event.incarnation)
+                published.setdefault(holder, []).extend(event.results)
             continue
         before = state.leases[lease].done if lease in state.leases else ()
         state = apply_event(state, event)
         after = state.leases[lease].done if lease in state.leases else ()
         if isinstance(event, ShardsReported) and event.lease == lease:
-            received = published.pop((event.worker, event.incarnation), [])
+            received = published.pop(Holder(event.worker, event.incarnation), [])
             accepted = ranges.subtract(after, before)
             if accepted and len(received) != event.results:
                 raise StateError(

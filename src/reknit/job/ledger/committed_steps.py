@@ -13,30 +13,39 @@ import itertools
 import sys
 from array import array
 from collections.abc import Iterable
+from typing import NamedTuple
 
 from reknit.events import CheckpointRestored, JobFinished, OrderDrawn, Range, StepsCommitted
 from reknit.job.sampling.sample_order import SampleSchedule
 
 
+class SlotOwner(NamedTuple):
+    """The worker that computed the slots `[first, end)` of a step."""
+
+    worker: str
+    first: int
+    end: int
+
+
 @functools.lru_cache(maxsize=8)  # The records of one generation usually have equal ranges.
-def owners_of(ranges: tuple[Range, ...]) -> tuple[tuple[str, int, int], ...]:
-    """Return each worker's slots `(worker, first, end)`, without empty or adjacent ranges."""
-    owners: list[tuple[str, int, int]] = []
+def owners_of(ranges: tuple[Range, ...]) -> tuple[SlotOwner, ...]:
+    """Return each worker's slots, without empty or adjacent ranges."""
+    owners: list[SlotOwner] = []
     for assigned in ranges:
         if assigned.first == assigned.end:
             continue
-        if owners and owners[-1][0] == assigned.worker and owners[-1][2] == assigned.first:
-            owners[-1] = (assigned.worker, owners[-1][1], assigned.end)
+        if owners and owners[-1].worker == assigned.worker and owners[-1].end == assigned.first:
+            owners[-1] = owners[-1]._replace(end=assigned.end)
         else:
-            owners.append((assigned.worker, assigned.first, assigned.end))
+            owners.append(SlotOwner(assigned.worker, assigned.first, assigned.end))
     return tuple(owners)
 
 
 @functools.lru_cache(maxsize=8)
-def coverage_fault(ranges: tuple[Range, ...], slots: int) -> str:
+def coverage_fault(ranges: tuple[Range, ...], slots: int) -> str | None:
     """Describe any micro-batch of a step that is not assigned to exactly one worker.
 
-    Returns an empty string if the ranges cover `[0, slots)` exactly once.
+    Returns None if the ranges cover `[0, slots)` exactly once.
     """
     covered = 0
     before = ""
@@ -55,19 +64,19 @@ def coverage_fault(ranges: tuple[Range, ...], slots: int) -> str:
         return f"slots {covered}..{slots - 1} are not assigned to any worker"
     if covered > slots:
         return f"slots {slots}..{covered - 1} do not exist; a step has {slots} slots"
-    return ""
+    return None
 
 
-def record_fault(record: StepsCommitted, schedule: SampleSchedule | None) -> str:
-    """Describe what is invalid about a `StepsCommitted` event; empty if it is valid."""
+def record_fault(record: StepsCommitted, schedule: SampleSchedule) -> str | None:
+    """Describe what is invalid about a `StepsCommitted` event; None if it is valid."""
     if record.first < 0 or record.last < record.first:
         return f"invalid step range {record.first}..{record.last}"
-    if schedule is not None and record.slots != schedule.slots:
+    if record.slots != schedule.slots:
         return (
             f"the record has {record.slots} slots per step, but the run is configured with "
             f"{schedule.slots}"
         )
-    if schedule is not None and record.last >= schedule.steps:
+    if record.last >= schedule.steps:
         return f"step {record.last} is beyond the run's last step {schedule.steps - 1}"
     if record.chains and len(record.chains) != record.last - record.first + 1:
         return (
@@ -91,12 +100,11 @@ class LedgerRollback:
 
 def end_after_restores(record: StepsCommitted, restores: Iterable[LedgerRollback]) -> int:
     """Return the end of a record's steps, without those that rollbacks have discarded."""
-    return min(
-        [
-            record.last + 1,
-            *(restore.step for restore in restores if record.generation < restore.generation),
-        ]
-    )
+    end = record.last + 1
+    for restore in restores:
+        if record.generation < restore.generation:
+            end = min(end, restore.step)
+    return end
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -137,7 +145,7 @@ class StepSpan:
 class Inherited:
     """A reference to the earlier run from whose checkpoint this run resumed at `step`."""
 
-    line: StepHistory
+    history: StepHistory
     step: int
 
 
@@ -162,8 +170,8 @@ class StepHistory:
         self.finished: JobFinished | None = None
         self.spans: list[StepSpan] = []
         self.missed: set[tuple[int, int]] = set()
-        self.known_owners: list[tuple[tuple[str, int, int], ...]] = []
-        self._owner_numbers: dict[tuple[tuple[str, int, int], ...], int] = {}
+        self.known_owners: list[tuple[SlotOwner, ...]] = []
+        self._owner_numbers: dict[tuple[SlotOwner, ...], int] = {}
         self._recent = recent
         self._keep = tuple(keep)
         self._full = 2 * recent  # Number of spans at which old spans are merged.
@@ -210,7 +218,7 @@ class StepHistory:
             )
             return
         for order in record.orders:
-            self.drew(order, seq)
+            self._record_order(order, seq)
         end = end_after_restores(record, self.restores)
         if end <= record.first:
             return  # A rollback has discarded these steps.
@@ -222,7 +230,7 @@ class StepHistory:
             self.computed_again += record.computed_again
             self.compared += record.compared
 
-    def drew(self, event: OrderDrawn, seq: int) -> None:
+    def _record_order(self, event: OrderDrawn, seq: int) -> None:
         """Record the order that a sampler produced for an epoch, and check that workers agree."""
         first_order = self.orders.setdefault(event.epoch, event)
         if first_order.digest != event.digest:
@@ -357,7 +365,7 @@ class StepHistory:
                 kept.append(span.part(span.first, cut))
         self.spans = kept
         if self.inherited is not None:
-            self.inherited = Inherited(self.inherited.line, min(self.inherited.step, event.step))
+            self.inherited = Inherited(self.inherited.history, min(self.inherited.step, event.step))
         if self._stepped:
             self.rollbacks += 1
         self.contradictions = [
@@ -410,7 +418,8 @@ class StepHistory:
             for span in earlier.spans
             if span.first < counted
         ]
-        batches = {line.schedule.batch for line in (self, earlier) if line.schedule is not None}
+        schedules = (self.schedule, earlier.schedule)
+        batches = {schedule.batch for schedule in schedules if schedule is not None}
         if step == counted and len(batches) == 1:
             self.spans = inherited_spans
         elif 0 < counted == sum(span.end - span.first for span in inherited_spans):
@@ -421,7 +430,7 @@ class StepHistory:
                 )
             ]
 
-    def _owner(self, owners: tuple[tuple[str, int, int], ...]) -> int:
+    def _owner(self, owners: tuple[SlotOwner, ...]) -> int:
         number = self._owner_numbers.setdefault(owners, len(self.known_owners))
         if number == len(self.known_owners):
             self.known_owners.append(owners)

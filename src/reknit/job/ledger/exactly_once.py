@@ -70,7 +70,7 @@ class Ledger:
     """
 
     def __init__(self, recent: int = sys.maxsize, keep: Iterable[tuple[int, int]] = ()) -> None:
-        self.lines: dict[str, StepHistory] = {}
+        self.histories: dict[str, StepHistory] = {}
         self._terms: dict[tuple[str, int], Terms] = {}
         self._recent = recent
         self._keep = tuple(keep)
@@ -81,48 +81,48 @@ class Ledger:
 
         If there are any, read the event log again and pass them as `keep`.
         """
-        return {steps for history in self.lines.values() for steps in history.missed}
+        return {steps for history in self.histories.values() for steps in history.missed}
 
-    def line(self, run: str = "") -> StepHistory | None:
+    def history(self, run: str = "") -> StepHistory | None:
         """Return the history of a run, by default the latest, or None if the event log has no runs.
 
         Raises:
             UsageError: If the event log has no run with the given ID.
         """
-        if run and run not in self.lines:
+        if run and run not in self.histories:
             raise UsageError(
                 f"the event log has no run {run!r}",
-                hint=f"available runs: {', '.join(self.lines) or 'none'}",
+                hint=f"available runs: {', '.join(self.histories) or 'none'}",
             )
         if run:
-            return self.lines[run]
-        return next(reversed(self.lines.values()), None)
+            return self.histories[run]
+        return next(reversed(self.histories.values()), None)
 
     def add(self, event: Event, seq: int) -> None:
         """Apply the next event of the log. Unrelated events are ignored."""
         match event:
             case JobSubmitted(run=run):
-                self._of(run).restart = event.mode != "ring"
+                self._history_for(run).restart = event.mode != "ring"
             case WorkerRegistered():
                 self._terms[event.worker, event.incarnation] = event.terms
-                self._adopt(self._of(event.run), event.terms)
+                self._adopt(self._history_for(event.run), event.terms)
             case WorldChanged(mode="ring", run=run, status="running", members=members):
                 self._adopt_from_world(
-                    self._of(run), [(member.worker, member.incarnation) for member in members]
+                    self._history_for(run), [(member.worker, member.incarnation) for member in members]
                 )
             case StepsCommitted():
-                self._of(event.run).commit(event, seq)
+                self._history_for(event.run).commit(event, seq)
             case CheckpointRestored():
                 self._restore(event, seq)
             case JobFinished():
-                self._of(event.run).finished = event
+                self._history_for(event.run).finished = event
             case _:
                 pass
 
-    def _of(self, run: str) -> StepHistory:
-        if run not in self.lines:
-            self.lines[run] = StepHistory(run, self._recent, self._keep)
-        return self.lines[run]
+    def _history_for(self, run: str) -> StepHistory:
+        if run not in self.histories:
+            self.histories[run] = StepHistory(run, self._recent, self._keep)
+        return self.histories[run]
 
     def _adopt(self, history: StepHistory, terms: Terms) -> None:
         if history.schedule is None:
@@ -134,24 +134,26 @@ class Ledger:
     def _adopt_from_world(self, history: StepHistory, members: list[tuple[str, int]]) -> None:
         # The first worker to register may have been rejected, so use the configuration of an
         # admitted worker.
-        if not history.begun:
-            terms = next((self._terms[member] for member in members if member in self._terms), None)
-            if terms is not None:
+        if history.begun:
+            return
+        for member in members:
+            if member in self._terms:
                 history.schedule = None
-                self._adopt(history, terms)
+                self._adopt(history, self._terms[member])
+                return
 
     def _restore(self, event: CheckpointRestored, seq: int) -> None:
-        history = self._of(event.run)
+        history = self._history_for(event.run)
         if event.step > 0 and not event.memory and not history.begun:
-            donor = self._donor(history, event)
-            if donor is not None:
-                history.inherit(donor, event.step, _original_step(event))
+            resumed = self._find_resumed_run(history, event)
+            if resumed is not None:
+                history.inherit(resumed, event.step, _original_step(event))
             elif not event.checkpoint:
                 history.before = event.step
         history.restore(event, seq)
 
-    def _donor(self, history: StepHistory, event: CheckpointRestored) -> StepHistory | None:
-        earlier = [other for other in reversed(self.lines.values()) if other is not history]
+    def _find_resumed_run(self, history: StepHistory, event: CheckpointRestored) -> StepHistory | None:
+        earlier = [other for other in reversed(self.histories.values()) if other is not history]
         before = _original_step(event)
         compatible = [
             other
@@ -432,11 +434,10 @@ def _check_completion(history: StepHistory, schedule: SampleSchedule) -> tuple[l
         return [], ""
     finished = history.finished
     if schedule.open_ended:  # The data or the script determines the last step.
-        lost = finished is not None and finished.outcome == "completed" and count < finished.step
-        problems = []
-        if lost:
-            problems.append("the run completed, but there is no record of its last steps")
-        return problems, ""
+        if finished is not None and finished.outcome == "completed" and count < finished.step:
+            return ["the run completed, but there is no record of its last steps"], ""
+        return [], ""
+
     rest = f"steps {count}..{schedule.steps - 1}"
     if finished is None:
         return [], f"{rest} are not committed yet"

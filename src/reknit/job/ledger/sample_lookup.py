@@ -81,7 +81,7 @@ def _find_use(history: StepHistory, epoch: int, position: int) -> SampleUse:
         return SampleUse(epoch, missing="skipped by drop_last")
     step, slot = location
     if history.inherited is not None and step < history.inherited.step:
-        return _find_use(history.inherited.line, epoch, position)  # Its batch size may differ.
+        return _find_use(history.inherited.history, epoch, position)  # Its batch size may differ.
     span = history.at(step)
     if span is None:
         return SampleUse(epoch, step, slot, missing="no record of this step")

@@ -23,6 +23,9 @@ from reknit.job.status.status import Status
 from .incident import FAILURES, Kind
 from .timeline import Timeline, TimelineAttempt
 
+_LATEST = -1  # Indexes into `Timeline.incidents`.
+_PREVIOUS = -2
+
 
 def apply_event(timeline: Timeline, event: Event, status: Status, at: float) -> Timeline:
     """Return the timeline after an event that the broker stored at a given time.
@@ -93,7 +96,7 @@ def forget_attempt(timeline: Timeline) -> Timeline:
 
 def _recovery(attempt: TimelineAttempt) -> int:
     """Return the index of the incident from which an attempt recovers."""
-    return -2 if attempt.disrupted else -1
+    return _PREVIOUS if attempt.disrupted else _LATEST
 
 
 def _started(timeline: Timeline, world: WorldChanged, at: float) -> Timeline:
@@ -166,14 +169,14 @@ def _last_step(
         saving_before=saving_before,
         saving_after=event.saving_after,
     )
-    recovery = timeline.incidents[-2]
+    recovery = timeline.incidents[_PREVIOUS]
     if attempt.first_step is None or recovery.first_step_at is None or step <= attempt.first_step:
         return timeline
 
     training_seconds = max(0.0, at - recovery.first_step_at - event.saving_before)
     step_seconds = training_seconds / (step - attempt.first_step)
     if not recovery.step_seconds:
-        timeline = timeline.amend(-2, step_seconds=step_seconds)
+        timeline = timeline.amend(_PREVIOUS, step_seconds=step_seconds)
     return dataclasses.replace(timeline, step_seconds=step_seconds)
 
 
@@ -199,13 +202,11 @@ def _numerical_fault(
         timeline = disrupt(timeline, at)
         if timeline.incident.kind == "rollback":
             return timeline
-        return timeline.amend(-1, kind="rollback", **details)
+        return timeline.amend(_LATEST, kind="rollback", **details)
 
-    is_result = (
-        report.outcome != "ignored" and timeline.incidents[_recovery(attempt)].kind == "rollback"
-    )
-    if is_result:
-        return timeline.amend(_recovery(attempt), **details)
+    index = _recovery(attempt)
+    if report.outcome != "ignored" and timeline.incidents[index].kind == "rollback":
+        return timeline.amend(index, **details)
     return timeline
 
 
@@ -234,11 +235,8 @@ def _milestone(
         case "setup":
             incident = dataclasses.replace(incident.enter("restoring", at), recovered_at=None)
         case "restore":
-            is_known = (
-                event.repeated_steps > 0
-                or incident.last_step is not None
-                or incident.kind == "start"
-            )
+            has_last_step = incident.last_step is not None or incident.kind == "start"
+            is_known = has_last_step or event.repeated_steps > 0
             repeated_steps = event.repeated_steps if is_known else None
             verdict = None
             if event.step and event.repeated_steps:

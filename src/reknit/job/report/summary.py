@@ -56,21 +56,14 @@ def summarize(timeline: Timeline, status: Status, now: float | None = None) -> d
     divided = list(
         zip(timeline.incidents, divide(timeline.incidents, until, step_seconds), strict=True)
     )
-    seconds_without_nodes = 0.0
-    seconds = dict.fromkeys(get_args(Phase), 0.0)
-    for _, spans in divided:
-        for span in spans:
-            seconds[span.phase] += span.seconds
-            if not span.has_nodes:
-                seconds_without_nodes += span.seconds
-    seconds["repeated_steps"] += abandoned_seconds(timeline.incidents, until, step_seconds)
-    between_incidents = max(0.0, wall - sum(seconds.values()))
-    saving = min(between_incidents, _saving_between_incidents(timeline, heartbeat))
-    seconds = {
-        "training": between_incidents - saving,
-        **seconds,
-        "saving": seconds["saving"] + saving,
-    }
+    all_spans = [span for _, spans in divided for span in spans]
+    seconds_without_nodes = sum(span.seconds for span in all_spans if not span.has_nodes)
+    seconds = _seconds_by_phase(
+        all_spans,
+        wall,
+        abandoned=abandoned_seconds(timeline.incidents, until, step_seconds),
+        saving=_saving_between_incidents(timeline, heartbeat),
+    )
     goodput = None
     if wall > 0 and not status.ringless:
         goodput = seconds["training"] / wall
@@ -104,6 +97,21 @@ def summarize(timeline: Timeline, status: Status, now: float | None = None) -> d
 def trace_name(timeline: Timeline, number: int) -> str:
     """Return the name from which the trace ID of an incident is derived."""
     return f"recovery/{timeline.runs[0]}/{number}"
+
+
+def _seconds_by_phase(
+    spans: list[PhaseSpan], wall: float, *, abandoned: float, saving: float
+) -> dict[str, float]:
+    """Divide the wall time. `abandoned` and `saving` are the seconds lost between incidents."""
+    lost = dict.fromkeys(get_args(Phase), 0.0)
+    for span in spans:
+        lost[span.phase] += span.seconds
+    lost["repeated_steps"] += abandoned
+
+    between_incidents = max(0.0, wall - sum(lost.values()))
+    saving = min(between_incidents, saving)
+    lost["saving"] += saving
+    return {"training": between_incidents - saving, **lost}
 
 
 def _phase_total(timeline: Timeline, phase: str, seconds: float, wall: float) -> dict[str, Any]:

@@ -153,14 +153,17 @@ def _compare_calls(waiting: dict[int, Stall], size: int) -> tuple[list[int], str
         calls = {
             rank: f"{stall.collective} {stall.shapes}".strip() for rank, stall in waiting.items()
         }
-    (common, count), *others = Counter(calls.values()).most_common()
-    if not others:
+    frequencies = Counter(calls.values())
+    common = max(frequencies, key=lambda call: frequencies[call])
+    count = frequencies.pop(common)
+    if not frequencies:
         subject = "all ranks" if len(calls) == size else _ranks(list(calls))
         text = (
             f"{subject} waited in {common} for {seconds:.0f} s, so a device or the network may "
             "have failed"
         )
         return list(calls), text
+
     # A rank at a different position may be healthy, and have completed the collective in which its
     # peers are stuck.
     positions = {(stall.group, stall.members, stall.sequence) for stall in waiting.values()}
@@ -168,7 +171,7 @@ def _compare_calls(waiting: dict[int, Stall], size: int) -> tuple[list[int], str
     is_comparable = len(positions) == 1 and not has_unknown_position
     minority = [rank for rank, call in calls.items() if call != common]
     majority = [rank for rank, call in calls.items() if call == common]
-    if count == others[0][1]:
+    if count in frequencies.values():  # There is no majority.
         listed = format_names([f"rank {rank} waits in {call}" for rank, call in calls.items()], 4)
         text = f"the ranks have waited in different collectives for {seconds:.0f} s: {listed}"
         return list(calls), text

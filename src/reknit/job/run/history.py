@@ -107,19 +107,19 @@ def without_repeated_rollback(
     The options may have been left in a batch script, so only a new `--resume RUN` repeats a
     recorded rollback.
     """
-    earlier = [
-        change.event.request
-        for change in changes
-        if change.event.request.rollback_to == request.rollback_to
-    ]
-    is_explicit = request.resume not in {
-        "auto",
-        "latest",
-        *(previous.resume for previous in earlier),
-    }
-    if request.rollback_to is None or not earlier or is_explicit:
+    if request.rollback_to is None:
         return request
-    has_new_skips = request.skip_steps not in (None, *(previous.skip_steps for previous in earlier))
+    applied = (change.event.request for change in changes)
+    earlier = [previous for previous in applied if previous.rollback_to == request.rollback_to]
+    if not earlier:
+        return request
+
+    earlier_resumes = {previous.resume for previous in earlier}
+    if request.resume not in {"auto", "latest", *earlier_resumes}:
+        return request
+
+    earlier_skips = [previous.skip_steps for previous in earlier]
+    has_new_skips = request.skip_steps is not None and request.skip_steps not in earlier_skips
     if has_new_skips:
         return replace(request, rollback_to=None)
     return None

@@ -125,7 +125,7 @@ class RunState:
     # The scheduler-assigned run IDs of the participating nodes.
     identities: frozenset[str] = frozenset()
     pauses: int = 0  # Number of times that the run resumed after all nodes were gone.
-    scaled: int = 0  # Number of workers last requested with `reknit scale`; 0 if it was not used.
+    scaled: int | None = None  # Number of workers last requested with `reknit scale`.
     mode: Mode = "ring"
 
     @property
@@ -235,7 +235,7 @@ class StartDecision:
     expect_last: int
     # The platform repeats a command whose `--resume never` has already been applied.
     has_started_fresh: bool = False
-    canceled_run: str = ""  # ID of the open run that the new run cancels, if any.
+    canceled_run: str | None = None  # ID of the open run that the new run cancels.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -248,9 +248,8 @@ class JoinDecision:
     spec: JobSubmitted
     node: str
     interrupted: bool
-    # The number of workers to scale to, because the command overrides the previous size; 0 for no
-    # change.
-    scale: int = 0
+    # The number of workers to scale to, if the command overrides the previous size.
+    scale: int | None = None
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

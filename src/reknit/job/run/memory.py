@@ -38,11 +38,10 @@ def remember(memory: RunRemembered, event: Event) -> RunRemembered:
         case WorldChanged(run=memory.spec.run) if event.mode == "ring" or event.status == "running":
             if event.generation > generation_of(memory):
                 return replace(memory, world=event)
-        case NumericalFaultReported(run=memory.spec.run) if (
-            memory.world and event.generation == generation_of(memory)
-        ):
-            checks = checks_after(memory.world.numerical_checks, event)
-            memory = replace(memory, world=replace(memory.world, numerical_checks=checks))
+        case NumericalFaultReported(run=memory.spec.run) if memory.world is not None:
+            if event.generation == memory.world.generation:
+                checks = checks_after(memory.world.numerical_checks, event)
+                memory = replace(memory, world=replace(memory.world, numerical_checks=checks))
         case UsableSizesReported() | MilestoneReached() if memory.world is not None:
             limits = replace(memory.world.size_limits, generation=memory.world.generation)
             limits = limits_after(limits, event, memory.spec.run)

@@ -49,13 +49,13 @@ def split_by_rank(
     batches: list[Batch] = []
     end = per_rank - per_rank % size if drop_last else per_rank
     for start in range(0, end, size):
-        positions = range(start, min(start + size, per_rank))
-        step = [
-            list(indices[start * ranks + rank : min(positions.stop * ranks, unpadded) : ranks])
-            for rank in range(ranks)
-        ]
-        non_empty = [batch for batch in step if batch]
-        batches += _merge_singletons(non_empty) if len(positions) > 1 else non_empty
+        stop = min(start + size, per_rank)
+        step_indices = indices[start * ranks : min(stop * ranks, unpadded)]
+        rank_batches = (list(step_indices[rank::ranks]) for rank in range(ranks))
+        step = [batch for batch in rank_batches if batch]
+        if stop - start > 1:
+            step = _merge_singletons(step)
+        batches += step
     return batches
 
 

@@ -53,30 +53,35 @@ def permute(
     """Map positions in a shuffled epoch to dataset indices, or the reverse if `back` is set."""
     if samples == 1:
         return np.zeros(len(positions), dtype=np.int64)
-    half = max(1, -(-(samples - 1).bit_length() // 2))
-    mask = np.uint64((1 << half) - 1)
-    shift = np.uint64(half)
+
+    bits = (samples - 1).bit_length()
+    half_bits = max(1, (bits + 1) // 2)
+    mask = np.uint64((1 << half_bits) - 1)
+    shift = np.uint64(half_bits)
     keys = [
-        np.uint64(xxhash.xxh3_64_intdigest(f"order/{seed}/{epoch}/{r}".encode()))
-        for r in range(_ROUNDS)
+        np.uint64(xxhash.xxh3_64_intdigest(f"order/{seed}/{epoch}/{number}".encode()))
+        for number in range(_ROUNDS)
     ]
     if back:
         keys.reverse()
 
-    out = positions.astype(np.uint64, copy=True)
-    todo = np.ones(len(out), dtype=bool)
-    while todo.any():
-        x = out[todo]
-        left = x >> shift
-        right = x & mask
+    indices = positions.astype(np.uint64, copy=True)
+    pending = np.ones(len(indices), dtype=bool)
+    while pending.any():
+        values = indices[pending]
+        left = values >> shift
+        right = values & mask
         if back:  # The inverse swaps the halves and applies the keys in reverse order.
             left, right = right, left
         for key in keys:
             left, right = right, left ^ (_mix(right + key) & mask)
-        x = (right << shift) | left if back else (left << shift) | right
-        out[todo] = x
-        todo[todo] = x >= np.uint64(samples)
-    return out.astype(np.int64)
+        if back:
+            left, right = right, left
+
+        values = (left << shift) | right
+        indices[pending] = values
+        pending[pending] = values >= np.uint64(samples)
+    return indices.astype(np.int64)
 
 
 def _mix(x: npt.NDArray[np.uint64]) -> npt.NDArray[np.uint64]:

@@ -135,23 +135,9 @@ class SampleSchedule:
         Raises:
             UsageError: If the orders differ, or no step of this schedule starts at the same sample.
         """
-        # Extending such a run does not affect its earlier steps.
+        # Extending a run that generates its batches does not affect its earlier steps.
         draws = self.order == earlier.order == "draws"
-        if self.samples != earlier.samples and not draws:
-            raise UsageError(
-                f"the dataset has {self.samples} samples, but had {earlier.samples} in the "
-                "earlier run, which changes the sample order",
-                hint=(
-                    "resume with the same dataset, or load the weights into a new job with "
-                    "--init-from"
-                ),
-            )
-        if self.seed != earlier.seed:
-            raise UsageError(
-                f"the seed is {self.seed}, but was {earlier.seed} in the earlier run, which "
-                "changes the sample order",
-                hint=f"pass seed={earlier.seed} to ring.steps",
-            )
+        self._check_same_order(earlier, may_change_length=draws)
 
         if draws:
             epoch = 0
@@ -171,10 +157,12 @@ class SampleSchedule:
             return epoch * self.steps_per_epoch + steps
         used = steps * earlier.batch
         # Whether a single last sample borrows one from the previous step depends on the batch size.
-        borrowed = (
-            steps and not draws and self.span(used // self.batch)[0] != earlier.span(steps)[0]
-        )
-        if used % self.batch or borrowed:
+        is_boundary = used % self.batch == 0
+        if is_boundary and steps and not draws:
+            first, _ = self.span(used // self.batch)
+            earlier_first, _ = earlier.span(steps)
+            is_boundary = first == earlier_first
+        if not is_boundary:
             raise UsageError(
                 f"the global batch size is {self.batch} ({self.slots} × {self.micro_batch}), but "
                 f"was {earlier.batch} ({earlier.slots} × {earlier.micro_batch}) in the earlier "
@@ -186,6 +174,23 @@ class SampleSchedule:
                 ),
             )
         return epoch * self.steps_per_epoch + used // self.batch
+
+    def _check_same_order(self, earlier: SampleSchedule, *, may_change_length: bool) -> None:
+        if self.samples != earlier.samples and not may_change_length:
+            raise UsageError(
+                f"the dataset has {self.samples} samples, but had {earlier.samples} in the "
+                "earlier run, which changes the sample order",
+                hint=(
+                    "resume with the same dataset, or load the weights into a new job with "
+                    "--init-from"
+                ),
+            )
+        if self.seed != earlier.seed:
+            raise UsageError(
+                f"the seed is {self.seed}, but was {earlier.seed} in the earlier run, which "
+                "changes the sample order",
+                hint=f"pass seed={earlier.seed} to ring.steps",
+            )
 
     def _batching(self) -> tuple[object, ...]:
         """Return the parameters that must not change when a run resumes within an epoch."""

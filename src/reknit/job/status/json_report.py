@@ -8,7 +8,7 @@ from typing import Any
 
 from reknit._utils.formatting import format_count, format_time_of_day
 from reknit.config.host_list import HostIndex
-from reknit.events import WorkerHeartbeat
+from reknit.events import Alert, WorkerHeartbeat
 from reknit.job.leases.progress import progress_of
 
 from .alerts import silenced_until
@@ -17,6 +17,7 @@ from .progress import metrics_of
 from .resume_checks import decisive_test, summarize_checks
 from .status import (
     SILENT,
+    MembershipRecord,
     NodeStatus,
     ServerStatus,
     Status,
@@ -44,6 +45,7 @@ _PROGRESS_FIELDS = (
 )
 _RING_WORKER_FIELDS = ("step", "slots", "rate", "step_seconds", "compute_seconds", "loss")
 _SERVER_TOTALS = ("chunks", "received_bytes", "failed_rounds", "rejected")
+_NO_STEP = -1  # How the report represents the step of a checkpoint that does not exist.
 
 
 def describe_nondeterminism(worker: str, difference: str) -> str:
@@ -111,35 +113,44 @@ def report(status: Status, now: float | None = None) -> dict[str, Any]:
         },
         "plan": _plan(status),
         "leases": progress_of(status.leases),
-        "checkpoint": {
-            "id": status.saving.checkpoint,
-            **_fields(status.saving, "step path requested failed"),
-            "warning": status.saving.non_finite_warning,
-            "memory": _in_memory(status),
-        },
-        "alerts": [
-            {
-                **_fields(alert, "alert variant subject severity reason suggestion details number"),
-                "since": status.raised_at.get((alert.alert, alert.subject), 0.0),
-                "silenced_until": silenced_until(status, alert.alert, alert.subject),
-            }
-            for alert in sort_by_severity(status.alerts)
-        ],
+        "checkpoint": _checkpoint(status),
+        "alerts": [_alert(status, alert) for alert in sort_by_severity(status.alerts)],
         "silences": [
             _fields(silence, "alert subject until seconds reason")
             for _, silence in sorted(status.silences.items())
         ],
-        "worlds": [
-            {
-                **_fields(record, "generation status reason planned"),
-                "size": len(record.members),
-                "added": list(record.added),
-                "removed": list(record.removed),
-                "time": record.wall,
-                "recovered_seconds": record.recovered,
-            }
-            for record in status.worlds
-        ],
+        "worlds": [_membership(record) for record in status.worlds],
+    }
+
+
+def _checkpoint(status: Status) -> dict[str, Any]:
+    saving = status.saving
+    step = _NO_STEP if saving.step is None else saving.step
+    return {
+        "id": saving.checkpoint,
+        "step": step,
+        **_fields(saving, "path requested failed"),
+        "warning": saving.non_finite_warning,
+        "memory": _in_memory(status),
+    }
+
+
+def _alert(status: Status, alert: Alert) -> dict[str, Any]:
+    return {
+        **_fields(alert, "alert variant subject severity reason suggestion details number"),
+        "since": status.raised_at.get((alert.alert, alert.subject), 0.0),
+        "silenced_until": silenced_until(status, alert.alert, alert.subject),
+    }
+
+
+def _membership(record: MembershipRecord) -> dict[str, Any]:
+    return {
+        **_fields(record, "generation status reason planned"),
+        "size": len(record.members),
+        "added": list(record.added),
+        "removed": list(record.removed),
+        "time": record.wall,
+        "recovered_seconds": record.recovered,
     }
 
 
@@ -225,7 +236,7 @@ def _in_memory(status: Status) -> dict[str, Any]:
         if node.up and node.heartbeat is not None and node.heartbeat.copied >= 0
     ]
     return {
-        "step": max((heartbeat.copied for heartbeat in heartbeats), default=-1),
+        "step": max((heartbeat.copied for heartbeat in heartbeats), default=_NO_STEP),
         "nodes": sorted(heartbeat.node for heartbeat in heartbeats),
         "bytes": max((heartbeat.copied_bytes for heartbeat in heartbeats), default=0),
     }
@@ -272,7 +283,7 @@ def _hosts(status: Status) -> list[dict[str, Any]]:
         if host is not None:
             nodes_by_host[host.host].append(node.node)
     return [
-        {"host": h.host, "slots": h.slots, "nodes": nodes_by_host[h.host]} for h in status.hosts
+        {"host": host.host, "slots": host.slots, "nodes": nodes_by_host[host.host]} for host in status.hosts
     ]
 
 
@@ -376,7 +387,7 @@ def _ring_progress(status: Status, now: float | None) -> dict[str, Any]:
 
     progress: dict[str, Any] = {
         "loss": finite_or_none(status.loss),
-        "loss_finite": status.not_finite < 0,
+        "loss_finite": status.non_finite_since is None,
     }
     if ahead is not None:
         committed = max(committed, ahead.committed)
@@ -395,7 +406,7 @@ def _ring_progress(status: Status, now: float | None) -> dict[str, Any]:
     if not status.is_abridged:
         progress["computed_again"] = status.computed_again
     snapshot_step = _in_memory(status)["step"]
-    if snapshot_step >= 0:
+    if snapshot_step != _NO_STEP:
         progress["snapshot_step"] = snapshot_step
     return progress
 

@@ -53,7 +53,8 @@ class NumericalFaults:
 
 def _still_applies(report: NumericalFaultReported, rollback_to: int | None) -> bool:
     """Return whether a report outlasts an operator's rollback or skip, which cancels a replay."""
-    is_undone = (
-        report.outcome == "ignored" and rollback_to is not None and rollback_to < report.fault.step
-    )
-    return not report.ends_attempt and not is_undone
+    if report.ends_attempt:
+        return False
+    if report.outcome != "ignored" or rollback_to is None:
+        return True
+    return report.fault.step <= rollback_to

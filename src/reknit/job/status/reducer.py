@@ -78,7 +78,7 @@ from .status import (
     GONE,
     MAX_LOSS_POINTS,
     MAX_MEMBERSHIP_RECORDS,
-    CheckpointStatus,
+    SavingStatus,
     MembershipRecord,
     NodeStatus,
     ServerStatus,
@@ -145,22 +145,21 @@ def _with_history(status: Status, event: Event, now: float) -> Status:
     if (changed := history.with_event(status.history, status.run, event)) is status.history:
         return status
     if isinstance(event, HistoryChanged) and event.target is not None:
-        status = frozen.replace(status, saving=_saving(CheckpointStatus(), event.target, now))
+        status = frozen.replace(status, saving=_saving(SavingStatus(), event.target, now))
     return frozen.replace(status, history=changed)
 
 
 def _dispatch(  # noqa: C901, PLR0911, PLR0912 - One case per event type.
     status: Status, event: Event, now: float, wall: float, seq: int
 ) -> Status:
-    change = frozen.replace
     over = status.finished is not None
     match event:
         case NodeReady() | WorldChanged(mode="restart"):
             return _apply_restart_mode_event(status, event, now, wall)
         case WorkerFailed(unattributed=True):
-            return change(status, failure=event, restarted_in=0)
+            return frozen.replace(status, failure=event, restarted_in=None)
         case WorkerFailed() if event.rank >= 0:
-            return change(_apply_worker_event(status, event, now), failure=event, restarted_in=0)
+            return frozen.replace(_apply_worker_event(status, event, now), failure=event, restarted_in=None)
         case ResumeChecked() if event.run == status.run:
             return _resume_checked(status, event)
         case WorldChanged():
@@ -168,15 +167,15 @@ def _dispatch(  # noqa: C901, PLR0911, PLR0912 - One case per event type.
         case JobSubmitted() if lifecycle.is_run_start(event, status.run, over=over):
             return _submitted(status, event, now)
         case JobScaled():
-            return change(status, wanted=event.workers, lost={}, partitioned=frozenset())
+            return frozen.replace(status, wanted=event.workers, lost={}, partitioned=frozenset())
         case GrowthDeferred() if event.run == status.run:
-            return change(status, deferred_growth=event)
+            return frozen.replace(status, deferred_growth=event)
         case JobStopRequested():
-            return change(status, stopping=event.reason or "stop requested")
+            return frozen.replace(status, stopping=event.reason or "stop requested")
         case JobInexact() if event.run == status.run:
-            return change(status, inexact={**status.inexact, event.worker: event.difference})
+            return frozen.replace(status, inexact={**status.inexact, event.worker: event.difference})
         case JobFinished() if lifecycle.is_run_end(event, status.run, over=over):
-            return change(status, finished=event, lost={}, partitioned=frozenset())
+            return frozen.replace(status, finished=event, lost={}, partitioned=frozenset())
         case AgentJoined() | AgentLeft() | NodeQuarantined():
             return with_node(status, event, wall, seq)
         case WorkerUnreachable(refused=True):
@@ -184,30 +183,30 @@ def _dispatch(  # noqa: C901, PLR0911, PLR0912 - One case per event type.
         case NodeUnhealthy() if event.run == status.run:
             return with_health(status, event)
         case HostsListed() if event.run == status.run:
-            return change(status, hosts=event.hosts)
+            return frozen.replace(status, hosts=event.hosts)
         case ReductionServerJoined() | ReductionServerLeft() if event.run == status.run:
             return _apply_server_event(status, event, now)
         case ReductionSelected() if event.run == status.run:
-            return change(status, reduction=event)
+            return frozen.replace(status, reduction=event)
         case ShardsPlanned():
-            return change(status, plan=event)
+            return frozen.replace(status, plan=event)
         case StepsCommitted() if event.run == status.run:
             return _committed(status, event, now)
         case CheckpointRestored() if event.run == status.run:
             return _apply_restore(status, event)
         case MilestoneReached(milestone="restore") if event.run == status.run:
             spikes = tuple(spike for spike in status.loss_spikes if spike.step <= event.step)
-            return change(
-                status, saving=change(status.saving, started=(event.step, now)), loss_spikes=spikes
+            return frozen.replace(
+                status, saving=frozen.replace(status.saving, started=(event.step, now)), loss_spikes=spikes
             )
         case LastStepReported() if event.run == status.run:
-            return change(status, last_step_in=max(event.generation, status.last_step_in or 0))
+            return frozen.replace(status, last_step_in=max(event.generation, status.last_step_in or 0))
         case LossSpikesChanged() if event.run == status.run:
-            return change(status, loss_spikes=event.spikes)
+            return frozen.replace(status, loss_spikes=event.spikes)
         case RingRecovered():
             return _apply_recovery(status, event)
         case CheckpointRequested() | CheckpointCommitted() | CheckpointFailed():
-            return change(status, saving=_saving(status.saving, event, now))
+            return frozen.replace(status, saving=_saving(status.saving, event, now))
         case Alert():
             return with_alert(status, event, wall)
         case AlertSilenced():
@@ -265,17 +264,17 @@ def _with_ranks(
 
 def _apply_progress(status: Status, heartbeat: WorkerHeartbeat, now: float) -> Status:
     """Update the run's progress from the heartbeat of the most advanced worker."""
-    moved = now if heartbeat.committed > 0 else status.moved
-    status = frozen.replace(status, ahead=(heartbeat.generation, heartbeat.committed), moved=moved)
+    progressed_at = now if heartbeat.committed > 0 else status.progressed_at
+    status = frozen.replace(status, ahead=(heartbeat.generation, heartbeat.committed), progressed_at=progressed_at)
     if heartbeat.loss_finite and finite_or_none(heartbeat.loss) is not None:
-        return frozen.replace(status, not_finite=-1, finite_at=heartbeat.committed)
-    if not heartbeat.loss_finite and status.not_finite < 0:
-        return frozen.replace(status, not_finite=max(heartbeat.committed - 1, 0))
+        return frozen.replace(status, non_finite_since=None, finite_at=heartbeat.committed)
+    if not heartbeat.loss_finite and status.non_finite_since is None:
+        return frozen.replace(status, non_finite_since=max(heartbeat.committed - 1, 0))
     return status
 
 
 def _submitted(status: Status, event: JobSubmitted, now: float) -> Status:
-    saving = CheckpointStatus()
+    saving = SavingStatus()
     if event.continuation is not None and event.continuation.checkpoint is not None:
         saving = _saving(saving, event.continuation.checkpoint, now)
     return Status(
@@ -344,14 +343,11 @@ def _apply_server_event(
 def _apply_restore(status: Status, event: CheckpointRestored) -> Status:
     """Roll back the step count and the loss curve after a worker has loaded a checkpoint."""
     worker = status.workers.get(event.worker)
-    role = None
-    if status.world is not None:
-        role = next(
-            (member.role for member in status.world.members if member.worker == event.worker), None
-        )
-    workers = status.workers
-    if worker is not None and role is not None and worker.state == "syncing":
-        workers = {**workers, event.worker: frozen.replace(worker, state=role, current=True)}
+    member = status.find_member(event.worker)
+    workers = dict(status.workers)
+    if worker is not None and member is not None and worker.state == "syncing":
+        workers[event.worker] = frozen.replace(worker, state=member.role, current=True)
+
     losses = tuple(point for point in status.losses if point[0] < event.step)
     loss = losses[-1][1] if losses else None
     saving = status.saving
@@ -364,7 +360,7 @@ def _apply_restore(status: Status, event: CheckpointRestored) -> Status:
         losses=losses,
         loss=loss,
         saving=saving,
-        not_finite=-1,
+        non_finite_since=None,
         finite_at=0,
         workers=workers,
     )
@@ -378,31 +374,31 @@ def _committed(status: Status, event: StepsCommitted, now: float) -> Status:
         status,
         committed=count,
         committed_in=event.generation,
-        moved=now,
+        progressed_at=now,
         computed_again=status.computed_again + event.computed_again,
     )
     if event.loss is None:
         return status
     if finite_or_none(event.loss) is None:
-        if count < status.finite_at and status.not_finite < 0:
-            # This record is stale: a later loss was finite.
-            return frozen.replace(status, loss=event.loss)
-        first = event.last if status.not_finite < 0 else status.not_finite
-        return frozen.replace(status, loss=event.loss, not_finite=first)
+        is_stale = count < status.finite_at  # A later loss was finite.
+        if status.non_finite_since is None and not is_stale:
+            status = frozen.replace(status, non_finite_since=event.last)
+        return frozen.replace(status, loss=event.loss)
+
     losses = (*status.losses, (event.last, event.loss))
     if len(losses) > MAX_LOSS_POINTS:
         losses = losses[::2]
-    return frozen.replace(status, loss=event.loss, losses=losses, not_finite=-1)
+    return frozen.replace(status, loss=event.loss, losses=losses, non_finite_since=None)
 
 
 def _saving(
-    saving: CheckpointStatus,
+    saving: SavingStatus,
     event: CheckpointRequested | CheckpointCommitted | CheckpointFailed,
     now: float,
-) -> CheckpointStatus:
+) -> SavingStatus:
     match event:
         case CheckpointRequested():
-            return frozen.replace(saving, requested=event.at_step > saving.step)
+            return frozen.replace(saving, requested=not saving.covers(event.at_step))
         case CheckpointCommitted():
             return saving.after_commit(
                 event.step, event.checkpoint, event.path, now, finite=event.finite
@@ -432,54 +428,51 @@ def _apply_worker_event(status: Status, event: WorkerEvent, now: float) -> Statu
         return status  # A timeout alone does not prove that the worker has failed.
     if previous is None or incarnation > previous.incarnation:
         previous = WorkerStatus(name, incarnation, since=now)
-    if isinstance(event, WorkerRegistered) and status.terms is None and event.run == status.run:
-        status = frozen.replace(status, terms=event.terms)
-    if isinstance(event, WorkerRegistered) and previous.state not in ("starting", "refused", *GONE):
-        return status  # The worker registered again after reconnecting to the broker.
+
     worker = _update_worker(previous, event)
-    if isinstance(event, WorkerStarted | WorkerRegistered):
-        status = mark_node_found(status, event.node)
-    if isinstance(event, WorkerExited):
-        status = count_exit(status, previous, event)
-    if (
-        isinstance(event, WorkerCaughtUp)
-        and previous.state == "syncing"
-        and status.world is not None
-    ):
-        members = status.world.members
-        role = next(
-            (
-                member.role
-                for member in members
-                if (member.worker, member.incarnation) == (name, incarnation)
-            ),
-            worker.state,
-        )
-        worker = frozen.replace(worker, state=role)
-    if isinstance(event, WorkerRegistered) and status.has_state_source:
-        worker = frozen.replace(worker, state="syncing")
+    match event:
+        case WorkerStarted():
+            status = mark_node_found(status, event.node)
+        case WorkerRegistered():
+            if status.terms is None and event.run == status.run:
+                status = frozen.replace(status, terms=event.terms)
+            if previous.state not in ("starting", "refused", *GONE):
+                return status  # The worker registered again after reconnecting to the broker.
+            status = mark_node_found(status, event.node)
+            if status.has_state_source:
+                worker = frozen.replace(worker, state="syncing")
+        case WorkerExited():
+            status = count_exit(status, previous, event)
+        case WorkerCaughtUp() if previous.state == "syncing":
+            worker = _with_member_role(status, worker)
     return frozen.replace(status, workers={**status.workers, name: worker})
 
 
+def _with_member_role(status: Status, worker: WorkerStatus) -> WorkerStatus:
+    member = status.find_member(worker.worker)
+    if member is None or member.incarnation != worker.incarnation:
+        return worker
+    return frozen.replace(worker, state=member.role)
+
+
 def _update_worker(worker: WorkerStatus, event: WorkerEvent) -> WorkerStatus:  # noqa: C901, PLR0911 - One case per event type.
-    change = frozen.replace
     match event:
         case WorkerStarted():
-            return change(worker, node=event.node, pid=event.pid)
+            return frozen.replace(worker, node=event.node, pid=event.pid)
         case WorkerRegistered():
-            return change(
+            return frozen.replace(
                 worker, node=event.node, pid=event.pid, state="ready", note="", current=False
             )
         case WorkerCaughtUp():
             if worker.state == "syncing":
-                worker = change(worker, state="ready", note=f"caught up at step {event.step}")
-            return change(worker, current=True)
+                worker = frozen.replace(worker, state="ready", note=f"caught up at step {event.step}")
+            return frozen.replace(worker, current=True)
         case WorkerRefused():
-            return change(worker, state="refused", note=event.reason)
+            return frozen.replace(worker, state="refused", note=event.reason)
         case WorkerExited():
             has_finished = exited_cleanly(event) and worker.state != "lost"
             state = "finished" if has_finished else "dead"
-            return change(
+            return frozen.replace(
                 worker,
                 node=event.node,
                 state=state,
@@ -488,19 +481,19 @@ def _update_worker(worker: WorkerStatus, event: WorkerEvent) -> WorkerStatus:  #
                 stuck="",
             )
         case WorkerFailed():
-            return change(worker, note=failure_line(event))
+            return frozen.replace(worker, note=failure_line(event))
         case WorkerLeaving():
-            return change(worker, state="leaving", note=event.reason)
+            return frozen.replace(worker, state="leaving", note=event.reason)
         case WorkerFinished():
-            return change(worker, state="finished", note=f"finished after step {event.step}")
+            return frozen.replace(worker, state="finished", note=f"finished after step {event.step}")
         case WorkerUnreachable():
             note = event.error if event.lost else f"connection to {event.address} was refused"
             if worker.state in GONE:
                 return worker
-            return change(worker, state="lost", note=note, current=False)
+            return frozen.replace(worker, state="lost", note=note, current=False)
         case WorkerStuck():
             stuck = "" if event.state.startswith(("R", "S")) else event.state
-            return change(worker, stuck=stuck)
+            return frozen.replace(worker, stuck=stuck)
 
 
 def _apply_membership_change(
@@ -520,18 +513,20 @@ def _apply_membership_change(
     lost = dict(status.lost)
     for name in world.removed:
         worker = workers.get(name)
-        if worker is not None and worker.incarnation > before.get(name, worker.incarnation):
+        if worker is None:
+            continue
+        if worker.incarnation > before.get(name, worker.incarnation):
             # The removed incarnation has already been replaced by a newer one.
             lost[name] = world.reason
-        elif worker is not None and worker.state not in ("leaving", "finished"):
+        elif worker.state not in ("leaving", "finished"):
             lost[name] = world.reason
             state = "dead" if worker.exit else "lost"
             workers[name] = frozen.replace(worker, state=state, note=world.reason, current=False)
     _update_members(workers, world, now)
 
-    began = status.began
+    running_since = status.running_since
     if world.status == "running" and not status.has_running_world:
-        began = now
+        running_since = now
     lost = {name: reason for name, reason in lost.items() if name not in members}
     is_full = 0 < status.wanted <= len(members)
     if is_full or world.status == "finished":
@@ -540,7 +535,7 @@ def _apply_membership_change(
         status,
         world=world,
         changed=now,
-        began=began,
+        running_since=running_since,
         workers=workers,
         lost=lost,
         partitioned=(status.partitioned | frozenset(world.partitioned)) & lost.keys(),
@@ -617,9 +612,8 @@ def _apply_restart_mode_event(
     match event:
         case NodeReady():
             state = "spare" if status.has_running_world else "ready"
-            idle = {(member.worker, member.incarnation): "" for member in event.members}
             status = _with_processes(status, event.members, now)
-            return _with_state(with_health(status, event), idle, state)
+            return _with_state(with_health(status, event), event.members, state)
         case WorldChanged():
             return _apply_restart_membership_change(status, event, now, wall)
 
@@ -640,39 +634,34 @@ def _apply_restart_membership_change(
     if status.world is not None and world.generation <= status.world.generation:
         return status
     lost_nodes = {evidence.about for evidence in world.evidence}
-    lost = {
-        (worker.worker, worker.incarnation): world.reason
-        for worker in status.workers.values()
-        if worker.node in lost_nodes
-    }
-    status = _with_state(status, lost, "lost")
+    lost = [worker for worker in status.workers.values() if worker.node in lost_nodes]
+    status = _with_state(status, lost, "lost", note=world.reason)
+
     if world.status == "running":
-        idle = {
-            (worker.worker, worker.incarnation): ""
-            for worker in status.workers.values()
-            if worker.state == "ready"
-        }
-        ranks = {(member.worker, member.incarnation): "" for member in world.members}
-        status = _with_state(_with_state(status, idle, "spare"), ranks, "active", revive=True)
-        restarted_in = status.restarted_in or world.generation
-        status = frozen.replace(status, began=now, restarted_in=restarted_in)
+        idle = [worker for worker in status.workers.values() if worker.state == "ready"]
+        status = _with_state(status, idle, "spare")
+        status = _with_state(status, world.members, "active", revive=True)
+        status = frozen.replace(status, running_since=now)
+        if status.restarted_in is None:
+            status = frozen.replace(status, restarted_in=world.generation)
+
     records = _extend_records(status, world, wall)
     return frozen.replace(status, world=world, worlds=records, changed=now)
 
 
 def _with_state(
-    status: Status, notes: dict[tuple[str, int], str], state: str, *, revive: bool = False
+    status: Status, processes: Iterable[Member | WorkerStatus], state: str, *, note: str = "", revive: bool = False
 ) -> Status:
-    """Set the state of the running workers in `notes`, which maps each to an explanation.
+    """Set the state and the note of those `processes` that are still running.
 
     With `revive`, workers that were considered lost are also updated.
     """
     workers = dict(status.workers)
-    for (name, incarnation), note in notes.items():
-        worker = workers.get(name)
-        if worker is None or worker.incarnation != incarnation:
+    for process in processes:
+        worker = workers.get(process.worker)
+        if worker is None or worker.incarnation != process.incarnation:
             continue
         is_revived = revive and worker.exit is None
         if worker.state not in GONE or is_revived:
-            workers[name] = frozen.replace(worker, state=state, note=note)
+            workers[process.worker] = frozen.replace(worker, state=state, note=note)
     return frozen.replace(status, workers=workers)

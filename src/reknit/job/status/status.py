@@ -1,9 +1,11 @@
 """Immutable data classes for the status of a job, which the monitor and `reknit status` share.
 
+Example::
+
     status = Status(job)
-    for r in await bus.backlog(job=job):
-        status = apply_event(status, r.event, now=0.0, wall=r.time)  # From status.reducer.
-    report(status)  # From status.json_report.
+    for logged in await bus.backlog(job=job):
+        status = reducer.apply_event(status, logged.event, now=0.0, wall=logged.time)
+    json_report.report(status)
 
 Unless stated otherwise, times are seconds on the receiver's monotonic clock. Wall-clock times are
 only for display.
@@ -25,6 +27,7 @@ from reknit.events import (
     JobSubmitted,
     ListedHost,
     LossSpike,
+    Member,
     Mode,
     NodeHeartbeat,
     NodeProgress,
@@ -99,10 +102,8 @@ class NodeStatus:
     seen: float = 0.0  # Unix time of the node's latest event.
     join_count: int = 0  # Number of times that the node has joined this run.
     restarts: int = 0  # Number of unexpected worker exits on the node in this run.
+    # The latest quarantine for each cause: frequent rejoining or repeated worker failures.
     held: Mapping[str, NodeQuarantined] = dataclasses.field(default_factory=dict)
-    """The node's latest quarantine event for each cause: frequent rejoining or repeated worker
-    failures.
-    """
     # The result of the node's latest health check, if it has failed.
     unhealthy: NodeUnhealthy | None = None
 
@@ -139,10 +140,10 @@ class MembershipRecord:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class CheckpointStatus:
+class SavingStatus:
     """A run's latest committed checkpoint, and any request or failure since then."""
 
-    step: int = -1
+    step: int | None = None
     checkpoint: str = ""
     path: str = ""
     at: float | None = None  # Monotonic time at which the latest checkpoint was committed.
@@ -151,8 +152,8 @@ class CheckpointStatus:
     failed: str = ""  # Reason for the latest failure. It is cleared by the next commit.
     failed_id: str = ""  # ID of the latest failed checkpoint.
     failures: int = 0  # Number of failed checkpoints since the latest commit.
-    # Step from which the run resumed, or -1. It is reset when the run commits a checkpoint.
-    restored: int = -1
+    # Step from which the run resumed. It is reset when the run commits a checkpoint.
+    restored: int | None = None
     finite: bool = True  # False if the weights in the latest checkpoint contain NaN or Inf.
     # If `finite` is False, the step and path of the run's latest checkpoint with finite weights, if
     # there is one.
@@ -161,16 +162,26 @@ class CheckpointStatus:
     # monotonic time.
     started: tuple[int, float] | None = None
 
+    @property
+    def resumable_step(self) -> int | None:
+        """The latest step that the run has saved or restored, if any."""
+        steps = [step for step in (self.step, self.restored) if step is not None]
+        return max(steps, default=None)
+
+    def covers(self, step: int) -> bool:
+        """Return whether the latest checkpoint is at `step` or later."""
+        return self.step is not None and self.step >= step
+
     def after_commit(
         self, step: int, checkpoint: str, path: str, at: float | None, *, finite: bool
-    ) -> CheckpointStatus:
+    ) -> SavingStatus:
         """Return the status after a further checkpoint has been committed."""
         if finite:
-            return CheckpointStatus(step, checkpoint, path, at)
+            return SavingStatus(step, checkpoint, path, at)
         last_good = self.last_good
-        if self.finite and self.step >= 0:
+        if self.finite and self.step is not None:
             last_good = (self.step, self.path)
-        return CheckpointStatus(step, checkpoint, path, at, finite=False, last_good=last_good)
+        return SavingStatus(step, checkpoint, path, at, finite=False, last_good=last_good)
 
     @property
     def non_finite_warning(self) -> str:
@@ -196,8 +207,8 @@ class Status:
     is_abridged: bool = False
     # Restart mode: the root cause of the latest failed attempt.
     failure: WorkerFailed | None = None
-    # Restart mode: the first generation that started ranks after `failure`, or 0.
-    restarted_in: int = 0
+    # Restart mode: the first generation that started ranks after `failure`.
+    restarted_in: int | None = None
     # Restart mode: the latest generation in which a rank has reported its last step.
     last_step_in: int | None = None
     history: History = dataclasses.field(default_factory=History)
@@ -214,14 +225,15 @@ class Status:
     terms: Terms | None = None
     world: WorldChanged | None = None
     changed: float = 0.0  # Monotonic time of the latest membership change.
-    began: float = 0.0  # Monotonic time at which training last started or resumed after a pause.
+    # Monotonic time at which training last started or resumed after a pause.
+    running_since: float = 0.0
     worlds: tuple[MembershipRecord, ...] = ()
     workers: Mapping[str, WorkerStatus] = dataclasses.field(default_factory=dict)
     nodes: Mapping[str, NodeStatus] = dataclasses.field(default_factory=dict)
     servers: Mapping[str, ServerStatus] = dataclasses.field(default_factory=dict)
     reduction: ReductionSelected | None = None  # The workers' latest choice of reduction servers.
     hosts: tuple[ListedHost, ...] = ()  # The hosts that a discovery script or host file lists.
-    wanted: int = 0
+    wanted: int = 0  # The requested number of active workers.
     # Restart mode: the latest reason for which nodes had to wait.
     deferred_growth: GrowthDeferred | None = None
     plan: ShardsPlanned | None = None
@@ -230,24 +242,24 @@ class Status:
     committed_in: int = 0  # Generation in which the latest step was committed.
     ahead: tuple[int, int] = (0, 0)  # The highest (generation, committed steps) in any heartbeat.
     # Monotonic time at which a committed step was last observed, or None.
-    moved: float | None = None
+    progressed_at: float | None = None
     loss: float | None = None
     # The progress of the whole job in restart mode. In ring mode, only the metrics are set.
     reported: NodeProgress = dataclasses.field(default_factory=NodeProgress)
     # Restart mode: the spikes for which a checkpoint is retained.
     loss_spikes: tuple[LossSpike, ...] = ()
-    losses: tuple[tuple[int, float], ...] = ()
+    losses: tuple[tuple[int, float], ...] = ()  # Pairs of a step and its loss.
     # How the numerics differ, for each worker that was admitted despite a difference.
     inexact: Mapping[str, str] = dataclasses.field(default_factory=dict)
-    not_finite: int = -1  # First step with a non-finite loss, or -1 while the loss is finite.
+    non_finite_since: int | None = None  # While the loss is not finite, the first such step.
     finite_at: int = 0  # Number of committed steps in the latest heartbeat with a finite loss.
-    computed_again: int = 0
-    saving: CheckpointStatus = dataclasses.field(default_factory=CheckpointStatus)
+    computed_again: int = 0  # Micro-batches that were recomputed after failures.
+    saving: SavingStatus = dataclasses.field(default_factory=SavingStatus)
     # The reason for the removal of each worker that was lost and has not been replaced.
     lost: Mapping[str, str] = dataclasses.field(default_factory=dict)
     # The lost workers that are still running, but were evicted because of a network partition.
     partitioned: frozenset[str] = frozenset()
-    stopping: str = ""
+    stopping: str = ""  # The reason for a requested stop, if any.
     finished: JobFinished | None = None
     # The active alerts. `numbers` counts how often each alert has been raised.
     alerts: Mapping[Key, Alert] = dataclasses.field(default_factory=dict)
@@ -271,6 +283,14 @@ class Status:
         if self.world is None:
             return set()
         return {member.worker for member in self.world.members}
+
+    def find_member(self, worker: str) -> Member | None:
+        """Return a worker's entry in the current membership, if it has one."""
+        if self.world is not None:
+            for member in self.world.members:
+                if member.worker == worker:
+                    return member
+        return None
 
     @property
     def has_running_world(self) -> bool:

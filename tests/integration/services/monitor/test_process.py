@@ -218,7 +218,7 @@ async def test_port_in_use_is_logged_once_and_bound_when_free(
     errors: list[str] = []
     port_file = tmp_path / "port"
     attempts = iter(range(1000))
-    monkeypatch.setattr(server, "BIND_AGAIN", 0.001)
+    monkeypatch.setattr(server, "BIND_RETRY_SECONDS", 0.001)
     monkeypatch.setattr(
         server,
         "_log",

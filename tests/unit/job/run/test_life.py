@@ -174,10 +174,10 @@ def test_join_decision(
 
 @pytest.mark.parametrize(
     ("scaled", "nproc", "identity", "expected_scale"),
-    [(0, 3, "", 0), (4, 3, "", 3), (4, 4, "", 0), (0, 2, "", 2), (4, 3, "uid-1", 0)],
+    [(0, 3, "", None), (4, 3, "", 3), (4, 4, "", None), (0, 2, "", 2), (4, 3, "uid-1", None)],
 )
 def test_latest_requested_worker_count_applies(
-    scaled: int, nproc: int, identity: str, expected_scale: int
+    scaled: int, nproc: int, identity: str, expected_scale: int | None
 ) -> None:
     """Rerunning the command by hand is a new scaling request, but a restart by the scheduler is
     not.

@@ -116,8 +116,8 @@ def test_choice_is_within_bounds_and_stable(
     choice = choose(goal, known, bounds, left, 2e9)
     if choice is None:
         return
-    assert bounds.least <= choice.workers <= max(bounds.most, bounds.least)
-    again = choose(goal, known, dataclasses.replace(bounds, now=choice.workers), left, 2e9)
+    assert bounds.minimum <= choice.workers <= max(bounds.maximum, bounds.minimum)
+    again = choose(goal, known, dataclasses.replace(bounds, current=choice.workers), left, 2e9)
     assert again is None, (choice, again)
 
 
