@@ -110,7 +110,7 @@ def decide(state: CheckpointState, input_: ReducerInput) -> Decision[CheckpointS
         publications = (state.repetition,)
     actions = (_cleanup_of(spec, state.catalog),) if state.needs_cleanup else ()
     state = dataclasses.replace(state, needs_cleanup=False, repetition=None)
-    return Decision(state, out=publications, do=actions)
+    return Decision(state, publications=publications, actions=actions)
 
 
 def _cleanup_of(spec: JobSubmitted, catalog: Catalog) -> Cleanup:

@@ -91,7 +91,7 @@ def _on_disconnect(
     if not processes:
         return Decision(state)
     state, probes = probe_workers(state, processes, now, urgent=True)
-    return Decision(state, do=probes, wake=BATCH_DELAY)
+    return Decision(state, actions=probes, wake=BATCH_DELAY)
 
 
 def _apply_heartbeats(state: MembershipState) -> MembershipState:

@@ -42,7 +42,7 @@ def publish(
     state = update_local(state, requested_at=requested_at)
     if not new:
         return Decision(state)
-    return Decision(state, out=new, reason=reason)
+    return Decision(state, publications=new, reason=reason)
 
 
 def world_event(state: MembershipState, world: WorldChanged) -> Publication:
@@ -70,7 +70,7 @@ def remediation_event(state: MembershipState, request: DrainRequested | JobScale
 def finished_event(state: MembershipState, end: JobFinished) -> Publication:
     """Return the publication of the end of a run. A failure starts a trace."""
     trace = TraceStart("run.failed", end.reason) if end.outcome == "failed" else None
-    return Publication(end, id=f"finished/{state.job}/{end.run}", opens=trace)
+    return Publication(end, id=f"finished/{state.job}/{end.run}", new_trace=trace)
 
 
 def node_events(state: MembershipState, now: float) -> list[Publication]:

@@ -76,7 +76,9 @@ def _usable_sizes(view: View, now: float) -> list[int]:
     """Return the usable world sizes of whole nodes, ignoring limits that end with the epoch."""
     spec = view.status.spec
     assert spec is not None
-    limits = sizes.without_temporary(sizes.in_effect(view.status.size_limits, view.broker_time(now)))
+    limits = sizes.without_temporary(
+        sizes.in_effect(view.status.size_limits, view.broker_time(now))
+    )
     permitted = (nodes * spec.nproc_per_node for nodes in spec.permitted_node_counts)
     return [size for size in permitted if sizes.is_usable(limits, size)]
 

@@ -99,10 +99,14 @@ class Totals:
             case WorkerExited() if not event.expected and _is_first_exit(event, before):
                 return dataclasses.replace(self, exits=_increment(self.exits, _cause(event)))
             case Alert(state="raised") if _is_new_incident(event, before):
-                return dataclasses.replace(self, alerts=_increment(self.alerts, (event.alert, event.severity)))
+                return dataclasses.replace(
+                    self, alerts=_increment(self.alerts, (event.alert, event.severity))
+                )
             case CheckpointCommitted():
                 saved = self.saved.observe(event.seconds)
-                return dataclasses.replace(self, saved=saved, saved_at=wall, saved_bytes=event.bytes)
+                return dataclasses.replace(
+                    self, saved=saved, saved_at=wall, saved_bytes=event.bytes
+                )
             case CheckpointFailed() if after.saving.failures > before.saving.failures:
                 return dataclasses.replace(self, failed_saves=self.failed_saves + 1)
         return self

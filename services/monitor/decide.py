@@ -64,7 +64,7 @@ def decide(view: View, item: ReducerInput) -> Decision[View]:
     is_large = len(view.status.workers) >= LARGE_JOB_WORKERS
     is_burst = isinstance(event, Event) and now - view.last_evaluation < BATCH_SECONDS
     if is_large and is_burst:
-        return Decision(dataclasses.replace(view, due=True), do=actions, wake=BATCH_SECONDS)
+        return Decision(dataclasses.replace(view, due=True), actions=actions, wake=BATCH_SECONDS)
 
     view, publications = _evaluate_rules(view, now)
     events = (publication.event for publication in publications)

@@ -121,7 +121,7 @@ class ScalingState:
     wanted: int = 0
     request: NodesRequested | None = None  # The latest request for nodes.
     requested_at: float = 0.0
-    request_seq: int = 0  # Stream sequence of that request, for the compare-and-set of the next one.
+    request_seq: int = 0  # Stream sequence of that request, for the next compare-and-set.
 
     def apply(
         self, event: Event, before: Status, after: Status, at: float, seq: int
@@ -187,7 +187,9 @@ class Choice:
     reason: str
 
 
-def choose(goal: Goal, speed: SpeedModel, bounds: Bounds, steps_left: int, now: float) -> Choice | None:
+def choose(
+    goal: Goal, speed: SpeedModel, bounds: Bounds, steps_left: int, now: float
+) -> Choice | None:
     """Recommend a number of workers, or None if no change is needed or nothing is measured.
 
     Args:
@@ -213,7 +215,8 @@ def choose(goal: Goal, speed: SpeedModel, bounds: Bounds, steps_left: int, now: 
     if choice is None and current != bounds.current:
         choice = Choice(
             current,
-            f"the job has {bounds.current} workers, but the allowed range is {bounds.minimum} to {most}",
+            f"the job has {bounds.current} workers, but the allowed range is {bounds.minimum} to "
+            f"{most}",
         )
     if choice is None or choice.workers == bounds.current:
         return None

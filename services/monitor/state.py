@@ -307,7 +307,9 @@ def with_heartbeat(view: View, heartbeat: AnyHeartbeat, now: float) -> View:
     # A reduction server can outlive the job's nodes, so its heartbeats must not hide that theirs
     # have stopped.
     last = view.last_heartbeat if isinstance(heartbeat, ServerHeartbeat) else now
-    view = dataclasses.replace(view, pending_heartbeats=(*view.pending_heartbeats, (heartbeat, now)), last_heartbeat=last)
+    view = dataclasses.replace(
+        view, pending_heartbeats=(*view.pending_heartbeats, (heartbeat, now)), last_heartbeat=last
+    )
     if len(view.pending_heartbeats) < MAX_QUEUED:
         return view
     return flush_heartbeats(view)
@@ -335,5 +337,10 @@ def flush_heartbeats(view: View) -> View:
         time = view.broker_time(received_at)
         history = history.with_progress(view.status.reported, status.reported, time)
     return dataclasses.replace(
-        view, status=status, history=history, signals=signals, evaluated=evaluated, pending_heartbeats=()
+        view,
+        status=status,
+        history=history,
+        signals=signals,
+        evaluated=evaluated,
+        pending_heartbeats=(),
     )

@@ -41,14 +41,14 @@ def mutated_reducer(
     def reducer(view: MembershipState, message: ReducerInput) -> Decision[MembershipState]:
         decision = decide(view, message)
         outs = []
-        for out in decision.out:
+        for out in decision.publications:
             wrong = (
                 mutation(view, out)
                 if isinstance(out.event, WorldChanged) and view.log_state.generation
                 else out
             )
             outs += [wrong] if wrong is not None else []
-        return dataclasses.replace(decision, out=tuple(outs))
+        return dataclasses.replace(decision, publications=tuple(outs))
 
     return reducer
 
@@ -88,7 +88,8 @@ def test_checker_detects_eviction_of_healthy_node() -> None:
             reason="whim",
         )
         return dataclasses.replace(
-            decision, out=(Publication(without, id="whim", expect_last=view.log_state.world_seq),)
+            decision,
+            publications=(Publication(without, id="whim", expect_last=view.log_state.world_seq),),
         )
 
     outcome = play(Scenario(12), 1, reducer=reducer)

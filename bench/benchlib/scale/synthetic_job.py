@@ -191,4 +191,4 @@ class SyntheticJob:
             )
             self.states[name] = decision.state
             self.cpu_seconds[name] += time.process_time() - started
-            self._decided.extend(publication.event for publication in decision.out)
+            self._decided.extend(publication.event for publication in decision.publications)

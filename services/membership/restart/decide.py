@@ -42,7 +42,7 @@ def on_tick(state: MembershipState, now: float) -> Decision[MembershipState]:
     unresponsive = missing_nodes.unresponsive_nodes(state.log_state, state.local, now)
     state, probes = probe_agents(state, unresponsive, now)
     state = _update_timers(state, unresponsive, now)
-    return replace(_decide(state, now), do=probes)
+    return replace(_decide(state, now), actions=probes)
 
 
 def on_disconnect(
@@ -55,7 +55,7 @@ def on_disconnect(
 
     state = update_local(state, disconnected=put(state.local.disconnected, node_key(node), now))
     state, probes = probe_agents(state, {node}, now)
-    return Decision(state, do=probes)
+    return Decision(state, actions=probes)
 
 
 def _update_timers(state: MembershipState, unresponsive: set[str], now: float) -> MembershipState:

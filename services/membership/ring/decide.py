@@ -68,7 +68,7 @@ def on_tick(state: MembershipState, now: float) -> Decision[MembershipState]:
     suspects = _suspects(log_state, state.local, verdict, now)
     state, probes = probe_workers(decision.state, suspects, now, urgent=False)
     wake = _next_wakeup(log_state, state.local, verdict, now)
-    return dataclasses.replace(decision, state=state, do=probes, wake=wake)
+    return dataclasses.replace(decision, state=state, actions=probes, wake=wake)
 
 
 def _decide(state: MembershipState, verdict: Verdict, now: float) -> Decision[MembershipState]:
@@ -104,9 +104,9 @@ def _traced_world_event(
     state: MembershipState, world: WorldChanged, verdict: Verdict
 ) -> Publication:
     dead = frozenset(verdict.dead)
-    trace, opens = tracing.trace_for_change(state.log_state, state.local, world, dead)
+    trace, new_trace = tracing.trace_for_change(state.log_state, state.local, world, dead)
     ttl = None if verdict.certain else EVICTION_TTL
-    return dataclasses.replace(world_event(state, world), trace=trace, opens=opens, within=ttl)
+    return dataclasses.replace(world_event(state, world), trace=trace, new_trace=new_trace, ttl=ttl)
 
 
 def _worker_events(

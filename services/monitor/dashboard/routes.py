@@ -203,7 +203,9 @@ class _Handlers:
             view = self._jobs.views().get(action.job)
             if view is None:
                 raise HTTPException(404, "job not found")
-            event, message = action_to_event(action, view.status, view.broker_time(self._jobs.clock()))
+            event, message = action_to_event(
+                action, view.status, view.broker_time(self._jobs.clock())
+            )
             await self._jobs.publish(action.job, event)
         except ReknitError as error:
             return JSONResponse({"error": str(error), "hint": error.hint}, 409)

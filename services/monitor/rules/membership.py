@@ -137,7 +137,9 @@ def _check_quarantined(view: View, now: float) -> Iterable[Finding]:
     """Report the nodes that are quarantined because of flapping or repeated failures."""
     for name, node in view.status.nodes.items():
         active = [
-            quarantine for quarantine in node.held.values() if quarantine.until > view.broker_time(now)
+            quarantine
+            for quarantine in node.held.values()
+            if quarantine.until > view.broker_time(now)
         ]
         if node.up and active:
             longest = max(active, key=lambda quarantine: quarantine.until)

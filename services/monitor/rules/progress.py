@@ -141,7 +141,9 @@ def _job_stalled(view: View, now: float, limit: float, *, between_steps: bool) -
     if is_first_step or between_steps:
         limit *= USER_CODE_FACTOR
     # An evaluation counts as progress, so the following step gets the full time limit.
-    since = max(status.progressed_at or 0.0, status.running_since, view.subscribed_at, view.evaluated)
+    since = max(
+        status.progressed_at or 0.0, status.running_since, view.subscribed_at, view.evaluated
+    )
     if now - since <= limit or not status.members:
         return []
     if between_steps and not is_first_step:

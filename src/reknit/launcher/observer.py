@@ -373,7 +373,7 @@ class RunObserver:
             self.status = dataclasses.replace(
                 self.status, saving=dataclasses.replace(saving, restored=latest.step)
             )
-        elif latest.step > saving.step:
+        elif not saving.covers(latest.step):
             saving = saving.after_commit(
                 latest.step, latest.checkpoint, str(usable[0].path), None, finite=latest.finite
             )

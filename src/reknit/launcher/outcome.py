@@ -270,7 +270,7 @@ async def verify_ledger(bus: Bus, job: str, notify: Notify) -> Proof | None:
         async with asyncio.timeout(_LEDGER_TIMEOUT):
             log = functools.partial(bus.read, job=job, areas=exactly_once.AREAS)
             ledger = await exactly_once.read(log)
-            return await asyncio.to_thread(exactly_once.prove, ledger.line())
+            return await asyncio.to_thread(exactly_once.prove, ledger.history())
     except TimeoutError:
         notify(
             "skipped verifying the sample ledger because the event log is long; run `reknit "

@@ -17,7 +17,7 @@ from reknit.job.report.text import describe_goodput, upper_bound_caveat
 from reknit.job.report.timeline import Timeline
 from reknit.job.status.loss_spikes import advise_rollback, describe_spike, most_important
 from reknit.job.status.resume_checks import decisive_test, summarize_checks
-from reknit.job.status.status import CheckpointStatus, Status
+from reknit.job.status.status import SavingStatus, Status
 
 from .outcome import Failures, WorkerFailure
 
@@ -182,7 +182,7 @@ def next_steps(status: Status, outcome: str) -> list[tuple[str, Color]]:
 
 
 def _is_worth_exporting(status: Status, outcome: str) -> bool:
-    if status.saving.step < 0 or not status.saving.finite:
+    if status.saving.step is None or not status.saving.finite:
         return False
     if outcome == "completed":
         reached = _reached_step(status)
@@ -320,9 +320,9 @@ def _describe_saved_steps(ending: RunSummary) -> str | None:
     Returns None if no step is known.
     """
     status = ending.status
-    saved = status.saving.step if status.saving.step >= 0 else status.saving.restored
+    saved = status.saving.step if status.saving.step is not None else status.saving.restored
     reached = _reached_step(status)
-    if saved < 0:
+    if saved is None:
         if reached:
             return f"no checkpoint; {format_count(reached, 'step')} not saved"
         if reached is None and status.reported.step is not None:
@@ -404,21 +404,21 @@ def checkpoint_warning(status: Status, outcome: str) -> str | None:
         return _describe_failed_saves(saving)
 
     steps = _committed_steps(status)
-    has_trained = steps > max(saving.restored, 0)
-    if outcome == "stopped" and has_trained and saving.step < 0:
+    has_trained = steps > (saving.restored or 0)
+    if outcome == "stopped" and has_trained and saving.step is None:
         return _no_checkpoint_warning(saving, steps)
     return None
 
 
-def _describe_failed_saves(saving: CheckpointStatus) -> str:
-    if saving.step < 0:
+def _describe_failed_saves(saving: SavingStatus) -> str:
+    if saving.step is None:
         return f"no checkpoint was written: {saving.failures} failed; last error: {saving.failed}"
     later = "a later checkpoint" if saving.failures == 1 else f"{saving.failures} later checkpoints"
     return f"the latest checkpoint is at step {saving.step}; {later} failed: {saving.failed}"
 
 
-def _no_checkpoint_warning(saving: CheckpointStatus, steps: int) -> str:
-    if saving.restored >= 0:
+def _no_checkpoint_warning(saving: SavingStatus, steps: int) -> str:
+    if saving.restored is not None:
         return (
             f"no checkpoint was written: --resume latest will resume from step {saving.restored} "
             "again"

@@ -174,8 +174,10 @@ def test_death_during_a_save_raises_one_alert(run: Run) -> None:
     run.wait_until_healthy()
     # This takes longer than STUCK_AFTER, so a save that never ends would be reported.
     for _ in range(3):
-        saved = run.status.saving.step
-        until(lambda saved=saved: run.status.saving.step > saved, "the next checkpoint", TIMEOUT)
+        saved = run.status.saving.step or 0
+        until(
+            lambda saved=saved: run.status.saving.covers(saved + 1), "the next checkpoint", TIMEOUT
+        )
     assert run.raised("worker-lost", before) == ["n-2"]
     assert run.raised("no-progress", before) == run.raised("checkpoint-overdue", before) == []
 

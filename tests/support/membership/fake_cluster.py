@@ -242,9 +242,9 @@ class FakeCluster(FakeProcesses):
             if service.alarm is None or at < service.alarm:
                 service.alarm = at
                 self._clock.at(at, self._on_alarm, service)
-        for out in decision.out:
+        for out in decision.publications:
             self.later(0.001, lambda out=out: self._publish(out))
-        for probe in decision.do:
+        for probe in decision.actions:
             self.probes.append(probe)
             self._run_probe(probe)
 
@@ -255,7 +255,7 @@ class FakeCluster(FakeProcesses):
             and self.publish(out.event, out.id, out.expect_last)
             and isinstance(out.event, WorldChanged)
         ):
-            self.traces.append((out.trace, out.opens))
+            self.traces.append((out.trace, out.new_trace))
 
     def _run_probe(self, probe: TcpProbe) -> None:
         proc = self.workers.get(probe.worker)

@@ -51,4 +51,4 @@ def read_with(recent: int, events: list[Event]) -> tuple[Proof, int]:
         for seq, event in enumerate(events, start=1):
             sink(Received(event, "j", seq, "", "", 0.0, ""))
 
-    return prove(asyncio.run(read(log, recent)).line()), times
+    return prove(asyncio.run(read(log, recent)).history()), times

@@ -76,8 +76,8 @@ class ReducerHarness(Generic[S]):
     def _deliver(self, reducer_input: ReducerInput) -> None:
         decision = self.decide(self.state, reducer_input)
         self.state = decision.state
-        self.done += decision.do
-        for out in decision.out:
+        self.done += decision.actions
+        for out in decision.publications:
             self.published.append(out)
             if not self.lose:
                 self._store(out)

@@ -30,7 +30,7 @@ from reknit.job.run import history
 from reknit.job.run.memory import remember
 from reknit.job.run.resume import RunRecord
 from reknit.job.status import requests
-from reknit.job.status.status import CheckpointStatus, Status
+from reknit.job.status.status import SavingStatus, Status
 from reknit.launcher.history_options import create_request
 from reknit.launcher.starting_point import choose_starting_point
 from reknit.launcher.summary import advise_resubmission, rollback_flags
@@ -216,7 +216,7 @@ def test_suggested_rollback_differs_from_a_requeue_when_the_spike_has_returned()
         "j",
         history=history.with_event(History(), "b", CHANGED),
         spec=spec,
-        saving=CheckpointStatus(checkpoint="b-g3n1"),
+        saving=SavingStatus(checkpoint="b-g3n1"),
     )
     assert rollback_flags(status, 20) == {"--rollback-to": "20", "--resume": "b"}
     assert rollback_flags(status, 30) == {"--rollback-to": "30"}

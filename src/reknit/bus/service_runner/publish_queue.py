@@ -59,8 +59,8 @@ class PublishQueue:
 
         self.pending.add(key)
         expires_at = math.inf
-        if publication.within is not None:
-            expires_at = time.monotonic() + publication.within
+        if publication.ttl is not None:
+            expires_at = time.monotonic() + publication.ttl
         self._queue.put_nowait(_Entry(job, publication, trace, reason, expires_at))
         return True
 
@@ -121,8 +121,8 @@ class PublishQueue:
         started_ns = time.time_ns()
         root = None
         parent = trace
-        if not trace and publication.opens is not None:
-            root = _root(job, publication.opens, started_ns)
+        if not trace and publication.new_trace is not None:
+            root = _root(job, publication.new_trace, started_ns)
             parent = root.trace
 
         try:

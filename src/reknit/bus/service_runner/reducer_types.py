@@ -71,11 +71,11 @@ class Publication:
     expect_last: int | None = None
     trace: str = ""  # Traceparent of the cause. Defaults to the trace of the input.
     # A new trace to start instead of the input's trace, if `trace` is empty.
-    opens: TraceStart | None = None
+    new_trace: TraceStart | None = None
     error: str = ""  # If the event reports a failure, the error message for its span.
     # Seconds after which the event is dropped, because its evidence may be outdated. None means no
     # limit.
-    within: float | None = None
+    ttl: float | None = None
 
 
 # Seconds after which a publication that has not appeared in the event log is requested again.
@@ -100,10 +100,10 @@ class Decision(Generic[S]):
     """The result of a reducer: the new state, the events to publish and the actions to perform."""
 
     state: S  # The new state.
-    out: tuple[Publication, ...] = ()  # The events to publish.
+    publications: tuple[Publication, ...] = ()  # The events to publish.
     reason: str = ""  # An explanation for the service's log.
     # Service-specific actions (frozen, hashable dataclasses), which `Service.act` performs in
     # order.
-    do: tuple[Any, ...] = ()
+    actions: tuple[Any, ...] = ()
     # Seconds until an extra tick for this job; None if the regular ticks suffice.
     wake: float | None = None

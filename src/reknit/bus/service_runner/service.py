@@ -138,8 +138,8 @@ class Service(Generic[S]):
     heartbeats: bool = False  # Whether to subscribe to heartbeats.
     # Whether to subscribe to disconnect advisories, if the broker provides them.
     disconnects: bool = False
-    # Performs one action from `Decision.do`. If it raises, the error is logged and the reducer may
-    # request it again.
+    # Performs one action from `Decision.actions`. If it raises, the error is logged and the reducer
+    # may request it again.
     act: Callable[[Bus, str, Any], Awaitable[None]] | None = None
     span: str = "decide"  # Each traced publication creates a span named `<name>.<span>`.
     # Creates a context for extra resources, such as an HTTP server. It is entered once the bus is
@@ -461,8 +461,11 @@ class Runner(Generic[S]):
     def _queue_outputs(self, input_: ReducerInput, job: _Job[S], decision: Decision[S]) -> None:
         if decision.wake is not None:
             self._wake(input_.job, job, decision.wake)
-        queued = [self._queue_publication(input_, out, decision.reason) for out in decision.out]
-        queued += [self._queue_action(input_.job, job, action) for action in decision.do]
+        queued = [
+            self._queue_publication(input_, publication, decision.reason)
+            for publication in decision.publications
+        ]
+        queued += [self._queue_action(input_.job, job, action) for action in decision.actions]
 
         is_new = any(queued) or decision.reason != job.last_reason
         if decision.reason and is_new:
@@ -501,11 +504,13 @@ class Runner(Generic[S]):
 
     # Outputs
 
-    def _queue_publication(self, input_: ReducerInput, out: Publication, reason: str) -> bool:
-        trace = out.trace
-        if not trace and out.opens is None:
+    def _queue_publication(
+        self, input_: ReducerInput, publication: Publication, reason: str
+    ) -> bool:
+        trace = publication.trace
+        if not trace and publication.new_trace is None:
             trace = input_.trace
-        return self._publications.enqueue(input_.job, out, trace, reason)
+        return self._publications.enqueue(input_.job, publication, trace, reason)
 
     def _queue_action(self, name: str, job: _Job[S], action: Any) -> bool:
         if self._service.act is None or action in job.pending:

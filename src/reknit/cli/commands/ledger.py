@@ -107,7 +107,7 @@ def _read_ledger(settings: Settings) -> StepHistory | None:
             reader.bus.read, job=reader.job, areas=exactly_once.AREAS, deadline=600.0
         )
         ledger = await exactly_once.read(log)
-        return ledger.line()
+        return ledger.history()
 
     history = read_job(settings, read)
     if history is not None and history.restart:

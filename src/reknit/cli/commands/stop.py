@@ -114,12 +114,12 @@ async def _mark_as_stopped(reader: JobReader, run: str, reason: str) -> None:
 
 def _report_unsaved_steps(status: Status) -> None:
     """Print a notice if a job has unsaved steps, but no worker left to save them."""
-    saved = max(status.saving.step, status.saving.restored)
-    if status.members or status.committed <= max(saved, 0):
+    saved = status.saving.resumable_step
+    if status.members or status.committed <= (saved or 0):
         return
 
     latest = "the run has no checkpoint"
-    if saved >= 0:
+    if saved is not None:
         latest = f"the latest checkpoint is at step {saved}"
     output.note(
         "cannot save a final checkpoint, because no worker has the state of step "

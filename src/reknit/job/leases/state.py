@@ -15,8 +15,8 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Iterable, Mapping
-
 from typing import NamedTuple
+
 from reknit._utils.errors import EXTERNAL_EXIT_CODES, StateError
 from reknit.events import (
     AgentJoined,
@@ -202,7 +202,11 @@ def _apply_report(lease: WorkQueue, event: ShardsReported) -> WorkQueue:
 
 
 def _failures_except(lease: WorkQueue, shards: Spans) -> dict[int, tuple[str, ...]]:
-    return {number: reasons for number, reasons in lease.failures.items() if not ranges.contains(shards, number)}
+    return {
+        number: reasons
+        for number, reasons in lease.failures.items()
+        if not ranges.contains(shards, number)
+    }
 
 
 def _release(
@@ -374,7 +378,9 @@ def apply_event(state: Leases, event: Event) -> Leases:  # noqa: C901, PLR0911, 
         case ShardsReported() if event.run == state.run and event.lease in state.leases:
             return _on_reported(state, event)
         case ShardsRequeued() if event.lease in state.leases:
-            return _with_lease(state, event.lease, _requeue(state.leases[event.lease], event.shards))
+            return _with_lease(
+                state, event.lease, _requeue(state.leases[event.lease], event.shards)
+            )
         case WorkerFailed():
             state = _requeue_worker_shards(state, event.worker, event.incarnation)
             return _record_item_failure(state, event.worker, event.error)

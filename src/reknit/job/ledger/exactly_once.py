@@ -108,7 +108,8 @@ class Ledger:
                 self._adopt(self._history_for(event.run), event.terms)
             case WorldChanged(mode="ring", run=run, status="running", members=members):
                 self._adopt_from_world(
-                    self._history_for(run), [(member.worker, member.incarnation) for member in members]
+                    self._history_for(run),
+                    [(member.worker, member.incarnation) for member in members],
                 )
             case StepsCommitted():
                 self._history_for(event.run).commit(event, seq)
@@ -152,7 +153,9 @@ class Ledger:
                 history.before = event.step
         history.restore(event, seq)
 
-    def _find_resumed_run(self, history: StepHistory, event: CheckpointRestored) -> StepHistory | None:
+    def _find_resumed_run(
+        self, history: StepHistory, event: CheckpointRestored
+    ) -> StepHistory | None:
         earlier = [other for other in reversed(self.histories.values()) if other is not history]
         before = _original_step(event)
         compatible = [
@@ -224,7 +227,7 @@ def verify(
             ledger.add(item, number)
         else:
             ledger.add(item.event, item.seq)
-    return prove(ledger.line(run), max_counted)
+    return prove(ledger.history(run), max_counted)
 
 
 def prove(history: StepHistory | None, max_counted: int = MAX_COUNTED) -> Proof:
@@ -434,9 +437,10 @@ def _check_completion(history: StepHistory, schedule: SampleSchedule) -> tuple[l
         return [], ""
     finished = history.finished
     if schedule.open_ended:  # The data or the script determines the last step.
+        problems = []
         if finished is not None and finished.outcome == "completed" and count < finished.step:
-            return ["the run completed, but there is no record of its last steps"], ""
-        return [], ""
+            problems.append("the run completed, but there is no record of its last steps")
+        return problems, ""
 
     rest = f"steps {count}..{schedule.steps - 1}"
     if finished is None:

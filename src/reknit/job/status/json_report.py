@@ -283,7 +283,8 @@ def _hosts(status: Status) -> list[dict[str, Any]]:
         if host is not None:
             nodes_by_host[host.host].append(node.node)
     return [
-        {"host": host.host, "slots": host.slots, "nodes": nodes_by_host[host.host]} for host in status.hosts
+        {"host": host.host, "slots": host.slots, "nodes": nodes_by_host[host.host]}
+        for host in status.hosts
     ]
 
 

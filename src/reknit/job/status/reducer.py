@@ -78,9 +78,9 @@ from .status import (
     GONE,
     MAX_LOSS_POINTS,
     MAX_MEMBERSHIP_RECORDS,
-    SavingStatus,
     MembershipRecord,
     NodeStatus,
+    SavingStatus,
     ServerStatus,
     Status,
     WorkerStatus,
@@ -159,7 +159,9 @@ def _dispatch(  # noqa: C901, PLR0911, PLR0912 - One case per event type.
         case WorkerFailed(unattributed=True):
             return frozen.replace(status, failure=event, restarted_in=None)
         case WorkerFailed() if event.rank >= 0:
-            return frozen.replace(_apply_worker_event(status, event, now), failure=event, restarted_in=None)
+            return frozen.replace(
+                _apply_worker_event(status, event, now), failure=event, restarted_in=None
+            )
         case ResumeChecked() if event.run == status.run:
             return _resume_checked(status, event)
         case WorldChanged():
@@ -173,7 +175,9 @@ def _dispatch(  # noqa: C901, PLR0911, PLR0912 - One case per event type.
         case JobStopRequested():
             return frozen.replace(status, stopping=event.reason or "stop requested")
         case JobInexact() if event.run == status.run:
-            return frozen.replace(status, inexact={**status.inexact, event.worker: event.difference})
+            return frozen.replace(
+                status, inexact={**status.inexact, event.worker: event.difference}
+            )
         case JobFinished() if lifecycle.is_run_end(event, status.run, over=over):
             return frozen.replace(status, finished=event, lost={}, partitioned=frozenset())
         case AgentJoined() | AgentLeft() | NodeQuarantined():
@@ -197,10 +201,14 @@ def _dispatch(  # noqa: C901, PLR0911, PLR0912 - One case per event type.
         case MilestoneReached(milestone="restore") if event.run == status.run:
             spikes = tuple(spike for spike in status.loss_spikes if spike.step <= event.step)
             return frozen.replace(
-                status, saving=frozen.replace(status.saving, started=(event.step, now)), loss_spikes=spikes
+                status,
+                saving=frozen.replace(status.saving, started=(event.step, now)),
+                loss_spikes=spikes,
             )
         case LastStepReported() if event.run == status.run:
-            return frozen.replace(status, last_step_in=max(event.generation, status.last_step_in or 0))
+            return frozen.replace(
+                status, last_step_in=max(event.generation, status.last_step_in or 0)
+            )
         case LossSpikesChanged() if event.run == status.run:
             return frozen.replace(status, loss_spikes=event.spikes)
         case RingRecovered():
@@ -265,7 +273,9 @@ def _with_ranks(
 def _apply_progress(status: Status, heartbeat: WorkerHeartbeat, now: float) -> Status:
     """Update the run's progress from the heartbeat of the most advanced worker."""
     progressed_at = now if heartbeat.committed > 0 else status.progressed_at
-    status = frozen.replace(status, ahead=(heartbeat.generation, heartbeat.committed), progressed_at=progressed_at)
+    status = frozen.replace(
+        status, ahead=(heartbeat.generation, heartbeat.committed), progressed_at=progressed_at
+    )
     if heartbeat.loss_finite and finite_or_none(heartbeat.loss) is not None:
         return frozen.replace(status, non_finite_since=None, finite_at=heartbeat.committed)
     if not heartbeat.loss_finite and status.non_finite_since is None:
@@ -465,7 +475,9 @@ def _update_worker(worker: WorkerStatus, event: WorkerEvent) -> WorkerStatus:  #
             )
         case WorkerCaughtUp():
             if worker.state == "syncing":
-                worker = frozen.replace(worker, state="ready", note=f"caught up at step {event.step}")
+                worker = frozen.replace(
+                    worker, state="ready", note=f"caught up at step {event.step}"
+                )
             return frozen.replace(worker, current=True)
         case WorkerRefused():
             return frozen.replace(worker, state="refused", note=event.reason)
@@ -485,7 +497,9 @@ def _update_worker(worker: WorkerStatus, event: WorkerEvent) -> WorkerStatus:  #
         case WorkerLeaving():
             return frozen.replace(worker, state="leaving", note=event.reason)
         case WorkerFinished():
-            return frozen.replace(worker, state="finished", note=f"finished after step {event.step}")
+            return frozen.replace(
+                worker, state="finished", note=f"finished after step {event.step}"
+            )
         case WorkerUnreachable():
             note = event.error if event.lost else f"connection to {event.address} was refused"
             if worker.state in GONE:
@@ -650,7 +664,12 @@ def _apply_restart_membership_change(
 
 
 def _with_state(
-    status: Status, processes: Iterable[Member | WorkerStatus], state: str, *, note: str = "", revive: bool = False
+    status: Status,
+    processes: Iterable[Member | WorkerStatus],
+    state: str,
+    *,
+    note: str = "",
+    revive: bool = False,
 ) -> Status:
     """Set the state and the note of those `processes` that are still running.
 

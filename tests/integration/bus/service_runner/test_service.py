@@ -67,7 +67,7 @@ def count(state: Counted, item: ReducerInput) -> Decision[Counted]:
         number = state.worlds + 1
         world = WorldChanged(generation=number, run="r", status="running")
         opens = TraceStart("world.even", "even generation") if number % 2 == 0 else None
-        out = Publication(world, id=f"world/{number}", expect_last=state.last, opens=opens)
+        out = Publication(world, id=f"world/{number}", expect_last=state.last, new_trace=opens)
         return Decision(state, (out,), reason=f"event {number} was received")
     return Decision(state)
 
@@ -287,11 +287,9 @@ async def test_expired_publications_are_dropped_after_outage(broker: Broker) -> 
     def reducer(state: Any, item: ReducerInput) -> Decision[Any]:
         if not isinstance(item.event, JobScaled):
             return Decision(state)
-        now = Publication(
-            WorldChanged(generation=1, run="r", status="running"), id="now", within=0.3
-        )
+        now = Publication(WorldChanged(generation=1, run="r", status="running"), id="now", ttl=0.3)
         behind = Publication(
-            WorldChanged(generation=2, run="r", status="running"), id="behind", within=0.2
+            WorldChanged(generation=2, run="r", status="running"), id="behind", ttl=0.2
         )
         return Decision(state, (now, behind, Publication(TargetsSet(run="r"), id="always")))
 
@@ -392,7 +390,7 @@ async def test_actions_are_deduplicated_and_their_errors_are_not_fatal(endpoint:
         if isinstance(item.event, JobScaled):
             state = (*state, item.event.workers)
         return (
-            Decision(state, do=tuple(Write(n) for n in state))
+            Decision(state, actions=tuple(Write(n) for n in state))
             if len(done) < 30
             else Decision(state)
         )

@@ -179,14 +179,14 @@ class SimulatedService:
             if self._alarm is None or when < self._alarm:
                 self._alarm = when
                 self._clock.at(when, self._on_alarm, self._incarnation, when)
-        for out in decision.out:
+        for out in decision.publications:
             key = (kind_of(out.event), out.id)
             if key not in self._in_flight:
                 self._in_flight.add(key)
-                until = float("inf") if out.within is None else self._clock.now + out.within
+                until = float("inf") if out.ttl is None else self._clock.now + out.ttl
                 self._outbox.append((out, key[0], until))
         self._publish()
-        for action in decision.do:
+        for action in decision.actions:
             if action not in self._pending:
                 self._pending.add(action)
                 self._probe(self._incarnation, action, 0)

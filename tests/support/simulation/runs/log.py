@@ -59,4 +59,4 @@ class Log:
         self.needs_tick = not isinstance(what, Tick) and (
             self.needs_tick or decision.wake is not None
         )
-        return decision.out
+        return decision.publications

@@ -62,7 +62,7 @@ def test_memory_is_bounded_for_ten_million_steps() -> None:
 
     Path("/proc/self/clear_refs").write_text("5")  # Reset the peak resident set size.
     before = memory("VmRSS")
-    line = asyncio.run(read(log)).line()
+    line = asyncio.run(read(log)).history()
     proof = prove(line)
     peak = memory("VmHWM") - before
     assert proof.ok, proof.text()
@@ -85,7 +85,7 @@ def ledger_of(events: list[Event]) -> Ledger:
 def test_sample_lookup_matches_schedule(seed: int) -> None:
     """The lookup by sample index agrees with the samples that workers select by step and slot."""
     history = random_history(seed)
-    line = ledger_of(history.events).line()
+    line = ledger_of(history.events).history()
     assert line is not None
     found = {sample: list(find_uses(line, sample)) for sample in range(history.terms.samples)}
     schedule = history.schedule
@@ -133,7 +133,7 @@ def test_sample_lookup_spans_runs_with_different_batch_sizes() -> None:
         )
     )
     events += [record("r2", step, 2, "b", 2) for step in range(4, 6)]
-    line = ledger_of(events).line()
+    line = ledger_of(events).history()
     assert line is not None
     for step, run, schedule in [(1, "r1", schedule_of(terms)), (5, "r2", schedule_of(other))]:
         sample = int(schedule.slot_samples(step, 1)[0])
@@ -145,7 +145,7 @@ def test_sample_lookup_spans_runs_with_different_batch_sizes() -> None:
 
 
 def empty_history(terms: Terms) -> StepHistory:
-    line = ledger_of([JobSubmitted(run="r1", script="t.py"), registered("a", terms)]).line()
+    line = ledger_of([JobSubmitted(run="r1", script="t.py"), registered("a", terms)]).history()
     assert line is not None
     return line
 

@@ -59,7 +59,9 @@ def test_request_is_repeated_after_a_restart_until_it_is_fulfilled(restored: Eve
         state = CheckpointState(JOB, JobSubmitted(run=RUN, script="t.py", checkpoint_dir="saved"))
         for event in events:
             state = decide(state, ReducerInput(JOB, event, 0.0, live=False)).state
-        return [out.event.at_step for out in decide(state, ReducerInput(JOB, Tick(), 0.0)).out]
+        return [
+            out.event.at_step for out in decide(state, ReducerInput(JOB, Tick(), 0.0)).publications
+        ]
 
     request = CheckpointRequested(at_step=10)
     assert requested_after(request) == requested_after(restored) == []

@@ -277,6 +277,6 @@ def test_eviction_on_inconclusive_evidence_has_publish_deadline() -> None:
         publish = cluster._publish
         cluster._publish = lambda out, outs=outs, publish=publish: (outs.append(out), publish(out))  # type: ignore[method-assign]
         cluster.run(4.0)
-        worlds = [out.within for out in outs if isinstance(out.event, WorldChanged)]
+        worlds = [out.ttl for out in outs if isinstance(out.event, WorldChanged)]
         assert worlds
         assert set(worlds) == ({1.0} if silent else {None})

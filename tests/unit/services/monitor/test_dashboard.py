@@ -119,8 +119,10 @@ def test_events_of_large_job_are_evaluated_in_batches() -> None:
     view = decide(with_heartbeats(make_view(70), 10, 40.0), ReducerInput("j", Tick(), 40.0)).state
     event = CheckpointFailed(checkpoint="c", reason="disk full")
     soon = decide(view, ReducerInput("j", event, 40.01))
-    assert (soon.out, soon.wake, soon.state.last_evaluation) == ((), 0.1, 40.0)
-    events_out = [out.event for out in decide(soon.state, ReducerInput("j", Tick(), 40.11)).out]
+    assert (soon.publications, soon.wake, soon.state.last_evaluation) == ((), 0.1, 40.0)
+    events_out = [
+        out.event for out in decide(soon.state, ReducerInput("j", Tick(), 40.11)).publications
+    ]
     assert "checkpoint-failed" in {event.alert for event in events_out if isinstance(event, Alert)}
 
 

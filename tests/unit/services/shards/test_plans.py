@@ -352,7 +352,7 @@ def test_only_one_plan_of_two_services_is_accepted() -> None:
     # second.
     log.publish(WorkerLeaving(worker="b", incarnation=1))
     late = decide(other, _reducer_input(log, WorkerLeaving(worker="b", incarnation=1)))
-    log._store(late.out[0])
+    log._store(late.publications[0])
     assert [(p.generation, p.version) for p in plans(log)] == [(1, 1), (1, 2)]
 
 

@@ -476,7 +476,7 @@ def test_only_a_refused_probe_of_a_disconnected_agent_ends_the_attempt_without_a
         cluster.desk.state, ReducerInput("j", Disconnected(7, "agent/b"), cluster.desk.now)
     )
     cluster.desk.state = decision.state
-    (probe,) = decision.do
+    (probe,) = decision.actions
     assert probe.address == "b:1"
     cluster.desk.publish(
         probe.failed("j", "membership", "error", refused=refused, unique="1").event
