@@ -43,7 +43,7 @@ def decide(state: MembershipState, input_: ReducerInput) -> Decision[MembershipS
     state = _apply_heartbeats(state)
     if isinstance(event, Tick):
         if input_.at:
-            state = update_local(state, ahead=input_.at - input_.now)
+            state = update_local(state, clock_offset=input_.at - input_.now)
         return _on_tick(state, input_.now)
     if isinstance(event, Disconnected):
         return _on_disconnect(state, event, input_.now)
@@ -125,7 +125,7 @@ def _apply_event(
 
 def _on_tick(state: MembershipState, now: float) -> Decision[MembershipState]:
     log_state = state.log_state
-    proposal = runs.propose(state.runs, log_state, now + state.local.ahead)
+    proposal = runs.propose(state.runs, log_state, state.local.broker_time(now))
     if isinstance(proposal, JobFinished):
         return publish(state, [finished_event(state, proposal)], now, proposal.reason)
     if proposal:

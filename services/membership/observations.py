@@ -352,4 +352,4 @@ def quarantined_nodes(
     log_state: LogState, local: LocalObservations, now: float
 ) -> dict[str, Quarantine]:
     """Return the nodes whose new workers are currently not admitted, each with its quarantine."""
-    return active_quarantines(log_state.node_histories, now + local.ahead)
+    return active_quarantines(log_state.node_histories, local.broker_time(now))

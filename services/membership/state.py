@@ -392,12 +392,16 @@ class LocalObservations:
     gone_since: float = 0.0  # Since when `gone` has not been empty.
     gone_changed: float = 0.0  # When `gone` last changed.
     stop_since: float | None = None  # Since when a stop has been requested.
-    ahead: float = 0.0  # Offset of the broker's clock from the local monotonic clock, in seconds.
+    clock_offset: float = 0.0  # The broker's clock minus the local monotonic clock, in seconds.
     # The traceparent of each registered worker that has not joined a running ring yet.
     join_traces: Mapping[str, str] = dataclasses.field(default_factory=dict)
     # Timestamp of the first event that leads to the next membership change, for tracing; 0 if there
     # is none.
     since: float = 0.0
+
+    def broker_time(self, now: float) -> float:
+        """Convert a local monotonic time to Unix time on the broker's clock."""
+        return now + self.clock_offset
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

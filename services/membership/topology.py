@@ -142,8 +142,8 @@ def _order_by_latency(
         first = chain[0]
         last = chain[-1]
         cost = [
-            latency(a, last) + latency(report, first) - latency(a, report)
-            for a, report in itertools.pairwise(chain[1:-1])
+            latency(left, last) + latency(right, first) - latency(left, right)
+            for left, right in itertools.pairwise(chain[1:-1])
         ]
         if min(cost) < latency(last, first):
             cut = cost.index(min(cost)) + 2

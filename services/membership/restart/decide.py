@@ -82,7 +82,7 @@ def _has_enough_ready_nodes(log_state: LogState, local: LocalObservations, now: 
     if missing_nodes.is_waiting(log_state, local, now):
         return False
     available = available_nodes(log_state, local, now)
-    return node_selection.can_run(log_state, available, now + local.ahead)
+    return node_selection.can_run(log_state, available, local.broker_time(now))
 
 
 def _decide(state: MembershipState, now: float) -> Decision[MembershipState]:
@@ -91,7 +91,7 @@ def _decide(state: MembershipState, now: float) -> Decision[MembershipState]:
 
     targets = propose_targets(state)
     if targets is not None:
-        deferred = growth.deferral_of_targets(log_state, targets, now + state.local.ahead)
+        deferred = growth.deferral_of_targets(log_state, targets, state.local.broker_time(now))
         if deferred is None:
             # The agents must know their new sizes before ranks are assigned.
             publications.append(targets_event(state, targets))

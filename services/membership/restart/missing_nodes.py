@@ -164,7 +164,7 @@ def awaited_nodes(log_state: LogState, local: LocalObservations, now: float) -> 
             details += f"; failed the health check: {_names(unhealthy)}"
         return f"{format_count(needed - len(live), 'more node')} ({details})"
 
-    if not node_selection.can_run(log_state, live, now + local.ahead):
+    if not node_selection.can_run(log_state, live, local.broker_time(now)):
         counts = node_selection.rank_counts(log_state, sorted(live))
         limits = log_state.attempts.size_limits
         # The error at a smaller size matters more than the reason for which some nodes would be
@@ -183,7 +183,7 @@ def awaited_nodes(log_state: LogState, local: LocalObservations, now: float) -> 
 def has_too_few_nodes(log_state: LogState, local: LocalObservations, now: float) -> bool:
     """Return whether the nodes that could run ranks give no permitted and usable size."""
     usable = usable_nodes(log_state, local, now)
-    return not node_selection.can_run(log_state, usable, now + local.ahead)
+    return not node_selection.can_run(log_state, usable, local.broker_time(now))
 
 
 def is_waiting(log_state: LogState, local: LocalObservations, now: float) -> bool:

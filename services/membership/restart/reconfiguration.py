@@ -72,7 +72,7 @@ def available_nodes(
 
 def _avoided_nodes(log_state: LogState, local: LocalObservations, now: float) -> set[str]:
     """Return the quarantined and flapping nodes, as far as the job can run without them."""
-    broker_time = now + local.ahead
+    broker_time = local.broker_time(now)
     quarantined = set(quarantined_nodes(log_state, local, now))
     healthy = live_nodes(log_state, local, now) - quarantined
     if not world_sizes.has_alternative(log_state, healthy, broker_time):
@@ -211,7 +211,7 @@ def _detect_hang(state: MembershipState, attempt: Attempt, now: float) -> Worker
 def _resize(state: MembershipState, attempt: Attempt, now: float) -> Proposal | None:
     """Return the next event of a planned resize, or an event that explains why there is none."""
     log_state = state.log_state
-    broker_time = now + state.local.ahead
+    broker_time = state.local.broker_time(now)
     running = attempt.nodes
     available = available_nodes(log_state, state.local, now)
     waiting = [report for node, report in available.items() if node not in running]
@@ -283,7 +283,7 @@ def _wait_or_start(state: MembershipState, now: float) -> WorldChanged | None:
         return _start(state, now)
     if previous.has_failed_size:
         usable = missing_nodes.usable_nodes(log_state, local, now)
-        if world_sizes.has_alternative(log_state, usable, now + local.ahead):
+        if world_sizes.has_alternative(log_state, usable, local.broker_time(now)):
             return _start(state, now)
     return _start_after_pause(state, previous, now)
 
@@ -291,7 +291,7 @@ def _wait_or_start(state: MembershipState, now: float) -> WorldChanged | None:
 def _start_after_pause(
     state: MembershipState, previous: Attempt, now: float
 ) -> WorldChanged | None:
-    broker_time = now + state.local.ahead
+    broker_time = state.local.broker_time(now)
     if previous.retry_at is None:
         reason = (
             "the script failed again without progress, so the ranks restart in "
@@ -313,7 +313,7 @@ def _start(state: MembershipState, now: float) -> WorldChanged | None:
     previous = log_state.attempts.latest
     ready = available_nodes(log_state, local, now)
     responsive = missing_nodes.usable_nodes(log_state, local, now)
-    selected = world_sizes.select_next(log_state, ready, responsive, now + local.ahead)
+    selected = world_sizes.select_next(log_state, ready, responsive, local.broker_time(now))
     if not selected or _awaits_more_nodes(state, set(ready), set(selected), now):
         return None
 

@@ -18,7 +18,7 @@ def propose(
     attempt = log_state.attempts.latest
     if attempt is None or local.outage_at == now:
         return None
-    for alert in due_alerts(log_state, now + local.ahead):
+    for alert in due_alerts(log_state, local.broker_time(now)):
         if _is_stable(log_state, attempt) and _is_safe(log_state, local, attempt, alert, now):
             return request_for(alert)
     return None
@@ -38,7 +38,7 @@ def _is_stable(log_state: LogState, attempt: Attempt) -> bool:
 def _is_safe(
     log_state: LogState, local: LocalObservations, attempt: Attempt, alert: Alert, now: float
 ) -> bool:
-    broker_time = now + local.ahead
+    broker_time = local.broker_time(now)
     if alert.remedy == "scale":
         if int(alert.target) <= len(attempt.members):
             return True

@@ -90,7 +90,7 @@ def _decide(state: MembershipState, verdict: Verdict, now: float) -> Decision[Me
     elif world is not None:
         publications.append(_traced_world_event(state, world, verdict))
         reasons.append(world.reason)
-    elif request := remediation.propose(log_state, verdict, now + local.ahead):
+    elif request := remediation.propose(log_state, verdict, local.broker_time(now)):
         publications.append(remediation_event(state, request))
         reasons.append(f"{request.alert}: {request.reason}")
 

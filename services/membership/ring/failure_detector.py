@@ -65,7 +65,7 @@ class Verdict:
     @property
     def certain(self) -> bool:
         """Whether there is certain evidence against every dead worker."""
-        return all(any(e.certain for e in evidence) for evidence in self.dead.values())
+        return all(any(item.certain for item in evidence) for evidence in self.dead.values())
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

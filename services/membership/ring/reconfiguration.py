@@ -96,7 +96,7 @@ def _propose_without_ring(
         if state_holders and can_continue:
             return _propose_new_ring(state, verdict, responsive, state_holders)
 
-    retry_at = retries.next_attempt_at(log_state, now + local.ahead)
+    retry_at = retries.next_attempt_at(log_state, local.broker_time(now))
     if retry_at is None and may_start(log_state, local, present, now):
         return _propose_new_ring(state, verdict, present, ())
     if retry_at is None or removable_workers(log_state, verdict):

@@ -394,7 +394,7 @@ def apply_event(state: Leases, event: Event) -> Leases:  # noqa: C901, PLR0911, 
         case WorkerStuck() if event.state.startswith(("T", "R")):  # Stopped, or running again.
             is_stopped = event.state.startswith("T")
             return _lapse(state, lambda holder: holder.worker == event.worker, lapsed=is_stopped)
-        case AgentLeft() | AgentJoined(again=0):
+        case AgentLeft() | AgentJoined(again=False):
             return _lapse(
                 state, lambda holder: state.nodes.get(holder.worker) == event.node, lapsed=True
             )
