@@ -17,6 +17,7 @@ from typing import Any
 
 _DUMP_FUNCTION = "_dump_fr_trace_json"
 _NCCL_DUMP_FUNCTION = "_dump_nccl_trace_json"
+_DEFAULT_BUFFER_SIZE = 2000
 # The first takes precedence.
 _BUFFER_SIZE_VARIABLES = ("TORCH_FR_BUFFER_SIZE", "TORCH_NCCL_TRACE_BUFFER_SIZE")
 
@@ -26,11 +27,11 @@ def enable_flight_recorder() -> None:
 
     Call this before creating a process group.
 
-    Recent versions of torch use this size by default, but torch 2.9 records nothing. Only native
+    Recent versions of torch enable it by default, but torch 2.9 records nothing. Only native
     code sees the variable, so ``os.environ`` remains the same as with torchrun.
     """
     if not any(name in os.environ for name in _BUFFER_SIZE_VARIABLES):
-        os.putenv(_BUFFER_SIZE_VARIABLES[0], "2000")
+        os.putenv(_BUFFER_SIZE_VARIABLES[0], str(_DEFAULT_BUFFER_SIZE))
 
 
 def check_flight_recorder(backends: str) -> None:
@@ -175,9 +176,11 @@ def _parse_entry(entry: dict[str, Any]) -> PendingCollective:
 
 def _dumps(*, entries: bool) -> list[dict[str, Any]]:
     c10d = sys.modules["torch"]._C._distributed_c10d
-    names = (_DUMP_FUNCTION, _NCCL_DUMP_FUNCTION)
-    return [
-        json.loads(getattr(c10d, name)(entries, False)) | {"is_nccl": name == _NCCL_DUMP_FUNCTION}
-        for name in names
-        if hasattr(c10d, name)
-    ]
+    only_active = False
+    dumps = []
+    for name in (_DUMP_FUNCTION, _NCCL_DUMP_FUNCTION):
+        if hasattr(c10d, name):
+            dump = json.loads(getattr(c10d, name)(entries, only_active))
+            dump["is_nccl"] = name == _NCCL_DUMP_FUNCTION
+            dumps.append(dump)
+    return dumps

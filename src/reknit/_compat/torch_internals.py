@@ -1,6 +1,6 @@
 """Private APIs of torch that reknit uses. Importing this module does not import torch.
 
-``torch_features.py`` probes them in the installed version, and says which feature needs each of
+``torch_features.py`` probes them in the installed version, and lists which feature needs each of
 them.
 """
 
@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     import torch
 
-# The last one never waits.
+# The backends whose waits the flight recorder shows. `FakeProcessGroup` never waits.
 _OBSERVABLE_BACKENDS = ("ProcessGroupGloo", "ProcessGroupNCCL", "FakeProcessGroup")
 _COLLECTIVE_MODULES = (
     "torch.distributed.distributed_c10d",
@@ -33,6 +33,7 @@ _COLLECTIVE_MODULES = (
 )
 _COLLECTIVE_PREFIXES = ("all_", "barrier", "broadcast", "gather", "reduce", "scatter")
 _DDP_COLLECTIVES = ("_verify_param_shape_across_processes", "_sync_params_and_buffers")
+# These calls may wait for any length of time in a healthy job.
 _OPEN_ENDED_CALLS = (
     "send",
     "recv",

@@ -30,7 +30,7 @@ from .background_writer import BackgroundWriter
 FORMAT = "REKNIT_LOG_FORMAT"
 LEVEL = "REKNIT_LOG_LEVEL"
 _SEVERITY = {"debug": 0, "info": 1, "warning": 2, "error": 3}
-_FRAMES = 3
+_FRAMES = 3  # The number of innermost frames that are logged for an exception.
 _FLUSH_TIMEOUT = 2.0
 _PLAIN_WORD = re.compile(r"""[^\s"'=]+""")
 
@@ -79,7 +79,8 @@ def non_blocking() -> Iterator[None]:
 def _write(
     level: str, part: str, event: str, /, *, exc_info: object = None, **fields: object
 ) -> None:
-    if _SEVERITY[level] < _SEVERITY.get(os.environ.get(LEVEL, "").lower(), _SEVERITY["info"]):
+    lowest_level = os.environ.get(LEVEL, "").lower()
+    if _SEVERITY[level] < _SEVERITY.get(lowest_level, _SEVERITY["info"]):
         return
 
     as_json = os.environ.get(FORMAT, "").lower() == "json"

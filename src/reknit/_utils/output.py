@@ -63,8 +63,7 @@ def is_terminal(stream: TextIO) -> bool:
 
 def paint(text: str, color: Color, stream: TextIO) -> str:
     """Wrap the text in ANSI color codes if colors are enabled for the stream."""
-    has_colors = is_terminal(stream) and not os.environ.get("NO_COLOR")
-    if not color or not has_colors:
+    if not color or not is_terminal(stream) or os.environ.get("NO_COLOR"):
         return text
     return f"\x1b[{_CODES[color]}m{text}\x1b[0m"
 
@@ -134,9 +133,9 @@ def table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
     Values are never truncated, and states such as `failed` are colored.
     """
     texts = [[str(cell) for cell in row] for row in rows]
-    heads = [column.upper() for column in columns]
-    widths = [max(cell_len(row[i]) for row in [heads, *texts]) for i in range(len(columns))]
-    data(paint(_aligned(heads, heads, widths), "dim", sys.stdout))
+    headings = [column.upper() for column in columns]
+    widths = [max(cell_len(row[i]) for row in [headings, *texts]) for i in range(len(columns))]
+    data(paint(_aligned(headings, headings, widths), "dim", sys.stdout))
     for row in texts:
         shown = [paint(cell, _color_of(cell), sys.stdout) for cell in row]
         data(_aligned(row, shown, widths))

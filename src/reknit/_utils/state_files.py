@@ -29,7 +29,7 @@ def is_out_of_space(error: OSError) -> bool:
 def probe(directory: Path, size: int = _PROBE_BYTES) -> None:
     """Raise `OSError` unless `size` bytes can be written to a directory.
 
-    Its free space would not show a quota.
+    This writes a file, because the free space of a file system does not reflect quotas.
     """
     with tempfile.TemporaryFile(dir=directory) as file:
         file.write(os.urandom(size))
@@ -64,10 +64,8 @@ class LogFile:
         """Queue data for the file. This method never blocks or fails."""
         marked = data
         if self._dropped_bytes:
-            marked = b"\n[reknit] dropped %d bytes, because the file system was slow\n%s" % (
-                self._dropped_bytes,
-                data,
-            )
+            notice = f"dropped {self._dropped_bytes} bytes, because the file system was slow"
+            marked = f"\n[reknit] {notice}\n".encode() + data
         if writer.offer(lambda: self._append(marked), len(marked)):
             self._dropped_bytes = 0
         else:

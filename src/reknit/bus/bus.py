@@ -454,7 +454,7 @@ class Bus:
 
     async def last(self, job: str, kind: type[Event], deadline: float = 10.0) -> Received | None:
         """Return the job's latest event of the given type, or None if there is none."""
-        subject = f"{ROOT}.{valid_name(job, 'job')}.{kind.__struct_config__.tag}"
+        subject = f"{ROOT}.{valid_name(job, 'job')}.{kind_of(kind)}"
         stream = self._stream_of(subject)
         latest: Received | None = None
 

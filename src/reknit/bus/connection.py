@@ -92,7 +92,7 @@ class Connection:
         self._client = self._new_client()
         self._inbox = Inbox(self.new_inbox())
         self._subscribers: set[Subscriber] = set()
-        self._denied: dict[str, str] = {}
+        self._denied_subscriptions: set[str] = set()  # Subjects, in lowercase.
         self._up = asyncio.Event()
         self._closing = False
         self._last_error = ""
@@ -350,7 +350,8 @@ class Connection:
         except asyncio.CancelledError:
             await subscriber.stop()
             raise
-        if self._denied.pop(f"subscription {subject.lower()}", None):
+        if subject.lower() in self._denied_subscriptions:
+            self._denied_subscriptions.remove(subject.lower())
             await subscriber.stop()
             raise Forbidden(f"the broker at {self.url} denied permission to subscribe to {subject}")
         return subscriber
@@ -379,7 +380,7 @@ class Connection:
         if isinstance(error, nats.errors.SlowConsumerError):
             self._count_drop(error.sub)
         elif denied:
-            self._deny(denied[1], denied[2], text)
+            self._deny(operation=denied[1], subject=denied[2])
         elif rejection := refusal(error, with_key=self.login is not None):
             if not self._refused.done():
                 self._refused.set_result(rejection)
@@ -388,10 +389,10 @@ class Connection:
         else:
             self._last_error = type(error).__name__
 
-    def _deny(self, operation: str, subject: str, text: str) -> None:
+    def _deny(self, operation: str, subject: str) -> None:
         _log.error("the broker denied permission", what=operation, subject=subject)
         if operation == "subscription":
-            self._denied[f"subscription {subject}"] = text
+            self._denied_subscriptions.add(subject)
         else:
             error = f"the broker at {self.url} denied permission to publish to {subject}"
             self._inbox.fail(lambda: Forbidden(error), about=subject)

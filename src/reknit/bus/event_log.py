@@ -64,9 +64,8 @@ MSG_ID = "Nats-Msg-Id"
 REPLICAS = 3  # Default replica count in a cluster, which tolerates the loss of one broker.
 # Seconds for which the broker deduplicates IDs. Later retries search the log instead.
 DUPLICATE_WINDOW = 120.0
-_REPLICAS = "reknit-replicas"
-_AUTO = "auto"
-"""Stream metadata key for the requested replica count, and its value if no count was requested."""
+_REPLICAS_KEY = "reknit-replicas"  # The key of the requested replica count in the metadata.
+_AUTO = "auto"  # Its value if no count was requested.
 _REPLY_TIMEOUT = 5.0
 _UNLIMITED = -1  # JetStream's value for a stream without a size limit.
 # Seconds to wait for an acknowledgment. The wait doubles with each attempt.
@@ -292,7 +291,7 @@ class EventLog:
             "duplicate_window": int(self._window * 1e9),
             "republish": {"src": ">", "dest": f"{LIVE}.>"},
             "allow_direct": True,
-            "metadata": {_REPLICAS: replicas},
+            "metadata": {_REPLICAS_KEY: replicas},
         }
         await self._create_stream(config, self._stream.byte_limits)
 
@@ -398,7 +397,7 @@ class EventLog:
         if self._requested_replicas:
             return True
         metadata = config.get("metadata") or {}
-        return metadata.get(_REPLICAS) == _AUTO
+        return metadata.get(_REPLICAS_KEY) == _AUTO
 
     def _adopt(self, info: dict[str, Any]) -> StreamState:
         """Validate a stream's configuration, and make it the current incarnation."""
@@ -479,9 +478,9 @@ class EventLog:
                 may_be_stored = False
 
             try:
-                left = max(deadline - time.monotonic(), 0.01)
+                remaining = max(deadline - time.monotonic(), 0.01)
                 reply = await self._connection.request(
-                    subject, data, headers=headers, timeout=min(wait, left)
+                    subject, data, headers=headers, timeout=min(wait, remaining)
                 )
             except RequestError as problem:
                 wait = min(2 * wait, _LONGEST_WAIT)

@@ -53,7 +53,8 @@ LEDGER = Stream(
 def precedes(event: StoredMessage, record: StoredMessage) -> bool:
     """Return whether an event precedes a ledger record.
 
-    In a cluster, their timestamps come from different clocks.
+    In a cluster, their timestamps are from different clocks. An event that the record's publisher
+    had already seen therefore precedes the record regardless of its timestamp.
     """
     known_seq = record.headers.get(LOG_SEQUENCE, "")
     was_known_to_publisher = known_seq.isdecimal() and event.seq <= float(known_seq)

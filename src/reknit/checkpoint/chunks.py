@@ -30,13 +30,19 @@ _HASH_BYTES = 16
 
 def file_size(data_bytes: int) -> int:
     """Return the size of a chunk file with the given amount of data."""
-    return HEADER_BYTES + data_bytes + _HASH_BYTES * -(-data_bytes // BLOCK_BYTES)
+    blocks = _ceil_div(data_bytes, BLOCK_BYTES)
+    return HEADER_BYTES + data_bytes + blocks * _HASH_BYTES
 
 
 def data_size(stored: StoredFile) -> int:
     """Return the amount of data in a chunk file. This is the inverse of `file_size`."""
     body = stored.bytes - HEADER_BYTES
-    return max(0, body - _HASH_BYTES * -(-body // (BLOCK_BYTES + _HASH_BYTES)))
+    blocks = _ceil_div(body, BLOCK_BYTES + _HASH_BYTES)
+    return max(0, body - blocks * _HASH_BYTES)
+
+
+def _ceil_div(dividend: int, divisor: int) -> int:
+    return (dividend + divisor - 1) // divisor
 
 
 def write_chunk(

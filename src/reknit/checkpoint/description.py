@@ -30,7 +30,8 @@ class StoredTensor(msgspec.Struct, frozen=True, array_like=True):
     offset: int = 0  # Within that segment.
     global_shape: tuple[int, ...] = ()
     global_offset: tuple[int, ...] = ()
-    declared_index: int = -1  # Among the tensors that were in a declared container from the start.
+    # The index among the tensors that were in a declared container from the start, or -1.
+    declared_index: int = -1
     sharded_like: str = ""  # For a DTensor: a module tensor with the same mesh and placements.
     # Whether the checksum has the algorithm for accelerators; see `checksums.py`.
     device_checksum: bool = False

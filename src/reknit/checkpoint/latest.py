@@ -137,7 +137,7 @@ def _read_latest(
     stored = call_with_retries(lambda: list_checkpoints(checkpoint_dir, job), checkpoint_dir)
     listed = candidates(stored, run=run, resume=resume, after=after)
 
-    # Their age is unknown, so report them all.
+    # An unreadable checkpoint may be newer than the one that is loaded, so all are reported.
     skipped = [item.problem for item in listed if item.problem]
     non_finite = [item for item in listed if item.manifest is not None and not item.manifest.finite]
     valid = [item for item in listed if item not in non_finite and not item.problem]

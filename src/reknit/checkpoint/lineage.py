@@ -79,9 +79,9 @@ def select_lineage(job: str, manifests: Sequence[Manifest], requested: str) -> L
         UsageError: If the requested run has no checkpoint. Also raised if no run was requested and
             an older lineage has trained further than the latest one.
     """
-    lineages = group_lineages(manifests)
     if requested:
         return _lineage_of(job, manifests, requested)
+    lineages = group_lineages(manifests)
     if not lineages:
         return None
 
@@ -105,6 +105,5 @@ def _lineage_of(job: str, manifests: Sequence[Manifest], requested: str) -> Line
             f"job {job!r} has no checkpoint of run {requested!r}",
             hint=f"runs with checkpoints: {choices}",
         )
-    return Lineage(
-        requested, max(own, key=lambda manifest: manifest.number), ancestry(manifests, requested)
-    )
+    latest = max(own, key=lambda manifest: manifest.number)
+    return Lineage(requested, latest, ancestry(manifests, requested))

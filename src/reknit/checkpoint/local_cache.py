@@ -21,6 +21,7 @@ import re
 import shutil
 import time
 from collections import Counter
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -123,17 +124,11 @@ def fetch(path: StoragePath) -> Path:
     if isinstance(path, Path):
         return path
     manifest = read_manifest(path)
-    local = cached_directory(path)
-    try:
-        make_directory(local, PRIVATE)
+    with _downloading(path) as local:
         with ThreadPoolExecutor(CONCURRENT_TRANSFERS) as pool:
             list(pool.map(partial(_fetch_file, path, local), manifest.files))
         write_manifest(local, manifest)
         (local / NOT_UPLOADED).unlink(missing_ok=True)
-    except OSError as error:
-        raise StoreUnreachable(
-            f"failed to download {path} to {local}: {error.strerror or error}"
-        ) from error
     return local
 
 
@@ -141,15 +136,22 @@ def fetch_file(path: StoragePath, stored: StoredFile) -> Path:
     """Like `fetch`, but download only one file of a checkpoint, and return its local path."""
     if isinstance(path, Path):
         return path / stored.file
+    with _downloading(path) as local:
+        _fetch_file(path, local, stored)
+    return local / stored.file
+
+
+@contextlib.contextmanager
+def _downloading(path: StoragePath) -> Iterator[Path]:
+    """Yield a checkpoint's directory in the cache, and convert `OSError` to `StoreUnreachable`."""
     local = cached_directory(path)
     try:
         make_directory(local, PRIVATE)
-        _fetch_file(path, local, stored)
+        yield local
     except OSError as error:
         raise StoreUnreachable(
             f"failed to download {path} to {local}: {error.strerror or error}"
         ) from error
-    return local / stored.file
 
 
 def _fetch_file(path: StoragePath, local: Path, stored: StoredFile) -> None:

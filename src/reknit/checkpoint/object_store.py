@@ -31,11 +31,7 @@ _FIRST_PAUSE = 0.2  # Seconds before the first retry. Each further pause is twic
 _MAX_PAUSE = 10.0
 _UNKNOWN_SIZE = -1
 _EXTRAS = {"s3": "s3", "s3a": "s3", "gs": "gcs", "gcs": "gcs"}
-_OPTIONS = {
-    "s3": {
-        "config_kwargs": {"connect_timeout": 10, "read_timeout": 60, "retries": {"max_attempts": 1}}
-    }
-}
+_S3_CONFIG = {"connect_timeout": 10, "read_timeout": 60, "retries": {"max_attempts": 1}}
 _log = log.get("checkpoint")
 
 
@@ -72,7 +68,7 @@ class ObjectPath:
 
         address = address.rstrip("/")
         scheme = address.partition("://")[0]
-        options = _OPTIONS.get(scheme.removesuffix("a"), {})
+        options = {"config_kwargs": _S3_CONFIG} if scheme in ("s3", "s3a") else {}
         try:
             filesystem, path = fsspec.url_to_fs(address, use_listings_cache=False, **options)
         except ImportError as error:
@@ -227,7 +223,7 @@ class ObjectPath:
         except Exception as error:
             text = " ".join(str(error).split()) or type(error).__name__
             if isinstance(error, TypeError | NotImplementedError):
-                if "mode" in kwargs:
+                if "mode" in kwargs:  # `create` falls back to an unconditional write.
                     raise
                 raise StoreUnreachable(
                     f"the object store at {self._address} does not support a required operation: "

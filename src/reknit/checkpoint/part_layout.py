@@ -94,16 +94,20 @@ def build_layout(first: Description, others: Iterable[Description], segments: Se
         key=lambda entry: (entry.offset, entry.size),
     )
     numbers = {id(entry): number for number, entry in enumerate(entries)}
-    tensors = [
-        SavedTensor(
-            stored.global_shape,
-            tuple((numbers[id(entry)], offset) for (offset, _), entry in tensor_shards.items()),
-            stored.device,
-            stored.declared_index,
-            stored.device_offset,
+
+    tensors = []
+    for stored, tensor_shards in zip(first.tensors, shards, strict=True):
+        locations = [(numbers[id(entry)], offset) for (offset, _), entry in tensor_shards.items()]
+        tensors.append(
+            SavedTensor(
+                shape=stored.global_shape,
+                shards=tuple(locations),
+                device=stored.device,
+                declared_index=stored.declared_index,
+                device_offset=stored.device_offset,
+            )
         )
-        for stored, tensor_shards in zip(first.tensors, shards, strict=True)
-    ]
+
     skeleton = encode_skeleton(first, tensors, has_all_parameters=len(checksums) == 1)
     return Layout(entries=tuple(entries), skeleton=skeleton, total=segments.bounds[-1])
 

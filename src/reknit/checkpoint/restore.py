@@ -34,7 +34,7 @@ class Restored:
     manifest: Manifest
     layout: Layout  # The location of each tensor in `memory`.
     memory: memoryview  # The flat state buffer of `layout.total` bytes.
-    script: bytes = b""  # The position in a stream.
+    script: bytes = b""  # The serialized read position in an iterable dataset, if any.
 
 
 class CheckpointReader:
@@ -83,7 +83,7 @@ class CheckpointReader:
             data = memoryview(bytearray(min(part.description_size, self._data.size)))
             self._data.read_unverified(starts[rank] + part.description_offset, data, download=False)
             if xxhash.xxh3_64_intdigest(data) != part.description_digest:
-                # Its error names the file.
+                # A verified read raises an error that names the damaged file.
                 self._data.read(starts[rank] + part.description_offset, data)
                 raise CheckpointError(
                     f"{self._data.path.name}: the metadata of rank {rank} is damaged"
@@ -149,6 +149,7 @@ def open_verified(path: Path) -> CheckpointReader:
 
 
 def _merge_adjacent(entries: Iterable[Entry]) -> Iterator[tuple[int, int]]:
+    """Yield the byte range `[first, end)` of each run of adjacent entries."""
     first = 0
     end = 0
     for entry in entries:

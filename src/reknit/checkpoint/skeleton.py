@@ -28,7 +28,8 @@ class SavedTensor(msgspec.Struct, frozen=True, array_like=True):
     # The number of each shard's entry, and its offset in the tensor.
     shards: tuple[tuple[int, tuple[int, ...]], ...]
     device: str = "cpu"  # The device type.
-    declared_index: int = -1  # Among the tensors that were in a declared container from the start.
+    # The index among the tensors that were in a declared container from the start, or -1.
+    declared_index: int = -1
     # The index of the device, relative to that of the worker's first parameter.
     device_offset: int = 0
 

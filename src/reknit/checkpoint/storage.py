@@ -1,6 +1,6 @@
 """The interface of checkpoint storage, and the commit order in object stores.
 
-This module does no I/O of its own.
+This module performs I/O only through the paths that it is given.
 
 Code that lists, reads, commits or deletes checkpoints uses only `StoragePath`, which both
 `pathlib.Path` and `ObjectPath` implement. On disk, `_utils.atomic_file` makes a file durable. In

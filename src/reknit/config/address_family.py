@@ -22,4 +22,5 @@ def family_of(host: str) -> socket.AddressFamily:
     """
     if ":" in host:
         return socket.AF_INET6
-    return socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0][0]
+    family, *_ = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
+    return family

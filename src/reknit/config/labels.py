@@ -16,6 +16,8 @@ LEVELS = ("region", "zone", "rack")
 
 Nodes that lack a label are grouped together.
 """
+_MIN_SPEED = 1e-6
+_MAX_SPEED = 1e6
 _KEY = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]*")
 _VALUE = re.compile(r"[A-Za-z0-9_.:/-]+")
 
@@ -62,7 +64,7 @@ def speed_of(labels: Mapping[str, str]) -> float | None:
         speed = float(labels.get(SPEED, ""))
     except ValueError:
         return None
-    return speed if 1e-6 <= speed <= 1e6 else None
+    return speed if _MIN_SPEED <= speed <= _MAX_SPEED else None
 
 
 def text_of(labels: Mapping[str, str]) -> str:

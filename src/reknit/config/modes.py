@@ -13,7 +13,7 @@ from typing import Any
 
 from reknit._utils.errors import UsageError
 
-from .settings import BOTH, Settings, about, flag_of, modes_of
+from .settings import Settings, about, flag_of, modes_of
 from .value_types import split_list
 
 
@@ -50,7 +50,7 @@ def restrict_to_mode(settings: Settings) -> tuple[Settings, list[str]]:
     Raises:
         UsageError: If a command-line flag applies only to the other mode.
     """
-    (other,) = set(BOTH) - {settings.mode}
+    other = "restart" if settings.mode == "ring" else "ring"
     mismatches = list(_find_mismatches(settings))
     flags = [mismatch.as_flag() for mismatch in mismatches if settings.is_from_flag(mismatch.name)]
     if flags:

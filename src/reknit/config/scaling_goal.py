@@ -14,6 +14,8 @@ HINT = (
     "use efficiency=0.8, deadline=6h, deadline=2026-12-24T08:00 or cost; prefix it with `act,` "
     "to scale automatically"
 )
+# A deadline at or above this value is a Unix time, and a smaller one is a duration.
+_MIN_UNIX_TIME = 1e9
 _UNITS = {"": 1.0, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 
 
@@ -33,10 +35,6 @@ class Goal:
         """Return a copy in which a deadline relative to `now` is converted to Unix time."""
         is_relative = self.kind == "deadline" and self.value < _MIN_UNIX_TIME
         return dataclasses.replace(self, value=now + self.value) if is_relative else self
-
-
-# A deadline at or above this value is a Unix time, and a smaller one is a duration.
-_MIN_UNIX_TIME = 1e9
 
 
 def parse(text: str) -> Goal | None:

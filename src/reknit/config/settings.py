@@ -32,8 +32,8 @@ from reknit.events import Mode
 from .value_types import (
     ONE_NODE,
     Directory,
+    DiscoverySource,
     Duration,
-    HostSource,
     HttpUrl,
     JobName,
     KeyValues,
@@ -376,7 +376,7 @@ class NodeSettings:
         flags="--label",
         metavar="KEY=VALUE",
     )
-    discover: HostSource = _setting(
+    discover: DiscoverySource = _setting(
         "",
         "Source of the list of participating hosts: script:PATH runs a script that prints the "
         "list, and file:PATH reads a file.",

@@ -46,7 +46,11 @@ _CONF_TYPES: dict[str, Any] = {
 _SHORT_BOOLEANS = {"t": "true", "y": "true", "f": "false", "n": "false"}
 _TORCHRUN_FLAGS = (
     *(field.name.replace("_", "-") for field in dataclasses.fields(TorchrunSettings)),
-    *("nnodes", "nproc-per-node", "max-restarts", "local-addr", "shutdown-timeout"),
+    "nnodes",
+    "nproc-per-node",
+    "max-restarts",
+    "local-addr",
+    "shutdown-timeout",
 )
 
 
@@ -130,7 +134,9 @@ def interpret(settings: Settings, *, unique_id: str) -> TorchrunConfig:
         last_call = conf.get("last_call_timeout", last_call)
 
     node_rank = flags.node_rank if _is_static(flags) else _NO_NODE_RANK
-    is_host = conf.get("is_host") if node_rank == _NO_NODE_RANK else node_rank == 0
+    is_host = conf.get("is_host")
+    if node_rank != _NO_NODE_RANK:
+        is_host = node_rank == 0
     rendezvous = _rendezvous(settings, is_host=is_host, timeout=join_timeout or math.inf)
     if rendezvous is not None and _is_static(flags):
         node_rank = max(node_rank, 0)  # This is torchrun's default.
@@ -196,6 +202,7 @@ def _master_port(settings: Settings) -> int:
 
 
 def _rendezvous(settings: Settings, *, is_host: bool | None, timeout: float) -> Rendezvous | None:
+    """Return the rendezvous, or None if the job has one node or finds its broker otherwise."""
     address = _address(settings)
     if address is None or settings.control.nats:
         return None
@@ -215,7 +222,8 @@ def _address(settings: Settings) -> tuple[str, int] | None:
     # Node 0 of a static rendezvous needs no flag except --nnodes. With --job, its nodes meet
     # through the job's name.
     is_default_node = settings.job.nnodes.least > 1 and not settings.job.job
-    if is_default_node or any(map(settings.given, ("node_rank", "master_addr", "master_port"))):
+    static_flags = ("node_rank", "master_addr", "master_port")
+    if is_default_node or any(settings.given(name) for name in static_flags):
         return flags.master_addr.strip("[]"), flags.master_port
     return None
 
@@ -249,8 +257,14 @@ def _parse_conf(text: str) -> tuple[dict[str, Any], list[str]]:
 
 
 def _parse_streams(text: str) -> dict[int, int]:
-    items = (item.rpartition(":") for item in text.split(","))
-    return {int(rank or _ALL_RANKS): int(mask) for rank, _, mask in items if mask not in ("", "0")}
+    """Parse ``--redirects`` or ``--tee``, such as ``3`` or ``0:1,1:3``, into masks by rank."""
+    masks = {}
+    for item in text.split(","):
+        prefix, _, mask = item.rpartition(":")
+        if mask not in ("", "0"):
+            local_rank = int(prefix) if prefix else _ALL_RANKS
+            masks[local_rank] = int(mask)
+    return masks
 
 
 def _parse_filters(text: str) -> tuple[str, ...]:
@@ -268,6 +282,7 @@ def _parse_signals(text: str) -> tuple[int, ...]:
 
 
 def _notes(settings: Settings, unknown_conf_keys: list[str]) -> tuple[str, ...]:
+    """Return a message for each flag that was given and has no effect."""
     flags = settings.torchrun
     reasons = dict(_NO_EFFECT)
     master = ("master_addr", "master_port")

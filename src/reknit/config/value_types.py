@@ -22,6 +22,7 @@ from reknit.events import StepRanges
 from reknit.events.subjects import MAX_NAME
 
 from . import labels, scaling_goal
+from .address import MAX_PORT
 from .host_discovery import source_of
 
 # The longest node name. A worker is called `<node>-<number>`, which must be a valid name too.
@@ -212,7 +213,7 @@ OptionalIndex = Annotated[int, _integer(-1)]  # -1 means that the value is not s
 OptionalStep = Annotated[
     int | None, Meta(description="the step of a checkpoint, which is at least 1"), _optional_step
 ]
-Port = Annotated[int, _integer(0, 65535)]
+Port = Annotated[int, _integer(0, MAX_PORT)]
 NonNegativeFloat = Annotated[float, Meta(ge=0, le=_MAX_FLOAT, description="a number of at least 0")]
 PositiveFloat = Annotated[float, Meta(gt=0, le=_MAX_FLOAT, description="a number above 0")]
 Duration = Annotated[float, Meta(description="a duration such as 30s, 10m, 2h or 1d"), _duration]
@@ -223,7 +224,7 @@ Names = Annotated[str, Meta(description="a list of names"), _comma_separated]
 Directory = Annotated[str, Meta(description="a path or a URL"), _without_file_scheme]
 HttpUrl = Annotated[str, _matching(r"|https?://.+", "a URL that starts with http:// or https://")]
 Labels = Annotated[str, Meta(description="a list of KEY=VALUE"), _labels]
-HostSource = Annotated[str, Meta(description="script:PATH or file:PATH"), _host_source]
+DiscoverySource = Annotated[str, Meta(description="script:PATH or file:PATH"), _host_source]
 ScalingGoal = Annotated[
     str, Meta(description="a goal such as efficiency=0.8, deadline=6h or cost"), _scaling_goal
 ]

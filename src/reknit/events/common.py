@@ -16,7 +16,7 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", omit_de
 
 Mode: TypeAlias = Literal["restart", "ring"]
 """How a run recovers from failures: by restarting all ranks (`restart`), or by continuing with the
-others (`ring`).
+remaining workers (`ring`).
 """
 ReductionMethod: TypeAlias = Literal["auto", "ring", "servers"]
 """Who adds the gradients: the workers (`ring`), reduction servers (`servers`), or whichever is
@@ -59,8 +59,8 @@ class Terms(Part, frozen=True):
     Configurations are compared field by field, and the first difference is reported.
     """
 
-    slots: int
-    micro_batch: int
+    slots: int  # Micro-batches per step, across all workers.
+    micro_batch: int  # Samples per micro-batch.
     samples: int
     epochs: int
     seed: int

@@ -65,9 +65,8 @@ def without(filters: Iterable[str], kinds: Collection[str]) -> list[str]:
         if not narrow([subject], kinds):
             selected.append(subject)
         elif pattern == ">":
-            selected += without(
-                (f"{root}.{job}.{area}.>" for area in _STORED_AREAS if root_of(area) == root), kinds
-            )
+            areas = [area for area in _STORED_AREAS if root_of(area) == root]
+            selected += without([f"{root}.{job}.{area}.>" for area in areas], kinds)
         else:
             selected += narrow([subject], [kind for kind in _KINDS if kind not in kinds])
     return selected

@@ -72,17 +72,8 @@ def for_submission() -> list[str]:
 def for_ring_worker() -> list[str]:
     """Return the events that a worker needs in ring mode."""
     areas = ("world", "shards", "checkpoint", "job", "node", "worker")
-    return _without(
-        areas,
-        {
-            StepsCommitted,
-            WorkerStarted,
-            WorkerRegistered,
-            WorkerCaughtUp,
-            WorkerStuck,
-            WorkerFailed,
-        },
-    )
+    reports = (WorkerStarted, WorkerRegistered, WorkerCaughtUp, WorkerStuck, WorkerFailed)
+    return _without(areas, {*reports, StepsCommitted})
 
 
 def _without(areas: Iterable[str], excluded: Collection[type[Event]]) -> list[str]:

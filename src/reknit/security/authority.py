@@ -168,17 +168,17 @@ class Authority(msgspec.Struct, kw_only=True):
     def key(self, name: str) -> Key:
         """Generate the contents of the credentials file for the machine or user `name`."""
         holder = self.holders[name]
-        trains = holder.role != "reader"
+        can_train = holder.role != "reader"
 
         def secret(seed: str) -> str:
-            if not trains:
+            if not can_train:
                 return ""
             root_secret = derive(seed, "jobs").hex()
             if holder.job == ALL_JOBS:
                 return root_secret
             return derive(root_secret, holder.job).hex()
 
-        host = NODE_NAME if trains else "reader.reknit.invalid"
+        host = NODE_NAME if can_train else "reader.reknit.invalid"
         credentials = tuple(
             Credentials(
                 authority=issuer.certificate,

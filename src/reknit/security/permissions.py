@@ -6,6 +6,8 @@ Everything that is not listed is denied, including newly added event types. The 
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from reknit.events.subjects import DATA, LIVE, ROOT, root_of, service_subject
 
 JOB_OF_USER = "{{tag(job)}}"
@@ -44,13 +46,23 @@ _EVENTS = {
 }
 
 
-def permissions(role: str, job: str) -> tuple[list[str], list[str]]:
+class Permissions(NamedTuple):
+    """The subjects that a role may publish to and subscribe to."""
+
+    publish: list[str]
+    subscribe: list[str]
+
+
+def permissions(role: str, job: str) -> Permissions:
     """Return the subjects that a role may publish to and subscribe to.
 
     Services have access to all jobs.
     """
     if role == "system":
-        return [_INBOX, "$SYS.REQ.SERVER.PING"], [_INBOX, "$SYS.ACCOUNT.*.DISCONNECT"]
+        return Permissions(
+            publish=[_INBOX, "$SYS.REQ.SERVER.PING"],
+            subscribe=[_INBOX, "$SYS.ACCOUNT.*.DISCONNECT"],
+        )
 
     subscribe = [_INBOX, "$JS.EVENT.ADVISORY.STREAM.LEADER_ELECTED.*"]
     publish = [
@@ -67,7 +79,10 @@ def permissions(role: str, job: str) -> tuple[list[str], list[str]]:
             for operation in ("CREATE", "UPDATE", "DELETE", "PURGE", "MSG.GET")
         ]
         publish += [f"{_API}.CONSUMER.{operation}.*.>" for operation in ("CREATE", "MSG.NEXT")]
-        return [*publish, *both, f"{DATA}.>", "_INBOX.>"], [*subscribe, *both, f"{LIVE}.>"]
+        return Permissions(
+            publish=[*publish, *both, f"{DATA}.>", "_INBOX.>"],
+            subscribe=[*subscribe, *both, f"{LIVE}.>"],
+        )
 
     subscribe += [f"{LIVE}.*.{job}.>"]
     # The broker enforces this as the consumer's filter.
@@ -76,14 +91,19 @@ def permissions(role: str, job: str) -> tuple[list[str], list[str]]:
         publish += [f"{root_of(area)}.{job}.{area}.{name}" for name in names.split()]
     heartbeats = f"{ROOT}.{job}.heartbeat."
     if role == "worker":
-        return [*publish, heartbeats + "{{name()}}"], subscribe
+        return Permissions(publish=[*publish, heartbeats + "{{name()}}"], subscribe=subscribe)
 
     subscribe += [heartbeats + "*"]
     publish += ["$SRV.PING", *(service_subject(name, "ping") for name in _SERVICES)]
     if role == "reader":
-        return [*publish, service_subject(f"run-{job}", "*")], subscribe
+        return Permissions(
+            publish=[*publish, service_subject(f"run-{job}", "*")], subscribe=subscribe
+        )
 
     # Allow inboxes instead of NATS `allow_responses`, which lets a client publish anywhere by
     # sending itself a request.
     served = [service_subject(f"{name}-{job}", "*") for name in ("run", "agent", "output")]
-    return [*publish, *served, heartbeats + "{{name()}}", "_INBOX.>"], [*subscribe, *served]
+    return Permissions(
+        publish=[*publish, *served, heartbeats + "{{name()}}", "_INBOX.>"],
+        subscribe=[*subscribe, *served],
+    )

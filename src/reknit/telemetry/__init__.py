@@ -38,6 +38,7 @@ if TYPE_CHECKING:
 TRACE_DIR = "REKNIT_TRACE_DIR"
 Value = str | int | float | bool
 _W3C = TraceContextTextMapPropagator()
+_MIN_SPAN_NANOSECONDS = 1000
 _TRACE_ID = slice(3, 35)  # The position of the trace ID in a `traceparent`.
 _provider: TracerProvider | None = None
 _tracer: otel.Tracer = otel.NoOpTracer()
@@ -135,7 +136,9 @@ def add(
     context = context_from(trace)
     if context:
         # The span must be longer than its root, or Jaeger shifts it.
-        _start(name, context, start, error, attributes or {}).end(max(end, start + 1000))
+        end = max(end, start + _MIN_SPAN_NANOSECONDS)
+        span = _start(name, context, start, error, attributes or {})
+        span.end(end)
 
 
 def same(first: str, second: str) -> bool:

@@ -75,9 +75,8 @@ _HISTORY_RETRY = 30.0  # Seconds between two attempts to replay the whole log.
 _TICKS_AFTER_END = 30.0  # Seconds for which a finished job still receives ticks.
 # The part of `quiet_tick` after which any input triggers the tick, which saves a wakeup.
 _EARLY_TICK = 0.75
-_UNHEALTHY_SECONDS = (
-    60.0  # Seconds for which a reducer error appears in the service's health status.
-)
+# Seconds for which a reducer error appears in the service's health status.
+_UNHEALTHY_SECONDS = 60.0
 _MAX_REASON_LENGTH = 200  # Maximum length of the health status message.
 
 S = TypeVar("S")

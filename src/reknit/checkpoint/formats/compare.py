@@ -68,13 +68,16 @@ def compare(a: Mapping[str, Any], b: Mapping[str, Any]) -> tuple[list[StateDiffe
 
     Return the differences and the number of entries compared.
     """
-    ours = dict(_leaves(a))
-    theirs = dict(_leaves(b))
-    names = [*ours, *(name for name in theirs if name not in ours)]
-    differences = (
-        _difference(name, ours.get(name, _MISSING), theirs.get(name, _MISSING)) for name in names
-    )
-    return [item for item in differences if item is not None], len(names)
+    leaves_a = dict(_leaves(a))
+    leaves_b = dict(_leaves(b))
+    names = list(leaves_a | leaves_b)
+
+    differences = []
+    for name in names:
+        difference = _difference(name, leaves_a.get(name, _MISSING), leaves_b.get(name, _MISSING))
+        if difference is not None:
+            differences.append(difference)
+    return differences, len(names)
 
 
 def _leaves(value: Any, path: str = "") -> Iterator[tuple[str, Any]]:

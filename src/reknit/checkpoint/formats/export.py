@@ -15,7 +15,7 @@ from typing import Any, Literal, get_args
 import torch
 from safetensors.torch import save_file
 
-from reknit._utils.atomic_file import TEMP_SUFFIX, make_directory
+from reknit._utils.atomic_file import make_directory, temporary_path
 from reknit._utils.errors import UsageError
 from reknit.checkpoint.restore import Restored, read_checkpoint
 
@@ -104,14 +104,10 @@ def export(restored: Restored, to: Path, form: Form, what: str = MODEL) -> Expor
     state, left_out = state_dicts(restored, modules_only=what != ALL)
     if what != ALL:
         what = find_model(state, what)
-        left_out = [
-            name
-            for name in read_skeleton(restored.layout).declared
-            if name != what and not name.startswith("reknit_")
-        ]
-        state = {
-            name: state[what][original] for original, name in unwrap_names(state[what]).items()
-        }
+        declared = read_skeleton(restored.layout).declared
+        left_out = [name for name in declared if name != what and not name.startswith("reknit_")]
+        weights = state[what]
+        state = {name: weights[original] for original, name in unwrap_names(weights).items()}
 
     with _atomic_output(to) as temp:
         if form == "dcp":
@@ -144,7 +140,7 @@ def _atomic_output(to: Path) -> Iterator[Path]:
     On failure, the temporary path is removed.
     """
     make_directory(to.absolute().parent)
-    temp = to.with_name(f".{to.name}.{os.getpid()}{TEMP_SUFFIX}")
+    temp = temporary_path(to)
     try:
         yield temp
         for part in (*temp.rglob("*"), temp):

@@ -46,6 +46,7 @@ _FACTORIES: dict[str, Any] = {
 }
 _MIN_INT = -(2**63)
 _MAX_INT = 2**64 - 1
+_UNSUPPORTED_KINDS = "OV"  # The NumPy dtype kinds of Python objects and of structured data.
 _NATIVE_TYPES = (type(None), bool, float, bytes)
 _SEQUENCE_TAGS: dict[type, str] = {list: "l", tuple: "t"}
 _SET_TAGS: dict[type, str] = {set: "s", frozenset: "f"}
@@ -125,7 +126,7 @@ class Encoder:
 
     def __init__(self, take: Callable[[torch.Tensor, str], int]) -> None:
         self._take = take
-        self._open: set[int] = set()
+        self._open: set[int] = set()  # The IDs of the containers that are being encoded.
 
     def encode(self, value: Any, path: str) -> Any:  # noqa: PLR0911 - one return per type
         """Convert a state dict value to a structure that msgpack can serialize.
@@ -143,13 +144,13 @@ class Encoder:
             return ["T", self._take(value, path)]
         if isinstance(value, np.ndarray):
             return self._array(value, path)
-        if isinstance(value, np.generic) and value.dtype.kind not in "OV":
+        if isinstance(value, np.generic) and value.dtype.kind not in _UNSUPPORTED_KINDS:
             return ["n", value.dtype.str, value.tobytes()]
         plain = _encode_atom(value)
         return plain if plain is not None else self._container(value, path)
 
     def _array(self, value: np.ndarray[Any, Any], path: str) -> Any:
-        if type(value) is not np.ndarray or value.dtype.kind in "OV":
+        if type(value) is not np.ndarray or value.dtype.kind in _UNSUPPORTED_KINDS:
             raise StateError(
                 f"{path} is a {_type_name(value)} of dtype {value.dtype}, which cannot be "
                 "serialized",
@@ -249,7 +250,7 @@ def tensor_index(leaf: Any) -> int | None:
 def _decode_array(rest: list[Any], tensor: Callable[[int], torch.Tensor]) -> np.ndarray[Any, Any]:
     name, shape, number = rest
     dtype = np.dtype(name)
-    if dtype.kind in "OV":
+    if dtype.kind in _UNSUPPORTED_KINDS:
         raise WireError(f"arrays of dtype {name} cannot be deserialized")
     raw = tensor(number).numpy()
     if math.prod(map(operator.index, shape)) * dtype.itemsize != raw.nbytes or not dtype.itemsize:
@@ -265,7 +266,7 @@ def _decode_array(rest: list[Any], tensor: Callable[[int], torch.Tensor]) -> np.
 
 def _decode_scalar(rest: list[Any], _: Callable[[int], torch.Tensor]) -> Any:
     dtype = np.dtype(rest[0])
-    if dtype.kind in "OV":
+    if dtype.kind in _UNSUPPORTED_KINDS:
         raise WireError(f"scalars of dtype {dtype} cannot be deserialized")
     if dtype.itemsize == 0:
         return dtype.type()

@@ -90,7 +90,7 @@ class _MetadataUnpickler(pickle.Unpickler):
 
 
 def _get_enum_member(owner: object, name: str) -> Any:
-    """Replace `getattr`, through which a pickle could reach any function."""
+    """Look up only enum members, because the real `getattr` could reach any function."""
     if not isinstance(owner, enum.EnumType) or name not in owner.__members__:
         raise pickle.UnpicklingError(
             f"loading .metadata would read the attribute {name!r}, which is not allowed"
@@ -124,9 +124,10 @@ def _read_dcp(directory: Path) -> Mapping[Any, Any]:
     paths = {name: saved_paths.get(name, (name,)) for name in metadata.state_dict_metadata}
     flat = {}
     for name, item in metadata.state_dict_metadata.items():
+        if not isinstance(item, TensorStorageMetadata):
+            continue
         # An integer in the path indicates optimizer state.
-        has_named_path = all(isinstance(key, str) for key in paths[name])
-        if isinstance(item, TensorStorageMetadata) and has_named_path:
+        if all(isinstance(key, str) for key in paths[name]):
             flat[name] = torch.empty(item.size, dtype=item.properties.dtype)
 
     # DCP warns about running without a process group.

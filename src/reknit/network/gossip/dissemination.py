@@ -95,11 +95,8 @@ class UpdateHandler:
             return
 
         before = self._view.get(update.name)
-        if (
-            before is not None
-            and update.state == MemberState.SUSPECT
-            and update.rank == before.rank
-        ):
+        is_repeated = before is not None and update.rank == before.rank
+        if is_repeated and update.state == MemberState.SUSPECT:
             suspicion = self._suspicions.get(update.name)
             if suspicion is not None and suspicion.confirmed(update.by):
                 self._broadcast(update, now)
@@ -122,11 +119,7 @@ class UpdateHandler:
     def suspect_member(self, target: MemberUpdate, now: float) -> None:
         """Suspect a node that did not reply to a ping, unless it has since restarted or died."""
         member = self._view.get(target.name)
-        if (
-            member is not None
-            and member.state <= MemberState.SUSPECT
-            and member.epoch == target.epoch
-        ):
+        if member is not None and member.present and member.epoch == target.epoch:
             self.apply(with_state(member, MemberState.SUSPECT, self._me), now)
 
     def time_out(self, now: float) -> None:

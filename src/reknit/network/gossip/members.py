@@ -117,22 +117,22 @@ def _ring_position(ring: int, name: str) -> int:
 class HashRing:
     """A hash ring of the cluster's nodes, in which each node monitors its successor."""
 
-    __slots__ = ("_indices", "names", "places")
+    __slots__ = ("_indices", "names", "positions")
 
     def __init__(self, number: int, names: Iterable[str]) -> None:
         ordered = sorted((_ring_position(number, name), name) for name in names)
-        self.places = [place for place, _ in ordered]
+        self.positions = [position for position, _ in ordered]
         self.names = [name for _, name in ordered]
         self._indices = {name: i for i, name in enumerate(self.names)}
 
-    def walk(self, place: int, name: str, step: int) -> Iterator[str]:
-        """Yield all nodes except `name` from `place`, forward (`step` 1) or backward (-1)."""
+    def walk(self, position: int, name: str, step: int) -> Iterator[str]:
+        """Yield all nodes except `name` from `position`, forward (`step` 1) or backward (-1)."""
         if name in self._indices:
             index = self._indices[name]
         elif step > 0:
-            index = bisect.bisect_right(self.places, place) - 1
+            index = bisect.bisect_right(self.positions, position) - 1
         else:
-            index = bisect.bisect_left(self.places, place)
+            index = bisect.bisect_left(self.positions, position)
 
         for i in range(1, len(self.names) + 1):
             other = self.names[(index + step * i) % len(self.names)]
@@ -243,14 +243,14 @@ class MemberList:
     def _update_size(self, update: MemberUpdate, now: float) -> None:
         self.version += 1
         self.changed_at = now
-        outside = update.name not in self._roster.entries
+        is_extra = update.name not in self._roster.entries
         if update.present:
             self.size += 1
-            if outside:
+            if is_extra:
                 self._extra.append(update.name)
         else:
             self.size -= 1
-            if outside and update.name in self._extra:
+            if is_extra and update.name in self._extra:
                 self._extra.remove(update.name)
 
     def named_at(self, address: Address) -> str | None:

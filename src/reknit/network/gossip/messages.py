@@ -8,6 +8,11 @@ import msgspec
 
 from .members import MemberUpdate
 
+# Upper bounds on sizes in msgpack.
+_INTEGER_BYTES = 9
+_SYNC_BYTES = 8  # A `Sync` without its checksums.
+_FIXED_BYTES = 24  # Any other message or an empty packet, without the characters of its strings.
+
 
 class Ping(msgspec.Struct, frozen=True, array_like=True, tag=0, gc=False):
     """A gossip message that checks whether a node is alive. The receiver replies with an `Ack`.
@@ -84,13 +89,13 @@ class Packet(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 def header_size(sender: str, receiver: str) -> int:
     """Return an upper bound on the size of a gossip packet without any messages, in bytes."""
-    return len(sender) + len(receiver) + 24
+    return len(sender) + len(receiver) + _FIXED_BYTES
 
 
 def size_of(message: Message) -> int:
     """Return an upper bound on the encoded size of a gossip message, in bytes."""
     if isinstance(message, Sync):
-        return 8 + 9 * len(message.sums)
+        return _SYNC_BYTES + _INTEGER_BYTES * len(message.sums)
     if isinstance(message, PingReq):
-        return 24 + len(message.name) + len(message.host)
-    return 24
+        return _FIXED_BYTES + len(message.name) + len(message.host)
+    return _FIXED_BYTES

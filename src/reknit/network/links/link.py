@@ -87,17 +87,17 @@ class Link:
         self._sock = sock
         self._on_error = on_error
         self._aborted = False
-        self._freed = False
+        self._freed = False  # Whether some thread has started to close the descriptors.
         self._outgoing = outgoing
         self._incoming = incoming
         self._payload_is_shared = False
         self._payload_checksum = 0
-        self._deferred = b""
+        self._deferred = b""  # The frames from `send_with_next`.
         self._queue: collections.deque[_Frame] = collections.deque()
         self._cv = threading.Condition()
         self._sender: threading.Thread | None = None
         self.closed = False
-        self.failure = ""
+        self.failure = ""  # The error that ended the sender thread, if any.
         self._header = bytearray(frames.HEADER.size)
         self._spin_seconds = 0.0
 

@@ -84,7 +84,9 @@ class Listener:
         self._sock.listen(128)
         self.address = join(host, self._sock.getsockname()[1])
         self.refusals: list[str] = []
-        self._identity = (job, worker, secret)
+        self._job = job
+        self._worker = worker
+        self._secret = secret
         self._on_arrival = on_arrival
         self._oldest_generation = 0
         self._handoff = HandoffSocket() if share_memory else None
@@ -116,7 +118,8 @@ class Listener:
 
     def _drop_one(self) -> None:
         """Abort the oldest handshake of the busiest host, so that it cannot block other hosts."""
-        ((busiest_host, _),) = collections.Counter(self._pending.values()).most_common(1)
+        handshakes_by_host = collections.Counter(self._pending.values())
+        busiest_host, _count = handshakes_by_host.most_common(1)[0]
         oldest = next(sock for sock, host in self._pending.items() if host == busiest_host)
         del self._pending[oldest]
         with contextlib.suppress(OSError):
@@ -147,14 +150,18 @@ class Listener:
 
     def _handshake(self, accepted: socket.socket, host: str) -> None:
         sock = accepted
-        job, worker, secret = self._identity
         try:
             choose_congestion_control(sock)
             sock.settimeout(HELLO_SECONDS)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             sock = self._authenticate(sock, host)
             hello, segment = peer_authentication.accept(
-                sock, job, worker, secret, self._oldest_generation, handoff=self._handoff
+                sock,
+                self._job,
+                self._worker,
+                self._secret,
+                self._oldest_generation,
+                handoff=self._handoff,
             )
         except (Refused, OSError) as error:
             self.refusals = [*self.refusals, str(error)][-_MAX_REFUSALS:]
