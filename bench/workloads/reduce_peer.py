@@ -98,7 +98,7 @@ class RingPeer:
             f"w{(rank - 1) % size}",
             on_error=_fail,
             wait=lambda *_: bool(arrived.wait(0.01)),
-            moved=lambda: False,
+            membership_changed=lambda: False,
         )
         listener.close()
         self._owners = tuple(

@@ -60,7 +60,12 @@ def linked(
             left,
             closed(
                 accept_previous(
-                    server, 1, "a", on_error=lambda: None, wait=arrived.wait, moved=lambda: False
+                    server,
+                    1,
+                    "a",
+                    on_error=lambda: None,
+                    wait=arrived.wait,
+                    membership_changed=lambda: False,
                 )
             ),
             tap,

@@ -26,7 +26,7 @@ def linked(*, share_memory: bool) -> tuple[Link, Link]:
         "a",
         on_error=lambda: None,
         wait=lambda seconds: bool(arrived.wait(seconds)),
-        moved=lambda: False,
+        membership_changed=lambda: False,
     )
     listener.close()
     assert (left._outgoing is not None, right._incoming is not None) == (share_memory, share_memory)

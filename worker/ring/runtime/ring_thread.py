@@ -98,7 +98,7 @@ class RingThread(Network):
             )
 
         self.links = Neighbors(
-            context, listener=self.listener, wait=driver.wait, moved=driver.interrupted
+            context, listener=self.listener, wait=driver.wait, membership_changed=driver.interrupted
         )
         # A link may still read these buffers until it is closed.
         self._uncommitted: list[Buffer] = []

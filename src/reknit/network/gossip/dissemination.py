@@ -98,7 +98,7 @@ class UpdateHandler:
         is_repeated = before is not None and update.rank == before.rank
         if is_repeated and update.state == MemberState.SUSPECT:
             suspicion = self._suspicions.get(update.name)
-            if suspicion is not None and suspicion.confirmed(update.by):
+            if suspicion is not None and suspicion.confirm(update.by):
                 self._broadcast(update, now)
                 self._schedule(suspicion.deadline)
             return

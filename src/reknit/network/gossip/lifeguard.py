@@ -52,7 +52,7 @@ class Suspicion:
         """Compute the time at which the suspected node will be declared dead."""
         self.deadline = self._compute_deadline()
 
-    def confirmed(self, name: str) -> bool:
+    def confirm(self, name: str) -> bool:
         """Record that a node shares the suspicion, and return whether the timeout shrinks."""
         if name in self.by or len(self.by) > self.needed:
             return False

@@ -70,7 +70,7 @@ Message: TypeAlias = Ping | Ack | PingReq | Nack | Sync
 class Packet(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The content of one gossip datagram."""
 
-    of: str  # The sender's name.
+    sender: str
     epoch: int  # The epoch of the sender's process.
     # The receiver's name, or empty if only its address is known. Other nodes ignore the packet.
     to: str
@@ -81,7 +81,7 @@ class Packet(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def size(self) -> int:
         """An upper bound on the encoded size in bytes, excluding authentication."""
         return (
-            header_size(self.of, self.to)
+            header_size(self.sender, self.to)
             + sum(map(size_of, self.parts))
             + sum(update.size for update in self.updates)
         )

@@ -141,27 +141,27 @@ class Gossip:
     def on_packet(self, now: float, packet: Packet, source: Address) -> None:
         """Apply the membership updates of a received packet, and handle its messages."""
         me = self._outbox.me.name
-        if self._has_left or packet.of == me or packet.to not in (me, ""):
+        if self._has_left or packet.sender == me or packet.to not in (me, ""):
             return
-        sender = self.view.get(packet.of)
+        sender = self.view.get(packet.sender)
         if sender is not None and packet.epoch < sender.epoch:
             # Notify the sender that it has been superseded.
-            self._outbox.post(source, packet.of, (), sender)
+            self._outbox.post(source, packet.sender, (), sender)
             return
 
         for update in packet.updates:
             self._handler.apply(update, now)
         for message in packet.parts:
             if isinstance(message, Ping):
-                self._handle_ping(packet.of, source, message, now)
+                self._handle_ping(packet.sender, source, message, now)
             elif isinstance(message, Ack):
-                self._handle_ack(packet.of, message, now)
+                self._handle_ack(packet.sender, message, now)
             elif isinstance(message, PingReq):
-                self._relay_ping(packet.of, source, message, now)
+                self._relay_ping(packet.sender, source, message, now)
             elif isinstance(message, Nack):
                 self._prober.nack(message.seq)
             else:
-                self._anti_entropy.answer(packet.of, source, message)
+                self._anti_entropy.answer(packet.sender, source, message)
 
     def on_timer(self, now: float) -> None:
         """Run the periodic work that is due, such as sending pings and checking timeouts.

@@ -51,7 +51,7 @@ class Neighbors:
         listener: This worker's listener, or None if the job cannot have other workers.
         wait: Blocks for at most the given seconds, until a connection arrives or the membership
             changes.
-        moved: Returns whether the membership has changed.
+        membership_changed: Returns whether the membership has changed.
     """
 
     def __init__(
@@ -60,14 +60,14 @@ class Neighbors:
         *,
         listener: Listener | None,
         wait: Callable[[float], None],
-        moved: Callable[[], bool],
+        membership_changed: Callable[[], bool],
     ) -> None:
         self.previous: Link | None = None
         self.following: Link | None = None
         self._context = context
         self._listener = listener
         self._wait = wait
-        self._membership_changed = moved
+        self._membership_changed = membership_changed
 
     def link(
         self,
@@ -108,7 +108,7 @@ class Neighbors:
             name_in_ring(previous.worker, without),
             on_error=self._send_failed,
             wait=self._wait,
-            moved=self._membership_changed,
+            membership_changed=self._membership_changed,
         )
         if self._membership_changed():
             raise MembershipChangedError("the membership changed while connecting the ring")
@@ -157,7 +157,7 @@ def connect_next(
     greeting: Hello,
     secret: str,
     on_error: Callable[[], None],
-    moved: Callable[[], bool],
+    membership_changed: Callable[[], bool],
     *,
     share_memory: bool = True,  # Whether to offer shared memory to a worker on this host.
     tls: MutualTls | None = None,
@@ -174,11 +174,11 @@ def connect_next(
     """
 
     def raise_if_cancelled() -> None:
-        if moved():
+        if membership_changed():
             raise MembershipChangedError("the membership changed while connecting")
 
     deadline = None
-    while not moved():
+    while not membership_changed():
         try:
             sock = connect(address, CONNECT_TIMEOUT, raise_if_cancelled)
         except OSError as error:
@@ -192,12 +192,12 @@ def connect_next(
         taken = False
         try:
             if tls is not None:
-                sock = tls.connect(sock, _HandshakeSocket(sock, moved, deadline))
-            transport = _HandshakeSocket(sock, moved, deadline)
+                sock = tls.connect(sock, _HandshakeSocket(sock, membership_changed, deadline))
+            transport = _HandshakeSocket(sock, membership_changed, deadline)
             taken = peer_authentication.initiate(transport, greeting, secret, send_offer)
         except Refused as error:
             sock.close()
-            if moved():
+            if membership_changed():
                 break
             raise LinkBroken("next", str(error), unmade=True) from error
         except OSError as error:
@@ -229,9 +229,11 @@ class _HandshakeSocket:
     and a second connection would break the link that it has just established.
     """
 
-    def __init__(self, sock: socket.socket, moved: Callable[[], bool], deadline: float) -> None:
+    def __init__(
+        self, sock: socket.socket, membership_changed: Callable[[], bool], deadline: float
+    ) -> None:
         self._sock = sock
-        self._membership_changed = moved
+        self._membership_changed = membership_changed
         self._deadline = deadline
 
     def sendall(self, data: bytes) -> None:
@@ -259,10 +261,10 @@ def accept_previous(
     on_error: Callable[[], None],
     # Blocks until a connection arrives, the membership changes, or a timeout.
     wait: Callable[[float], None],
-    moved: Callable[[], bool],
+    membership_changed: Callable[[], bool],
 ) -> Link:
     """Wait for the previous worker's authenticated connection."""
-    while not moved():
+    while not membership_changed():
         arrived = listener.take("ring", generation, worker)
         if arrived is not None:
             return Link(arrived.sock, "previous", generation, on_error, incoming=arrived.segment)

@@ -166,7 +166,7 @@ def test_suspicion_timeout_shrinks_with_confirmations() -> None:
     suspicion = suspect(TRAIN, 1000, "a", now=10.0)
     times = [suspicion.deadline]
     for name in ("a", "b", "c", "d"):
-        suspicion.confirmed(name)
+        suspicion.confirm(name)
         times.append(suspicion.deadline)
     least = 10.0 + 4 * 3 * 0.5
     assert times[0] == 10.0 + 6 * 4 * 3 * 0.5
