@@ -95,8 +95,8 @@ class UpdateHandler:
             return
 
         before = self._view.get(update.name)
-        is_repeated = before is not None and update.rank == before.rank
-        if is_repeated and update.state == MemberState.SUSPECT:
+        is_suspect = update.state == MemberState.SUSPECT
+        if is_suspect and before is not None and update.rank == before.rank:
             suspicion = self._suspicions.get(update.name)
             if suspicion is not None and suspicion.confirm(update.by):
                 self._broadcast(update, now)
@@ -109,7 +109,7 @@ class UpdateHandler:
             return
 
         self._suspicions.pop(update.name, None)
-        if update.state == MemberState.SUSPECT:
+        if is_suspect:
             suspicion = suspect(self._preset, self._view.size, update.by, now)
             self._suspicions[update.name] = suspicion
             self._schedule(suspicion.deadline)
