@@ -116,7 +116,7 @@ def test_each_incident_has_one_root_and_no_other_traces_are_exported(job: Traced
         assert min(spans, key=lambda s: s.start) is root, describe(spans)
         roots.append(root.name)
     # At the end, the first worker that leaves can cause another membership change.
-    expected = ["checkpoint", "node.started", "worker.died", "worker.started"]
+    expected = ["checkpoint", "node.started", "node.started", "worker.died", "worker.started"]
     assert sorted(name for name in roots if name != "worker.left") == expected
 
 
