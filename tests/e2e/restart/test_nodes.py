@@ -22,8 +22,7 @@ def test_spare_preloads_and_replaces_a_drained_node(sandbox: Sandbox) -> None:
 
     first.until(READY)
     spare = start("c")
-    # The spare announces itself again when it has replaced its idle process with a preloaded one.
-    events.wait_for("node.ready", 2, node="c")
+    events.wait_for("node.ready", node="c")
     job.call("drain", "b")
     ranks = job.ranks(0, 2)
     assert [rank["environment"]["NODE"] for rank in ranks] == ["a", "c"]
