@@ -610,7 +610,7 @@ class Bus:
 def _is_decodable(stored: StoredMessage) -> bool:
     try:
         decode_event(stored)
-    except WireError:
+    except (WireError, UsageError):
         return False
     return True
 

@@ -24,7 +24,7 @@ _EVENTS = {
         "reduction": "selected",
         "results": "given",
         "ring": "broken linked recovered repaired",
-        "shards": "committed order not_finite",
+        "shards": "committed not_finite",
         "work": "reported",
         "worker": "registered failed leasing leaving caught_up finished diverged",
         "world": "refused",  # After a failed redundant computation check.

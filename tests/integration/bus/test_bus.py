@@ -17,6 +17,7 @@ from reknit.events import (
     Alert,
     AnyHeartbeat,
     JobScaled,
+    JobSubmitted,
     Member,
     NodeHeartbeat,
     WorkerHeartbeat,
@@ -423,3 +424,11 @@ async def test_compare_and_set_ignores_undecodable_messages(endpoint: Endpoint) 
         with pytest.raises(StaleWorld):
             await bus.publish("j", world(2), expect_last=first)
         await bus.publish("j", world(3), expect_last=second)
+
+
+async def test_compare_and_set_ignores_event_of_another_subject(endpoint: Endpoint) -> None:
+    async with joined(endpoint) as bus:
+        first = await bus.publish("j", numbered(1), expect_last=0)
+        misplaced = JobSubmitted(run="r", script="train.py")
+        await bus._connection.request("reknit.j.job.scaled", msgpack_codec.encode(misplaced))
+        assert await bus.publish("j", numbered(2), expect_last=first) == first + 2

@@ -27,6 +27,7 @@ from .shared_memory import HandoffSocket, Incoming
 from .tcp import choose_congestion_control
 
 HELLO_SECONDS = 5.0
+_ACCEPT_RETRY_SECONDS = 0.05  # An error can persist, such as a lack of file descriptors.
 _MAX_PENDING = 64
 _MAX_REFUSALS = 32  # The number of recent rejections that are kept for diagnostics.
 _LOG_INTERVAL = 60.0  # Seconds during which the same rejection is not logged again.
@@ -107,6 +108,8 @@ class Listener:
             try:
                 sock, (host, *_) = self._sock.accept()
             except OSError:
+                if not self._closed:
+                    time.sleep(_ACCEPT_RETRY_SECONDS)
                 continue
             with self._lock:
                 self._pending[sock] = host
