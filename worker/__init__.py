@@ -1,1 +1,1 @@
-"""The code that runs on a training node: the agent, the worker processes and their training state."""
+"""The code that runs on a training node: the agent, the workers and their training state."""

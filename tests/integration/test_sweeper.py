@@ -15,7 +15,8 @@ from support.agents import alive
 RUN = """
 import signal, subprocess, sys
 from harness import sweeper
-signal.signal(signal.SIGINT, signal.default_int_handler)  # A shell makes its background jobs ignore SIGINT.
+# A shell makes its background jobs ignore SIGINT.
+signal.signal(signal.SIGINT, signal.default_int_handler)
 kept = sweeper.start()
 print(subprocess.Popen(["sleep", "600"], start_new_session=True).pid, flush=True)
 sys.stdin.read()

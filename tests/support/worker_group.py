@@ -76,8 +76,10 @@ class Gate:
         while not (self.directory / f"{name}.{self._worker}.go").exists():
             time.sleep(0.002)
 
-    def wait_for_holds(self, name: str) -> None:
-        """Block until all workers that must block at the named point have reached it."""
+    def hold_or_wait(self, name: str) -> None:
+        """Block at the named point if requested, and wait until all such workers are there."""
+        if self.wanted(name):
+            self.hold(name)
         for request in self.directory.glob(f"{name}.*.wanted"):
             while not request.with_suffix(".held").exists():
                 time.sleep(0.002)
@@ -103,6 +105,7 @@ class WorkerGroup:
         self.worlds: list[WorldChanged] = []
         self._endpoint = endpoint
         self.transport = "tcp"
+        self.shared_memory = True
         self.gradient_dtype: Literal["fp32", "bf16"] = "fp32"
         self.overlap = False
         self.verifies = False
@@ -182,6 +185,7 @@ class WorkerGroup:
                 if self.options.get("checkpoints")
                 else "",
                 transport=self.transport,
+                shared_memory=self.shared_memory,
                 gradient_dtype=self.gradient_dtype,
                 overlap=self.overlap,
                 verify_weights=self.verifies,

@@ -194,7 +194,8 @@ import asyncio, sys
 from reknit.events import JobSubmitted
 from reknit.services.monitor.providers.provider import ProviderRequest
 from reknit.services.monitor.providers.provision import create_provider
-wanted = ProviderRequest("t", int(sys.argv[2]), tuple(sys.argv[3:]), JobSubmitted(run="r", script="/train.py"))
+submitted = JobSubmitted(run="r", script="/train.py")
+wanted = ProviderRequest("t", int(sys.argv[2]), tuple(sys.argv[3:]), submitted)
 print(*asyncio.run(create_provider(sys.argv[1]).provide(wanted)))
 """
 

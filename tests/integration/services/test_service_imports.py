@@ -20,9 +20,7 @@ def test_services_and_agent_import_neither_numpy_nor_torch() -> None:
     assert done.stdout == "\n"
 
 
-def test_agent_imports_neither_its_event_loop_nor_the_broker_client_before_it_starts_the_forkserver() -> (
-    None
-):
+def test_agent_starts_forkserver_before_importing_event_loop_and_broker_client() -> None:
     program = (
         "import sys, reknit.worker.agent.startup; print(*{'asyncio', 'nats'} & set(sys.modules))"
     )

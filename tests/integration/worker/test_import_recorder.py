@@ -29,9 +29,12 @@ recorder.start(theirs, script_runner.script_directory("train.py", module=False))
 error = script_runner.run("train.py", [], module=False)
 recorder.finish()
 reader.join()
-assert error is None and not any(type(finder).__module__ == recorder.__name__ for finder in sys.meta_path), repr(error)
+assert error is None, repr(error)
+assert not any(type(finder).__module__ == recorder.__name__ for finder in sys.meta_path)
 print(json.dumps({
-    one.module: {"environment": repr(one.environment), "path": bool(one.path), "shared": sorted(one.shared)}
+    one.module: dict(
+        environment=repr(one.environment), path=bool(one.path), shared=sorted(one.shared)
+    )
     for one in imports if one.module.partition(".")[0] not in sys.stdlib_module_names
 }))
 """
@@ -65,7 +68,8 @@ try:
     import broken
 except ValueError:
     import last
-assert type(last.__loader__).__name__ == "SourceFileLoader" and "exec_module" not in vars(last.__loader__)
+assert type(last.__loader__).__name__ == "SourceFileLoader"
+assert "exec_module" not in vars(last.__loader__)
 """
     recorded = record(
         tmp_path, script, outer="import inner", inner="", unused="", broken="raise ValueError"

@@ -48,10 +48,8 @@ def train(
 
         def held(batch: Any) -> dict[str, Any]:
             if next(calls) == at:
-                if gate.wanted(point):
-                    gate.hold(point)
                 # A fast worker would otherwise take over all batches of a worker that must block.
-                gate.wait_for_holds(point)
+                gate.hold_or_wait(point)
             return measure(batch) | ({"lie": 1.0 if ring.id == lies else 0.0} if lies else {})
 
         return held

@@ -79,6 +79,8 @@ def test_worker_fails_if_it_joins_in_step_that_adds_parameter_group_too_early(
     """
     expected = alone(SCRIPT, tmp_path, case="unfrozen too early")
     with WorkerGroup(endpoint, tmp_path, SCRIPT, case="unfrozen too early", pace=0.005) as group:
+        # In shared memory, w0's training thread would wait for w1, and could not copy its state.
+        group.shared_memory = False
         group.start("w0", "w1", hold={"w1": (2 * CHANGES, 0)})
         group.world("w0", "w1")
         group.held("w1")
