@@ -248,7 +248,6 @@ def test_import_that_fails_in_a_standby_is_left_to_the_script(
 def test_standbys_can_be_off(
     sandbox: Sandbox, environment: dict[str, str], setting: dict[str, str], message: str
 ) -> None:
-    sandbox.script("train.py", SCRIPT_WITHOUT_TORCH)
     job = sandbox.start("run", "train.py", env=environment | setting)
     (first,) = ranks(sandbox, job, 0, 1)
     if message:
