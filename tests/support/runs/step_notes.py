@@ -67,6 +67,8 @@ with reknit.join(reknit.State(model=model, optimizer=optimizer)) as ring:
             break
 '''
 STEPS_PER_EPOCH = 8
+_baseline: dict[int, str] = {}
+"""The digests of the longest failure-free run so far. They do not depend on its length."""
 
 
 def baseline_digests(directory: Path, steps: int) -> dict[int, str]:
@@ -111,6 +113,9 @@ def assert_matches_baseline(step_log: StepLog, directory: Path) -> None:
     twice.
     """
     steps = step_log.read()
-    expected = baseline_digests(directory / "baseline", max(s.step for s in steps) + 1)
+    count = max(s.step for s in steps) + 1
+    if count > len(_baseline):
+        _baseline.update(baseline_digests(directory / "baseline", count))
+    expected = {step: _baseline[step] for step in range(count)}
     assert {(s.step, s.digest) for s in steps} == set(expected.items())
     assert len({(s.pid, s.step) for s in steps}) == len(steps)
