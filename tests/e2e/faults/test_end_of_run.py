@@ -40,7 +40,8 @@ def test_run_completes_quietly_when_workers_finish_late(sandbox: Sandbox) -> Non
     assert (ledger["ok"], ledger["outcome"], ledger["steps"]) == (True, "completed", 20)
 
     notices = [line for line in run.err if line.startswith("reknit: ")]
-    progress = [line for line in notices if "samples/s" in line]
-    assert progress, run.shown
+    assert any("samples/s" in line for line in notices), run.shown
+    # The number of progress lines depends on the speed of the machine.
+    progress = [line for line in notices if line.startswith(("reknit: starting", "reknit: step "))]
     assert len(notices) - len(progress) <= 7, run.shown
     assert "\x1b" not in run.shown
