@@ -15,8 +15,6 @@ from harness.waiting import TIMEOUT
 from support.promises.ring_job import JOB, RingJob, ring_job
 from support.promises.workload import STEPS_PER_EPOCH
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(scope="module")
 def job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RingJob]:

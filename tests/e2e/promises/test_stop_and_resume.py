@@ -18,8 +18,6 @@ from harness.processes import kill
 from support.promises.ring_job import Json, Mark, RingJob, Worker, ring_job
 from support.promises.workload import digest
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(scope="module")
 def job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RingJob]:
@@ -128,6 +126,7 @@ def test_job_returns_to_its_checkpoint_when_a_bit_flips_in_one_of_two_workers(jo
     job.assert_bitwise_identical(since, corrupted=victim)
 
 
+@pytest.mark.slow
 def test_same_command_resumes_when_the_launcher_is_killed(job: RingJob) -> None:
     checkpoint = latest_checkpoint(job)
     workers = ensure_running(job)
@@ -159,6 +158,7 @@ def test_load_returns_the_weights_of_the_plain_loop(
     )
 
 
+@pytest.mark.slow
 def test_damaged_checkpoint_is_skipped(job: RingJob) -> None:
     intact = latest_checkpoint(job)
     workers = ensure_running(job)
@@ -179,6 +179,7 @@ def test_damaged_checkpoint_is_skipped(job: RingJob) -> None:
     job.assert_bitwise_identical(since)
 
 
+@pytest.mark.slow
 def test_job_fails_when_the_script_keeps_raising_at_the_same_step(job: RingJob) -> None:
     ensure_running(job)
     since = job.mark()
