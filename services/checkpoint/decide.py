@@ -31,16 +31,26 @@ from reknit.job.run import history, lifecycle
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Catalog:
-    """What the event log records about the checkpoints of a run."""
+    """What the event log records about the checkpoints of a run.
 
-    kept: tuple[str, ...] = ()  # The IDs of the committed checkpoints that have not been deleted.
-    committed: CheckpointCommitted | None = None  # The latest commit.
-    failed: CheckpointFailed | None = None  # The latest failure since then.
-    # The run's history, whose pending rollbacks need their checkpoints.
+    Attributes:
+        kept: The IDs of the committed checkpoints that have not been deleted.
+        committed: The latest commit.
+        failed: The latest failure since then.
+        history: The run's history, whose pending rollbacks need their checkpoints.
+    """
+
+    kept: tuple[str, ...] = ()
+    committed: CheckpointCommitted | None = None
+    failed: CheckpointFailed | None = None
     history: History = dataclasses.field(default_factory=History)
 
     def is_abandoned(self, checkpoint: str, step: int) -> bool:
-        """Return whether a checkpoint of this run that has no manifest is no longer needed."""
+        """Return whether a checkpoint of this run that has no manifest is no longer needed.
+
+        Such a checkpoint may still be being written. It is abandoned only if a failure shows that
+        its writers have exited, or if a committed checkpoint supersedes it.
+        """
         if self.committed is not None and checkpoint == self.committed.checkpoint:
             return False  # Its manifest may not be visible on this machine yet.
 
@@ -62,15 +72,23 @@ class Catalog:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class CheckpointState:
-    """The checkpoint service's state for one job."""
+    """The checkpoint service's state for one job.
+
+    Attributes:
+        spec: The submission of the current run.
+        over: Whether that run has finished.
+        needs_cleanup: Whether the next input after the replay triggers a cleanup.
+        request: The latest request, until a commit fulfills it.
+        repetition: A copy of `request` that must still be published for workers that have
+            restarted.
+    """
 
     job: str
-    spec: JobSubmitted | None = None  # The submission of the current run.
-    over: bool = False  # Whether that run has finished.
+    spec: JobSubmitted | None = None
+    over: bool = False
     catalog: Catalog = Catalog()
     needs_cleanup: bool = True
-    request: CheckpointRequested | None = None  # The latest request, until a commit fulfills it.
-    # That request for restarted workers, until it is published.
+    request: CheckpointRequested | None = None
     repetition: Publication | None = None
 
 
@@ -146,6 +164,7 @@ def _track_request(state: CheckpointState, run: str, input_: ReducerInput) -> Ch
 
 
 def _apply(state: CheckpointState, event: object) -> CheckpointState:
+    """Track the start and end of runs, and update the catalog with a checkpoint event."""
     run = "" if state.spec is None else state.spec.run
     catalog = state.catalog
     match event:

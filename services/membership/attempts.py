@@ -1,4 +1,8 @@
-"""The part of `LogState` that describes a run in restart mode. The `restart` package updates it."""
+"""The part of `LogState` that describes a run in restart mode.
+
+A run is a sequence of attempts. `Attempt` describes one of them, and `Attempts` and `Growth` hold
+what outlives it. All records are immutable: the `restart` package replaces them as events arrive.
+"""
 
 from __future__ import annotations
 
@@ -34,13 +38,21 @@ class StepRange:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ResizePlan:
-    """The preparations for the resize that is to follow an attempt. See ``resize_plan.py``."""
+    """The preparations for the resize that is to follow an attempt. See `restart.resize_plan`.
 
-    # The future number of ranks, by node.
+    Attributes:
+        requests: The number of ranks that each resizing node has requested; 0 if it leaves.
+        layout: The announced nodes of the next attempt, with their numbers of ranks. Empty if no
+            layout is announced.
+        prepared: The nodes that have started standbys for `layout`.
+        ready: Whether the agents may stop their ranks.
+        announcements: The number of `ResizePlanned` events, which makes their message IDs unique.
+    """
+
     requests: Mapping[str, int] = dataclasses.field(default_factory=dict)
-    layout: Layout = ()  # The latest layout that was announced.
-    prepared: frozenset[str] = frozenset()  # The nodes that have started standbys for that layout.
-    ready: bool = False  # Whether the agents may stop their ranks.
+    layout: Layout = ()
+    prepared: frozenset[str] = frozenset()
+    ready: bool = False
     announcements: int = 0
 
     @property
@@ -71,38 +83,66 @@ class MemberIndex:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Attempt:
-    """One launch of all ranks of a job in restart mode. Each restart creates a new attempt."""
+    """One launch of all ranks of a job in restart mode. Each restart creates a new attempt.
+
+    An attempt normally passes through these phases:
+
+    1. Running (`is_intact`). A running `WorldChanged` creates the attempt. If all ranks succeed, it
+       skips to phase 4.
+    2. About to stop (`has_reason_to_stop`). Either `planned_stop_reason` is set, or the attempt has
+       failed: a rank has exited unexpectedly or hangs, or a node was lost.
+    3. Stopping (`stopping`). A paused `WorldChanged` has requested that the agents stop all ranks.
+    4. Ended (not `is_running`). Each rank is in `exits`, or its node is in `lost`. If the attempt
+       has failed without a planned stop, `failure` and the retry fields are set next.
+
+    The ended attempt remains `Attempts.latest` until the next attempt starts.
+
+    Attributes:
+        generation: The generation of the `WorldChanged` that started the ranks.
+        members: The processes, in rank order.
+        exits: The exits of the ranks by worker, in log order.
+        lost: The reason for the loss of each lost node. The exits of its ranks are not awaited.
+        planned_stop_reason: Why the ranks are stopped deliberately, for example for a resize.
+            Failures that follow such a stop do not count against the job.
+        stopping: Whether the request to stop the ranks has been published.
+        failure: The published root cause. Only a hang is published while ranks are running.
+        started_at: The start time on the broker's clock.
+        plan: The preparations for a resize, which take place in phase 1.
+        retry_pause: The seconds to wait between the failure and the next attempt.
+        retry_at: The end of `retry_pause` on the broker's clock, once it has been announced.
+        fault_report: The numerical fault that ends this attempt.
+        has_unhealthy_node: Whether one of the nodes has failed a health check since the start.
+        restored_step: The step at which `reknit.State` has started or resumed.
+        rejection: Why the ranks cannot run at this world size, if they have reported that.
+        has_failed_size: Whether `failure` counts against the world size instead of the job.
+        announced_limit: The latest published explanation of why the job keeps its size.
+        limit_announcements: The number of such explanations, which makes their message IDs unique.
+        index: A cache that is derived from `members`. Callers do not pass it.
+    """
 
     generation: int
-    members: tuple[Member, ...]  # In rank order.
-    # By worker, in log order.
+    members: tuple[Member, ...]
     exits: Mapping[str, WorkerExited] = dataclasses.field(default_factory=dict)
-    # The nodes that were lost during this attempt, each with the reason. Their ranks will not
-    # report an exit.
     lost: Mapping[str, str] = dataclasses.field(default_factory=dict)
-    # Why the attempt is stopped deliberately. Failures that follow such a stop do not count.
-    planned: str | None = None
-    stopping: bool = False  # The agents have been asked to stop the ranks.
-    failure: WorkerFailed | None = None  # The root cause, once it has been published.
-    started_at: float = 0.0  # On the broker's clock.
+    planned_stop_reason: str | None = None
+    stopping: bool = False
+    failure: WorkerFailed | None = None
+    started_at: float = 0.0
     plan: ResizePlan = ResizePlan()
-    # Seconds between the failure of this attempt and the start of the next one.
     retry_pause: float = 0.0
-    # The end of that pause on the broker's clock, once it has been announced.
     retry_at: float | None = None
-    # The numerical fault that ends this attempt.
     fault_report: NumericalFaultReported | None = None
-    has_unhealthy_node: bool = False  # Whether one of its nodes has since failed a health check.
-    restored_step: int | None = None  # The step at which `reknit.State` has started or resumed.
-    # Why the ranks cannot run at this size, if they have reported that.
+    has_unhealthy_node: bool = False
+    restored_step: int | None = None
     rejection: str | None = None
-    has_failed_size: bool = False  # Whether its failure counts against its world size.
-    limited: SizeLimited | None = None  # The latest one that was announced.
+    has_failed_size: bool = False
+    announced_limit: SizeLimited | None = None
     limit_announcements: int = 0
-    # Shared by all copies.
     index: MemberIndex = dataclasses.field(default=MemberIndex(), compare=False, repr=False)
 
     def __post_init__(self) -> None:
+        # `dataclasses.replace` passes on the same `members` and `index` objects, so all copies of
+        # an attempt share one index. Only different members need a new one.
         if self.index.members is not self.members:
             object.__setattr__(self, "index", MemberIndex(self.members))
 
@@ -116,7 +156,7 @@ class Attempt:
     @property
     def has_reason_to_stop(self) -> bool:
         """Whether the attempt has failed, or is stopped deliberately."""
-        return bool(self.planned) or self.has_failed
+        return bool(self.planned_stop_reason) or self.has_failed
 
     @property
     def is_intact(self) -> bool:
@@ -172,7 +212,7 @@ class Attempt:
         """
         if self.failure is not None or self.lost:
             return self
-        return dataclasses.replace(self, planned=reason)
+        return dataclasses.replace(self, planned_stop_reason=reason)
 
 
 class Arrivals(NamedTuple):
@@ -184,30 +224,49 @@ class Arrivals(NamedTuple):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Growth:
-    """What the resizes of a run have cost. Times are on the broker's clock. See ``growth.py``."""
+    """What the resizes of a run have cost, from which `restart.growth` decides when it may grow.
 
-    # The latest measurement of the time from the start of the ranks until they train.
+    Each resize adds to a backoff: the seconds for which the job must train before it restarts to
+    admit more nodes. Times are on the broker's clock.
+
+    Attributes:
+        setup_seconds: The latest measured time from the start of the ranks until they train.
+        backoff: The seconds of backoff that remained when the previous attempt ended. A negative
+            value is a credit. The initial credit is unlimited, so the first growth has no backoff.
+        rejections: The number of attempts that have rejected their size since the job last trained
+            with a new node.
+        new_nodes: The nodes that were admitted since the backoff last expired.
+        is_flapping: Whether one of `new_nodes` has left.
+        stable_spares: The nodes that have been waiting since before the backoff started.
+        requested: The nodes that were waiting at the latest request to scale, restart or drain.
+            They are admitted despite the backoff.
+        downtime: The seconds without training before the attempt started. ``None`` if that start
+            was not a resize, and therefore adds no backoff.
+        cost_factor: The multiple of the cost of the attempt's start that counts toward the backoff.
+        has_stepped: Whether the attempt has reported its first step.
+        stopped_at: When the ended attempt stopped training, which precedes any hang or timeout.
+        has_waited: Whether the job has waited for missing nodes or for a retry after the attempt.
+        departed: The attempt's nodes that have left or were lost, even if they have returned.
+        arrivals: The latest series of joining nodes, which one restart should admit together.
+        announced: The latest published explanation of why growth is deferred.
+        announcements: The number of such explanations, which makes their message IDs unique.
+    """
+
+    # These fields carry over from one attempt to the next.
     setup_seconds: float = 0.0
-    # The seconds of backoff that remained when the previous attempt ended. A negative value is a
-    # credit.
     backoff: float = float("-inf")
-    # The attempts that have rejected their size since the job last trained with a new node.
     rejections: int = 0
-    # The nodes that were admitted since the backoff last expired.
     new_nodes: frozenset[str] = frozenset()
-    is_flapping: bool = False  # Whether such a node has left.
-    # The nodes that have been waiting since before the backoff began.
+    is_flapping: bool = False
     stable_spares: frozenset[str] = frozenset()
-    # The nodes that were waiting when a user last changed the job.
     requested: frozenset[str] = frozenset()
-    # The remaining fields describe the latest attempt.
-    # The seconds without training before its start, if they count toward the backoff.
+
+    # These fields describe only the latest attempt, and each restart resets them.
     downtime: float | None = None
-    cost_factor: int = 1  # The multiple of the cost of its start that counts toward the backoff.
+    cost_factor: int = 1
     has_stepped: bool = False
-    stopped_at: float | None = None  # When training stopped, which precedes any hang or timeout.
-    has_waited: bool = False  # Whether the job has since waited for missing nodes or for a retry.
-    # Its nodes that have left or were lost, even if they have returned.
+    stopped_at: float | None = None
+    has_waited: bool = False
     departed: frozenset[str] = frozenset()
     arrivals: Arrivals | None = None
     announced: GrowthDeferred | None = None
@@ -216,45 +275,72 @@ class Growth:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Rollbacks:
-    """What a run remembers of its numerical faults. See ``rollbacks.py``."""
+    """What a run remembers of its numerical faults. See ``rollbacks.py``.
 
-    # For the next attempt.
+    Attributes:
+        checks: The checks that the ranks of the next attempt must perform.
+        good_step: The step to which the latest rollback has returned.
+        without_progress: The number of rollbacks since that step last increased.
+    """
+
     checks: NumericalChecks = dataclasses.field(default_factory=NumericalChecks)
-    good_step: int = 0  # The step to which the latest rollback has returned.
-    without_progress: int = 0  # The number of rollbacks since that step last increased.
+    good_step: int = 0
+    without_progress: int = 0
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Attempts:
-    """The state of a run in restart mode: its latest attempt, its ready nodes and its failures."""
+    """The state of a run in restart mode: its latest attempt, its ready nodes and its failures.
 
-    # By node, in order of arrival.
+    Once `join_timeout_reason` or `fatal_failure` is set, no further attempt starts, and the run
+    fails after its ranks have exited.
+
+    Attributes:
+        ready: The nodes that have idle processes for a new attempt, in order of arrival.
+        ready_seqs: The stream sequence of each node's latest `node.ready`.
+        spare_announcements: The sequences of the `node.ready` events that the start of the latest
+            attempt left unused.
+        latest: The running or last attempt; ``None`` before the first start.
+        last_signature: Signature of the latest failure, unless the job has made progress since.
+        last_steps: The steps reached at the latest failure for which they are known.
+        restarts_without_progress: The failures that have counted since the last progress.
+        series: The script's own failures since the last progress.
+        worked_seconds: The time for which the attempts that have ended were training.
+        dead_agents: The nodes whose agents have refused a connection.
+        join_timeout_reason: Why the run has stopped waiting for missing nodes.
+        give_up_reason: Why `fatal_failure` is not retried. Both are set together.
+        fatal_failure: The failure that ends the run.
+        awaiting: What the run is waiting for, according to the latest membership change.
+        blamed: For each node that may have caused a failure, the generation of the latest such
+            attempt.
+        unhealthy: The nodes whose latest health check has failed.
+        rollbacks: The consequences of earlier numerical faults.
+        size_limits: The world sizes that the ranks have rejected or failed at, and the size to fall
+            back to.
+        fallback_nodes: The nodes that last ran at the size `size_limits.fallback`.
+        uses_state: Whether any attempt has reached a loop of `reknit.State`.
+    """
+
     ready: Mapping[str, NodeReady] = dataclasses.field(default_factory=dict)
-    # The stream sequence of each node's latest `node.ready`.
     ready_seqs: Mapping[str, int] = dataclasses.field(default_factory=dict)
-    # Those of `ready_seqs` that the latest attempt did not use.
     spare_announcements: tuple[int, ...] = ()
     latest: Attempt | None = None
-    # Signature of the latest failure, unless the job has made progress since.
     last_signature: str | None = None
-    # The steps reached at the latest failure for which they are known.
     last_steps: StepRange | None = None
     restarts_without_progress: int = 0
     series: FailureSeries | None = None
-    worked_seconds: float = 0.0  # The time for which the attempts that have ended were training.
-    dead_agents: frozenset[str] = frozenset()  # The nodes whose agents have refused a connection.
-    timed_out: str | None = None  # If the run is ending because it has too few nodes, the reason.
-    fatal: str | None = None  # Why the latest failure ends the run, if it does.
-    fatal_failure: WorkerFailed | None = None  # That failure, if it ends the run.
-    awaiting: str = ""  # What the run is waiting for, according to the latest membership change.
-    # For each node that may have caused a failure, the generation of the latest such attempt.
+    worked_seconds: float = 0.0
+    dead_agents: frozenset[str] = frozenset()
+    join_timeout_reason: str | None = None
+    give_up_reason: str | None = None
+    fatal_failure: WorkerFailed | None = None
+    awaiting: str = ""
     blamed: Mapping[str, int] = dataclasses.field(default_factory=dict)
-    unhealthy: frozenset[str] = frozenset()  # The nodes whose latest health check has failed.
+    unhealthy: frozenset[str] = frozenset()
     rollbacks: Rollbacks = Rollbacks()
     size_limits: SizeLimits = dataclasses.field(default_factory=SizeLimits)
-    # The nodes that last ran at the size `size_limits.fallback`.
     fallback_nodes: tuple[str, ...] = ()
-    uses_state: bool = False  # Whether any attempt has reached a loop of `reknit.State`.
+    uses_state: bool = False
 
     @property
     def running_nodes(self) -> list[str]:

@@ -27,8 +27,10 @@ from .state import LocalObservations, MembershipState, update_local
 
 # Seconds from an event to the decision, so that events caused by the same fault are batched.
 BATCH_DELAY = 0.001
-QUIET_TICK = 1.2  # Maximum seconds between two decisions while `is_quiet` holds.
-HEARTBEAT_BATCH = 256  # The maximum number of heartbeats that are applied together.
+# Maximum seconds between two decisions while `is_quiet` holds.
+QUIET_TICK = 1.2
+# The maximum number of heartbeats that are applied together.
+HEARTBEAT_BATCH = 256
 
 
 def decide(state: MembershipState, input_: ReducerInput) -> Decision[MembershipState]:
@@ -107,6 +109,11 @@ def _apply_heartbeats(state: MembershipState) -> MembershipState:
 def _apply_event(
     state: MembershipState, event: Event, input_: ReducerInput
 ) -> Decision[MembershipState]:
+    """Pass an event through all handlers, and request a tick if it has changed the state.
+
+    Each handler returns the object that it received if the event has no effect, so an identity test
+    detects a change.
+    """
     log_state = apply_event(state.log_state, event, input_.seq, input_.at)
     log_state = restart_events.apply(log_state, event, input_.seq)
     log_state = growth.apply(state.log_state, log_state, event, max(input_.at, log_state.clock))
@@ -124,6 +131,7 @@ def _apply_event(
 
 
 def _on_tick(state: MembershipState, now: float) -> Decision[MembershipState]:
+    """Decide on requested runs first, and then delegate an open run to its mode's package."""
     log_state = state.log_state
     proposal = runs.propose(state.runs, log_state, state.local.broker_time(now))
     if isinstance(proposal, JobFinished):

@@ -172,6 +172,7 @@ def _on_drain_requested(log_state: LogState, event: DrainRequested, seq: int) ->
 
 
 def _on_node_joined(log_state: LogState, event: AgentJoined, seq: int) -> LogState:
+    """Register a node's new agent, or update the connection of one that registers again."""
     if event.again:
         log_state = _retain_node_workers(log_state, event.node, seq)
         previous = log_state.nodes.get(event.node)
@@ -227,6 +228,7 @@ def _retain_node_workers(log_state: LogState, node: str, seq: int) -> LogState:
 
 
 def _on_node_left(log_state: LogState, event: AgentLeft) -> LogState:
+    """Mark a node as left and end its processes, unless the event is stale."""
     node = log_state.nodes.get(event.node)
     affected = [process for process, where in log_state.living.items() if where == event.node]
     has_joined = any(
@@ -274,6 +276,10 @@ def _on_restored(log_state: LogState, event: CheckpointRestored) -> LogState:
 
 
 def _on_world_changed(log_state: LogState, event: WorldChanged, seq: int) -> LogState:
+    """Apply a membership change of the current run.
+
+    Even a stale event advances `world_seq`, which the next compare-and-set must match.
+    """
     if event.generation <= log_state.generation:
         return frozen.replace(log_state, world_seq=max(seq, log_state.world_seq))
     log_state = frozen.replace(log_state, generation=event.generation, world_seq=seq)

@@ -20,10 +20,13 @@ class LinkHistory:
 
     Only a link that fails to connect is evidence of a partition. A link that connected and broke
     later is not.
+
+    Attributes:
+        unmade: Links that failed to connect at least once.
+        made: Links of the same attempts that were not reported as failed.
     """
 
-    unmade: frozenset[Link] = frozenset()  # Links that failed to connect at least once.
-    # Links of the same attempts that were not reported as failed.
+    unmade: frozenset[Link] = frozenset()
     made: frozenset[Link] = frozenset()
 
     def after(self, members: Sequence[Member], breaks: Sequence[RingBroken]) -> LinkHistory:

@@ -44,10 +44,13 @@ from .state import (
 OUTAGE_INTERVALS = 3
 # Seconds without any heartbeat after which disconnects and failed probes count as evidence again.
 CUT_OFF = 60.0
-NEW_MEMBER = Window(0.0, expected=1.0)  # A new member's first heartbeat may take a second or two.
-CHUNK_BYTES = 512 << 10  # Typical size of an all-reduce chunk, in bytes.
+# A new member's first heartbeat may take a second or two.
+NEW_MEMBER = Window(0.0, expected=1.0)
+# Typical size of an all-reduce chunk, in bytes.
+CHUNK_BYTES = 512 << 10
 # Bytes per second. Above this rate, a short probe measures CPU load rather than bandwidth.
 SLOW_LINK = 50e6
+
 COMPUTING_PHASES = ("compute", "user", "evaluate")
 
 
@@ -219,10 +222,11 @@ def _start_monitoring(local: LocalObservations, key: str, now: float) -> LocalOb
 def _new_world(
     log_state: LogState, local: LocalObservations, event: WorldChanged, now: float
 ) -> LocalObservations:
+    """Reset the timers after a membership change, and monitor a ring's current workers."""
     if event.mode == "restart":
         return frozen.replace(tracing.reset(local, event), world_at=now)
     if log_state.world is not event:
-        return local
+        return local  # `apply_event` has ignored the event, because it is stale.
 
     streams = dict(local.streams)
     for member in event.members:

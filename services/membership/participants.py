@@ -19,26 +19,36 @@ def key_of(process: Member | Worker | Failure) -> WorkerIncarnation:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Worker:
-    """A worker process that has registered with the membership service and was accepted."""
+    """A worker process that has registered with the membership service and was accepted.
+
+    Attributes:
+        client_id: The broker's ID of the worker's connection; 0 if unknown.
+        has_state_of: The step whose state a rejoining worker holds; -1 if it has none.
+        seq: Stream sequence of the registration, which defines the arrival order.
+        current: Whether this incarnation has the training state, because it has synced or was a
+            member from the start.
+        leaving: Whether the worker has announced that it will leave.
+        unsaved: Whether the worker is leaving with steps that no checkpoint contains.
+        frozen: The kernel's state of the process, if it is frozen.
+        unreachable: The error of the latest TCP probe that timed out.
+        content: Fingerprint of the worker's dataset.
+        code: Digest of each source file, starting with the script itself.
+    """
 
     worker: str
     incarnation: int
     node: str
     pid: int
     address: str
-    client_id: int = 0  # See `WorkerRegistered` for this field and the next.
+    client_id: int = 0
     has_state_of: int = -1
-    seq: int = 0  # Stream sequence of the registration, which defines the arrival order.
-    # Whether this incarnation has the training state, because it has synced or was a member from
-    # the start.
+    seq: int = 0
     current: bool = False
     leaving: bool = False
-    unsaved: bool = False  # Whether the worker is leaving with steps that no checkpoint contains.
-    frozen: str | None = None  # The kernel's state of the process, if it is frozen.
-    unreachable: str | None = None  # The error of the latest TCP probe that timed out.
-    # Fingerprint of the worker's dataset.
+    unsaved: bool = False
+    frozen: str | None = None
+    unreachable: str | None = None
     content: Content = dataclasses.field(default_factory=Content)
-    # Digest of each source file, starting with the script itself.
     code: Mapping[str, str] = dataclasses.field(default_factory=dict)
 
     @property
@@ -73,48 +83,67 @@ class StartedProcess:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Node:
-    """A node whose agent has joined the run."""
+    """A node whose agent has joined the run.
+
+    Attributes:
+        seq: Stream sequence of the agent's latest `node.joined`.
+        host: Address of the node's agent.
+        gossip: The agent's gossip address; empty if gossip is disabled.
+        host_entry: The node's entry in the latest host list.
+        listed_as: The name under which the node last appeared in a host list.
+        left: Whether the agent has left or was declared lost.
+        capacity: Number of workers that the node's CPUs or accelerators support; 0 if unknown.
+        lost: Whether the node was declared lost, as opposed to leaving by itself.
+        gave_up: Whether the node left because its agent no longer restarts the failed workers.
+        liveness: Restart mode: the address that refuses connections once the agent has died.
+    """
 
     node: str
     nproc: int
     client_id: int = 0
     seq: int = 0
-    host: str = ""  # Address of the node's agent.
+    host: str = ""
     labels: Mapping[str, str] = dataclasses.field(default_factory=dict)
-    gossip: str = ""  # The agent's gossip address; empty if gossip is disabled.
-    host_entry: ListedHost | None = None  # The node's entry in the latest host list.
-    listed_as: str | None = None  # The name under which the node last appeared in a host list.
+    gossip: str = ""
+    host_entry: ListedHost | None = None
+    listed_as: str | None = None
     left: bool = False
-    # Number of workers that the node's CPUs or accelerators support; 0 if unknown.
     capacity: int = 0
-    lost: bool = False  # Whether the node was declared lost, as opposed to leaving by itself.
-    # Whether the node left because its agent no longer restarts the failed workers.
+    lost: bool = False
     gave_up: bool = False
     draining: bool = False
-    # Restart mode: the address that refuses connections once the agent has died.
     liveness: str = ""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Termination:
-    """Describes how and why a worker process stopped taking part in a job."""
+    """Describes how and why a worker process stopped taking part in a job.
 
-    # The worker died unexpectedly, finished its loop, left on request, or was evicted and may still
-    # be running.
+    Attributes:
+        how: The worker died unexpectedly, finished its loop, left on request, or was evicted and
+            may still be running.
+        code: Exit status, once the process has been reaped.
+        asked_to_leave: Whether the process exited on request, possibly before the end of its
+            script.
+        complete: Whether the worker finished after applying the run's last step.
+        step: The step that `WorkerFinished` has reported.
+        state_hash: The hash of the state that `WorkerFinished` has reported.
+        nan_parameter: A trained parameter that contained NaN.
+        save_error: Why the worker could not confirm that the final checkpoint is durable.
+        generation: Generation in which the worker finished; 0 if it did not finish.
+    """
+
     how: TerminationKind
     evidence: Evidence
     node: str = ""
-    code: int | None = None  # Exit status, once the process has been reaped.
-    # Whether the process exited on request, possibly before the end of its script.
+    code: int | None = None
     asked_to_leave: bool = False
-    complete: bool = False  # Whether the worker finished after applying the run's last step.
-    # The remaining fields are copied from `WorkerFinished`.
+    complete: bool = False
     step: int = 0
     state_hash: str | None = None
-    nan_parameter: str | None = None  # A trained parameter that contained NaN.
-    # Why the worker could not confirm that the final checkpoint is durable.
+    nan_parameter: str | None = None
     save_error: str | None = None
-    generation: int = 0  # Generation in which the worker finished; 0 if it did not finish.
+    generation: int = 0
 
     @property
     def is_graceful(self) -> bool:
@@ -124,24 +153,36 @@ class Termination:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Failure:
-    """An unexpected worker failure. The root cause of a failed run is chosen from these."""
+    """An unexpected worker failure. The root cause of a failed run is chosen from these.
+
+    Attributes:
+        text: Last line of the traceback, or a description of the exit.
+        step: The step in progress, or the number of committed steps if that is unknown.
+        cause: The script raised, exited with an error code, crashed or ran out of memory, or had an
+            external failure.
+        error_type: The name of the exception's class.
+        usage_error: reknit rejected the script.
+        registered: Whether the worker had registered before it failed.
+        log: The path of the worker's log.
+        committed: Number of committed steps at the time of the failure.
+        at: Time of the failure, on the broker's clock.
+        leased: Whether the worker was processing a leased shard. The shards service handles such
+            failures.
+        counts: False if another worker's failure in the same attempt already counts as the restart.
+    """
 
     worker: str
     incarnation: int
-    text: str  # Last line of the traceback, or a description of the exit.
-    step: int  # The step in progress, or the number of committed steps if that is unknown.
-    # The script raised, exited with an error code, crashed or ran out of memory, or had an external
-    # failure.
+    text: str
+    step: int
     cause: Literal["exception", "exit", "crash", "external"]
-    error_type: str | None = None  # The name of the exception's class.
-    usage_error: bool = False  # reknit rejected the script.
+    error_type: str | None = None
+    usage_error: bool = False
     registered: bool = False
-    log: str | None = None  # The path of the worker's log.
-    committed: int = 0  # Number of committed steps at the time of the failure.
-    at: float = 0.0  # Time of the failure, on the broker's clock.
-    # Whether the worker was processing a leased shard. The shards service handles such failures.
+    log: str | None = None
+    committed: int = 0
+    at: float = 0.0
     leased: bool = False
-    # False if another worker's failure in the same attempt already counts as the restart.
     counts: bool = True
 
     @property

@@ -13,17 +13,24 @@ import math
 
 from reknit.events.heartbeats import INTERVAL
 
-LATE = 2.0  # Threshold at which late heartbeats corroborate independent gossip reports.
-SLOW = 3.0  # Threshold at which a suspected worker delays the eviction of other workers.
-EVIDENCE = 8.0  # Threshold at which missed heartbeats are evidence of a failure.
-SIZE = 32  # Number of intervals in a window: 8 s at 4 Hz.
+# Threshold at which late heartbeats corroborate independent gossip reports.
+LATE = 2.0
+# Threshold at which a suspected worker delays the eviction of other workers.
+SLOW = 3.0
+# Threshold at which missed heartbeats are evidence of a failure.
+EVIDENCE = 8.0
+# Number of intervals in a window: 8 s at 4 Hz.
+SIZE = 32
 # Number of intervals after which the measured statistics replace the initial estimate.
 MIN_SAMPLES = 4
-PAUSE = 0.25  # Acceptable pause in seconds, which tolerates one lost heartbeat.
+# Acceptable pause in seconds, which tolerates one lost heartbeat.
+PAUSE = 0.25
 # Seconds. A busy but healthy two-core machine can delay a thread by this much.
 MIN_DEVIATION = 0.15
-MAX_PHI = 300.0  # Upper bound of phi. The normal tail underflows to 0 at about this value.
-_MAX_GAP = 4  # The longest gap that is recorded, as a multiple of the nominal interval.
+# Upper bound of phi. The normal tail underflows to 0 at about this value.
+MAX_PHI = 300.0
+# The longest gap that is recorded, as a multiple of the nominal interval.
+_MAX_GAP = 4
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -31,14 +38,19 @@ class Window:
     """The recent heartbeat intervals of one sender.
 
     Immutable; times are local monotonic seconds.
+
+    Attributes:
+        last: Start of the current timeout: the latest heartbeat, or a later call of
+            `restart_timeout`.
+        intervals: The latest `SIZE` intervals.
+        expected: Mean interval; an estimate until enough intervals have been measured.
+        last_received: Time of the latest actual heartbeat.
     """
 
-    # Start of the current timeout: the latest heartbeat, or a later call of `restart_timeout`.
     last: float
-    intervals: tuple[float, ...] = ()  # The latest `SIZE` intervals.
-    # Mean interval; an estimate until enough intervals have been measured.
+    intervals: tuple[float, ...] = ()
     expected: float = INTERVAL
-    last_received: float = -math.inf  # Time of the latest actual heartbeat.
+    last_received: float = -math.inf
 
     def with_heartbeat(self, now: float) -> Window:
         """Return a copy of the window that includes a heartbeat received at `now`.

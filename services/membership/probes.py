@@ -11,11 +11,13 @@ from reknit.events import WorkerUnreachable
 from .participants import WorkerIncarnation
 from .state import MembershipState, PendingProbe, node_key, update_local
 
-PROBE_INTERVAL = 1.0  # Minimum seconds between two probes of the same worker.
+# Minimum seconds between two probes of the same worker.
+PROBE_INTERVAL = 1.0
 # Delay in seconds before each connection attempt of a probe. A dying process may keep its port open
 # briefly.
 PROBE_DELAYS = (0.0, 0.004, 0.006, 0.009, 0.014, 0.02, 0.03, 0.045, 0.07, 0.1, 0.15)
-PROBE_TIMEOUT = 0.5  # Timeout of one connection attempt, in seconds.
+# Timeout of one connection attempt, in seconds.
+PROBE_TIMEOUT = 0.5
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -27,20 +27,29 @@ from reknit.events import WorkerExited
 
 Kind: TypeAlias = Literal["flapping", "failing"]
 
-FREE_FLAPS = 3  # Number of rejoins without penalty, which allows for rolling restarts.
-BACKOFF = 5.0  # First backoff in seconds; doubles with each flap.
+# Number of rejoins without penalty, which allows for rolling restarts.
+FREE_FLAPS = 3
+# First backoff in seconds; doubles with each flap.
+BACKOFF = 5.0
+# Longest backoff in seconds.
 MAX_BACKOFF = 60.0
-FLAP_DECAY = 60.0  # Seconds without a rejoin after which one flap is forgiven.
+# Seconds without a rejoin after which one flap is forgiven.
+FLAP_DECAY = 60.0
 # Evicted workers of one node that rejoin within this many seconds count as one flap.
 SAME_FLAP = 2.0
 
-FAILURES = 3  # Number of worker failures that quarantine a node.
-WINDOW = 600.0  # Seconds for which a failure counts.
+# Number of worker failures that quarantine a node.
+FAILURES = 3
+# Seconds for which a failure counts.
+WINDOW = 600.0
 # A node is not quarantined if another node has more than this fraction of its failures.
 OTHERS_SHARE = 0.5
-QUARANTINE = 60.0  # First quarantine in seconds; doubles each time.
+# First quarantine in seconds; doubles each time.
+QUARANTINE = 60.0
+# Longest quarantine in seconds.
 MAX_QUARANTINE = 3600.0
-QUARANTINE_DECAY = 3600.0  # Seconds after a quarantine after which one level is forgiven.
+# Seconds after a quarantine after which one level is forgiven.
+QUARANTINE_DECAY = 3600.0
 
 # Seconds by which a service's estimate of the broker's clock may lag behind stored timestamps.
 SLACK = 5.0

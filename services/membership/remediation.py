@@ -15,7 +15,8 @@ from reknit.events import Alert, DrainRequested, JobScaled
 
 from .state import LogState, find_live_worker, put, without
 
-COOLDOWN = 5.0  # Minimum seconds between two remediations.
+# Minimum seconds between two remediations.
+COOLDOWN = 5.0
 # Seconds to wait for a replacement worker before the next remediation may start.
 REPLACEMENT_TIMEOUT = 300.0
 

@@ -32,7 +32,8 @@ from reknit.job.run.memory import generation_of
 
 from .state import LogState, RunRequests, put
 
-REQUEST_LIFETIME = 15.0  # A launcher repeats its request for as long as it waits.
+# A launcher repeats its request for as long as it waits.
+REQUEST_LIFETIME = 15.0
 # An old log may still be in use behind a partition, and handshakes and checkpoint IDs must differ
 # between the sides. Each log therefore has a separate range of generations.
 GENERATIONS_PER_LOG = 1_000_000
@@ -72,7 +73,12 @@ def apply(runs: RunRequests, log_state: LogState, event: Event, seq: int, at: fl
 def propose(
     runs: RunRequests, log_state: LogState, broker_time: float
 ) -> JobFinished | list[Publication]:
-    """Return the end of the current run, or the events that must precede any other decision."""
+    """Return the end of the current run, or the events that must precede any other decision.
+
+    In order of priority, the service ends a run on request, continues or refuses a run that agents
+    remember from a lost event log, opens a new run, or republishes what agents remember of the
+    current run.
+    """
     if log_state.open and runs.end is not None:
         return _end_on_request(runs, log_state, runs.end)
     undecided = [memory for run, memory in runs.remembered.items() if run not in runs.decided]
@@ -123,6 +129,7 @@ def _end_on_request(
 def _open(
     runs: RunRequests, log_state: LogState, spec: JobSubmitted, reason: str
 ) -> JobFinished | list[Publication]:
+    """Submit `spec`. If a run is open, only end it for `reason`; a later tick then submits."""
     if log_state.open:
         request = RunEndRequested(run=log_state.run, outcome="stopped", reason=reason)
         return _end(log_state, request, withdrawn=spec.continuation is not None)
@@ -134,7 +141,11 @@ def _open(
 def _continue(
     runs: RunRequests, log_state: LogState, memory: RunRemembered
 ) -> JobFinished | list[Publication]:
-    """Continue a remembered run in the next term, unless a later run may have trained."""
+    """Continue a remembered run in the next term, unless a later run may have trained.
+
+    A term is the number with which a run claims the job's checkpoint directory. A higher term
+    fences the runs of all lower terms.
+    """
     spec = memory.spec
     current = log_state.spec
     current_term = _term_of(current)

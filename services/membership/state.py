@@ -74,23 +74,52 @@ class LogState:
 
     Derived properties are cached, because they rarely change but are read on every tick for every
     worker.
+
+    A run is `open` from its `JobSubmitted`, which creates a new state, until its `JobFinished`. In
+    ring mode, a process appears in `started` when it is forked, in `workers` when its registration
+    is accepted, and in `members` when it is admitted. It gets an entry in `endings` when it
+    terminates or is evicted. Restart mode tracks its ranks in `attempts` instead.
     """
 
+    # -------------------------------------------------------------------------------------- The run
+    # The submission of the current run; ``None`` before the first run.
     spec: JobSubmitted | None = None
+    # The mode in `spec`.
     mode: Mode = "ring"
-    attempts: Attempts = dataclasses.field(default_factory=Attempts)  # Only used in restart mode.
-    growth: Growth = dataclasses.field(default_factory=Growth)  # Only used in restart mode.
+    # The event that has ended the run.
     over: JobFinished | None = None
+    # The request to stop the run.
+    stop: JobStopRequested | None = None
+    # The highest broker timestamp seen so far, in seconds since the epoch.
+    clock: float = 0.0
+
+    # ---------------------------------------------------------------------------------------- Nodes
+    # All nodes that have joined, including those that have left.
+    nodes: Mapping[str, Node] = dataclasses.field(default_factory=dict)
+    # The latest host list; empty if the job does not use one.
+    hosts: tuple[ListedHost, ...] = ()
+    # The latest exit of an agent, unless a node has joined since.
+    last_exit: AgentLeft | None = None
+    # The history of rejoins and worker failures of each node.
+    node_histories: Mapping[str, NodeFailureHistory] = dataclasses.field(default_factory=dict)
+    # The published end time of the quarantine for each (node, kind).
+    announced_quarantines: Mapping[tuple[str, str], float] = dataclasses.field(default_factory=dict)
+
+    # ----------------------------------------------------------------------------- Worker processes
+    # The latest process that was forked for each worker.
+    started: Mapping[str, StartedProcess] = dataclasses.field(default_factory=dict)
+    # The latest accepted incarnation of each worker, even if it has ended.
+    workers: Mapping[str, Worker] = dataclasses.field(default_factory=dict)
+    # Workers that are processing leased shards.
+    leasing: frozenset[WorkerIncarnation] = frozenset()
+    # How each process stopped taking part in the job.
+    endings: Mapping[WorkerIncarnation, Termination] = dataclasses.field(default_factory=dict)
+
+    # --------------------------------------------------------------------- Compatibility of workers
     # Run configuration of the first accepted worker, which all others must match.
     terms: Terms | None = None
     # Dataset fingerprint of the run that this run resumes, if known.
     content: Content = dataclasses.field(default_factory=Content)
-    workers: Mapping[str, Worker] = dataclasses.field(default_factory=dict)
-    started: Mapping[str, StartedProcess] = dataclasses.field(default_factory=dict)
-    # Workers that are processing leased shards.
-    leasing: frozenset[WorkerIncarnation] = frozenset()
-    nodes: Mapping[str, Node] = dataclasses.field(default_factory=dict)
-    endings: Mapping[WorkerIncarnation, Termination] = dataclasses.field(default_factory=dict)
     # Incarnations to reject, each with the reason.
     refusals: Mapping[WorkerIncarnation, str] = dataclasses.field(default_factory=dict)
     # Incarnations whose rejection has been published.
@@ -98,60 +127,83 @@ class LogState:
     # The workers that were accepted although their numerical settings or data differ, each with the
     # difference.
     inexact: Mapping[WorkerIncarnation, str] = dataclasses.field(default_factory=dict)
-    # Those for which `job.inexact` was published.
+    # The workers in `inexact` for which `job.inexact` was published.
     inexact_announced: frozenset[WorkerIncarnation] = frozenset()
-    generation: int = 0  # The job's latest generation, which may belong to an earlier run.
-    world: WorldChanged | None = None  # The latest membership of this run.
+
+    # ----------------------------------------------------------------------------------- Membership
+    # The job's latest generation, which may belong to an earlier run.
+    generation: int = 0
+    # The latest membership of this run.
+    world: WorldChanged | None = None
+    # Stream sequence of the latest `world.changed`, for compare-and-set.
+    world_seq: int = 0
     # The oldest membership generation that workers may still use, since graceful changes wait for
     # the step to end.
     oldest_running_generation: int = 0
-    world_seq: int = 0  # Stream sequence of the latest `world.changed`, for compare-and-set.
     # Whether some current members have formed a ring, and thus hold the training state.
     has_ring: bool = False
+
+    # ---------------------------------------------------------------------------- Links of the ring
     # Broken-link reports of the current generation, in log order.
     breaks: tuple[RingBroken, ...] = ()
     # Number of link breaks between each sorted pair of live workers.
     links: Mapping[tuple[str, str], int] = dataclasses.field(default_factory=dict)
-    # The latest published number of workers for each node.
-    targets: Mapping[str, int] = dataclasses.field(default_factory=dict)
-    targets_seq: int = 0  # Stream sequence of the latest `world.targets`, for compare-and-set.
-    relinks: int = 0  # Consecutive generations with the same members and no committed step.
+    # Consecutive generations with the same members and no committed step.
+    relinks: int = 0
     # The connections between workers that succeeded or failed during the latest attempts to rebuild
     # the ring.
     linkage: LinkHistory = dataclasses.field(default_factory=LinkHistory)
     # Workers that were evicted in a network partition and have not committed a step since.
     partitioned: frozenset[str] = frozenset()
-    committed: int = 0  # Number of committed steps, including restored steps.
-    base: int = 0  # The step at which the run started: 0, or the step of the restored checkpoint.
-    has_committed: bool = False  # Whether this run has committed a step.
+
+    # ------------------------------------------------------------------------ Progress and failures
+    # Number of committed steps, including restored steps.
+    committed: int = 0
+    # The step at which the run started: 0, or the step of the restored checkpoint.
+    base: int = 0
+    # Whether this run has committed a step.
+    has_committed: bool = False
+    # Ring mode: the total duration of the committed steps.
+    worked_seconds: float = 0.0
+    # The number of restarts that count toward `--max-restarts`.
     restarts: int = 0
+    # Ring mode: the latest worker failures, in log order.
     failures: tuple[Failure, ...] = ()
+    # Ring mode: the latest group of script failures that counts as one restart.
     ring_attempt: RingAttempt | None = None
-    worked_seconds: float = 0.0  # Ring mode: the total duration of the committed steps.
-    scaled: int | None = None  # The number of workers in the latest scale request.
-    # The latest host list; empty if the job does not use one.
-    hosts: tuple[ListedHost, ...] = ()
-    drains: frozenset[str] = frozenset()  # Nodes and workers that were asked to leave.
+
+    # -------------------------------------------------------------------------------------- Scaling
+    # The number of workers in the latest scale request.
+    scaled: int | None = None
+    # The alert that caused the latest scale request; empty if a user made it.
+    scaled_for: str = ""
+    # The workers per node that the latest scale request needed when it was made.
+    scaled_per_node: int = 0
+    # Stream sequence of the latest `job.scaled`, for compare-and-set.
+    scale_seq: int = 0
+    # The latest published number of workers for each node.
+    targets: Mapping[str, int] = dataclasses.field(default_factory=dict)
+    # Stream sequence of the latest `world.targets`, for compare-and-set.
+    targets_seq: int = 0
+
+    # ---------------------------------------------------------------------- Drains and remediations
+    # Nodes and workers that were asked to leave.
+    drains: frozenset[str] = frozenset()
+    # Stream sequence of the latest `job.drain`, for compare-and-set.
+    drain_seq: int = 0
     # The active alerts, by incident ID, whose corrective action (such as a drain) has not been
     # applied yet.
     pending_remediations: Mapping[str, Alert] = dataclasses.field(default_factory=dict)
     # The incarnation of each worker that will leave once its replacement has joined.
     replacing: Mapping[str, int] = dataclasses.field(default_factory=dict)
-    remediated_at: float = 0.0  # Time of the latest remediation, on the broker's clock.
-    scaled_for: str = ""  # The alert that caused the latest scale request; empty if a user made it.
-    # The workers per node that the latest scale request needed when it was made.
-    scaled_per_node: int = 0
-    scale_seq: int = 0  # Stream sequence of the latest `job.scaled`, for compare-and-set.
-    drain_seq: int = 0  # Stream sequence of the latest `job.drain`, for compare-and-set.
-    stop: JobStopRequested | None = None
-    # The latest exit of an agent, unless a node has joined since.
-    last_exit: AgentLeft | None = None
-    # The highest broker timestamp seen so far, in seconds since the epoch.
-    clock: float = 0.0
-    # The history of rejoins and worker failures of each node.
-    node_histories: Mapping[str, NodeFailureHistory] = dataclasses.field(default_factory=dict)
-    # The published end time of the quarantine for each (node, kind).
-    announced_quarantines: Mapping[tuple[str, str], float] = dataclasses.field(default_factory=dict)
+    # Time of the latest remediation, on the broker's clock.
+    remediated_at: float = 0.0
+
+    # --------------------------------------------------------------------------------- Restart mode
+    # The latest attempt, the ready nodes and the failures.
+    attempts: Attempts = dataclasses.field(default_factory=Attempts)
+    # The cost of recent resizes.
+    growth: Growth = dataclasses.field(default_factory=Growth)
 
     @property
     def settings(self) -> JobSubmitted:
@@ -330,12 +382,15 @@ class ReachabilityReport(NamedTuple):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class PendingProbe:
-    """A TCP probe of a worker that is in progress."""
+    """A TCP probe of a worker that is in progress.
+
+    Attributes:
+        urgent: True after a disconnect, when the result is expected within milliseconds and
+            decisions may wait for it.
+    """
 
     incarnation: int
     at: float
-    # True after a disconnect, when the result is expected within milliseconds and decisions may
-    # wait for it.
     urgent: bool
 
 
@@ -344,59 +399,82 @@ class LocalObservations:
     """Observations of this service instance that are not in the event log.
 
     Times are local monotonic seconds.
+
+    The optional fields named `*_since` are timers, which are ``None`` while their condition does
+    not hold.
+
+    Attributes:
+        streams: The recent heartbeat intervals of each worker and agent, keyed by worker ID or
+            `node_key`.
+        heartbeats: The latest heartbeat of each worker.
+        working: The current computation of each worker.
+        disconnected: Time of the broker's disconnect notification, by worker ID or `node_key`.
+        checks: The latest TCP probe, by worker ID or `node_key`.
+        noticed: When this service received each report of a broken connection or a frozen or
+            unreachable worker. The keys are (evidence source, worker ID) pairs. For broken
+            connections, only the first report counts.
+        requested_at: When each recent event was queued for publishing, by message ID. This prevents
+            duplicate requests.
+        rtt: Latency in milliseconds from each node to other nodes, including a penalty for low
+            bandwidth.
+        reports: The latest report of each node that has unreachable peers.
+        stalls: The stalled ranks of each node, from its latest heartbeat (restart mode).
+        snapshot_parts: The latest `NodeHeartbeat.snapshot_parts` of each node (restart mode).
+        snapshot_addresses: The address at which each node serves its `snapshot_parts`.
+        idle_since: Restart mode: since when no rank has been running.
+        outage_at: Restart mode: the latest time at which a node with running ranks was
+            unresponsive.
+        missing_since: Since when the run has lacked nodes that it needs.
+        last_heartbeat: Time of the latest heartbeat from any sender.
+        heartbeat_interval: Seconds between two heartbeats of an agent in this job's mode.
+        world_at: Time of the latest membership change.
+        breaks_since: Since when the ring has had a broken link.
+        joins_since: Since when workers have been ready for admission.
+        ready_since: Since when there has been a quorum but no ring.
+        no_ring_since: Since when there has been no ring.
+        gone: Current members that are known to have died or left.
+        gone_since: Since when `gone` has not been empty.
+        gone_changed: When `gone` last changed.
+        stop_since: Since when a stop has been requested.
+        clock_offset: The broker's clock minus the local monotonic clock, in seconds.
+        join_traces: The traceparent of each registered worker that has not joined a running ring
+            yet.
+        since: Timestamp of the first event that leads to the next membership change, for tracing; 0
+            if there is none.
     """
 
-    # The recent heartbeat intervals of each worker and agent, keyed by worker ID or `node_key`.
     streams: Mapping[str, Window] = dataclasses.field(default_factory=dict)
-    # The latest heartbeat of each worker.
     heartbeats: Mapping[str, WorkerHeartbeat] = dataclasses.field(default_factory=dict)
-    # The current computation of each worker.
     working: Mapping[str, Computation] = dataclasses.field(default_factory=dict)
-    # Time of the broker's disconnect notification, by worker ID or `node_key`.
     disconnected: Mapping[str, float] = dataclasses.field(default_factory=dict)
     checks: Mapping[str, PendingProbe] = dataclasses.field(default_factory=dict)
-    # When this service received each report of a broken connection or a frozen or unreachable
-    # worker. The keys are (evidence source, worker ID) pairs. For broken connections, only the
-    # first report counts.
     noticed: Mapping[tuple[str, str], float] = dataclasses.field(default_factory=dict)
-    # When each recent event was queued for publishing, by message ID. This prevents duplicate
-    # requests.
     requested_at: Mapping[str, float] = dataclasses.field(default_factory=dict)
-    # Latency in milliseconds from each node to other nodes, including a penalty for low bandwidth.
     rtt: Mapping[str, Mapping[str, float]] = dataclasses.field(default_factory=dict)
-    # The latest report of each node that has unreachable peers.
     reports: Mapping[str, ReachabilityReport] = dataclasses.field(default_factory=dict)
-    # The stalled ranks of each node, from its latest heartbeat (restart mode).
     stalls: Mapping[str, Mapping[WorkerIncarnation, Stall]] = dataclasses.field(
         default_factory=dict
     )
-    # The latest `NodeHeartbeat.snapshot_parts` of each node (restart mode).
     snapshot_parts: Mapping[str, tuple[tuple[int, int], ...]] = dataclasses.field(
         default_factory=dict
     )
-    # The address at which each node serves those parts.
     snapshot_addresses: Mapping[str, str | None] = dataclasses.field(default_factory=dict)
-    idle_since: float | None = None  # Restart mode: since when no rank has been running.
-    # Restart mode: the latest time at which a node with running ranks was unresponsive.
+    idle_since: float | None = None
     outage_at: float = -math.inf
-    missing_since: float | None = None  # Since when the run has lacked nodes that it needs.
-    last_heartbeat: float = 0.0  # Time of the latest heartbeat from any sender.
-    # Seconds between two heartbeats of an agent in this job's mode.
+    missing_since: float | None = None
+    last_heartbeat: float = 0.0
     heartbeat_interval: float = INTERVAL
-    world_at: float = -math.inf  # Time of the latest membership change.
-    breaks_since: float | None = None  # Since when the ring has had a broken link.
-    joins_since: float | None = None  # Since when workers have been ready for admission.
-    ready_since: float | None = None  # Since when there has been a quorum but no ring.
-    no_ring_since: float | None = None  # Since when there has been no ring.
-    gone: frozenset[str] = frozenset()  # Current members that are known to have died or left.
-    gone_since: float = 0.0  # Since when `gone` has not been empty.
-    gone_changed: float = 0.0  # When `gone` last changed.
-    stop_since: float | None = None  # Since when a stop has been requested.
-    clock_offset: float = 0.0  # The broker's clock minus the local monotonic clock, in seconds.
-    # The traceparent of each registered worker that has not joined a running ring yet.
+    world_at: float = -math.inf
+    breaks_since: float | None = None
+    joins_since: float | None = None
+    ready_since: float | None = None
+    no_ring_since: float | None = None
+    gone: frozenset[str] = frozenset()
+    gone_since: float = 0.0
+    gone_changed: float = 0.0
+    stop_since: float | None = None
+    clock_offset: float = 0.0
     join_traces: Mapping[str, str] = dataclasses.field(default_factory=dict)
-    # Timestamp of the first event that leads to the next membership change, for tracing; 0 if there
-    # is none.
     since: float = 0.0
 
     def broker_time(self, now: float) -> float:
@@ -406,31 +484,44 @@ class LocalObservations:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class RunRequests:
-    """The requests to open and end a job's runs, derived from the event log. See ``runs.py``."""
+    """The requests to open and end a job's runs, derived from the event log. See ``runs.py``.
 
-    submitted_seq: int = 0  # Stream sequence of the latest `job.submitted`, for compare-and-set.
-    # The most recent one, by run.
+    Attributes:
+        submitted_seq: Stream sequence of the latest `job.submitted`, for compare-and-set.
+        remembered: The most recent `RunRemembered` event of each run from an earlier event log.
+        decided: The runs that this log has opened or refused.
+        has_started: Whether any run in this log has started its workers.
+        new: The run that a launcher has requested, until a run is submitted.
+        requested_at: When `new` was requested, on the broker's clock.
+        end: The first request to end the current run.
+        standing: The types of `RunRemembered.requests` that the current run has.
+    """
+
+    submitted_seq: int = 0
     remembered: Mapping[str, RunRemembered] = dataclasses.field(default_factory=dict)
-    decided: frozenset[str] = frozenset()  # The runs that this log has opened or refused.
-    has_started: bool = False  # Whether any run in this log has started its workers.
+    decided: frozenset[str] = frozenset()
+    has_started: bool = False
     new: JobSubmitted | None = None
-    requested_at: float = 0.0  # When `new` was requested, on the broker's clock.
+    requested_at: float = 0.0
     end: RunEndRequested | None = None
-    # The types of `RunRemembered.requests` that the current run has.
     standing: frozenset[type] = frozenset()
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class MembershipState:
-    """The membership service's complete state for one job."""
+    """The membership service's complete state for one job.
+
+    Attributes:
+        proposer: Unique name of this service instance, which is included in the IDs of its
+            proposals.
+        pending_heartbeats: Heartbeats and their times of receipt. They are applied to `local`
+            before any other input is handled.
+    """
 
     job: str
-    # Unique name of this service instance, which is included in the IDs of its proposals.
     proposer: str
     log_state: LogState = dataclasses.field(default_factory=LogState)
     local: LocalObservations = dataclasses.field(default_factory=LocalObservations)
-    # Heartbeats and their times of receipt. They are applied to `local` before any other input is
-    # handled.
     pending_heartbeats: tuple[tuple[WorkerHeartbeat | NodeHeartbeat, float], ...] = ()
     runs: RunRequests = dataclasses.field(default_factory=RunRequests)
 

@@ -74,6 +74,11 @@ class Topology:
         return self._arranged(sorted(set(nodes), key=natural_sort_key), 0, closed=True)
 
     def _arranged(self, nodes: list[str], level: int, *, closed: bool) -> list[str]:
+        """Group nodes by element `level` of their `Place`, order the groups, and recurse into each.
+
+        `closed` specifies that the nodes form the whole ring, so that the last connects to the
+        first.
+        """
         if len(nodes) < 2:
             return nodes
         parts: dict[str, list[str]] = {}

@@ -117,6 +117,7 @@ def _on_leaving(log_state: LogState, worker: Worker, event: WorkerLeaving) -> Lo
 
 
 def _on_started(log_state: LogState, event: WorkerStarted) -> LogState:
+    """Record a forked process, and mark the processes that it supersedes as dead."""
     log_state = _end_previous_agent_workers(log_state, event)
     previous = find_live_worker(log_state, event.worker)
     if previous is not None and _is_older_on_same_node(previous, event):
@@ -202,6 +203,10 @@ def _is_exit_requested(log_state: LogState, worker: Worker) -> bool:
 
 
 def _on_exited(log_state: LogState, event: WorkerExited) -> LogState:
+    """Record a process's exit status once, and count the exit if it was unexpected.
+
+    An earlier event may already have ended the incarnation. Its cause is kept.
+    """
     if log_state.mode == "restart":
         # `restart.event_handlers` records the exit. Returning a copy keeps the advanced clock.
         return frozen.replace(log_state)
@@ -237,6 +242,7 @@ def _is_graceful_exit(log_state: LogState, process: WorkerIncarnation, event: Wo
 def _count_unexpected_exit(
     log_state: LogState, process: WorkerIncarnation, event: WorkerExited
 ) -> LogState:
+    """Record the failure unless `WorkerFailed` has done so, and count it as a restart if due."""
     # Recording the failure may itself quarantine the node, so this must be checked first.
     is_exempt = _is_quarantined_non_member(log_state, event.node, process)
     if not _failures_of(log_state, process):
@@ -279,6 +285,7 @@ def _describe_exit(event: WorkerExited) -> str:
 
 
 def _on_failed(log_state: LogState, event: WorkerFailed) -> LogState:
+    """Record an exception of the script, which may be reported before or after the exit."""
     process = (event.worker, event.incarnation)
     if not _is_from_current_run(log_state, process):
         return log_state
@@ -386,6 +393,7 @@ def _is_last_step(terms: Terms | None, step: int) -> bool:
 
 
 def _on_unreachable(log_state: LogState, worker: Worker, event: WorkerUnreachable) -> LogState:
+    """Apply a failed probe. A refusal or a loss ends the worker; a timeout is only evidence."""
     if event.lost:  # If the worker is alive after all, its agent replaces it.
         evidence = make_evidence("unreachable", event.worker, event.observer, event.error)
         return end_worker(log_state, worker, "died", evidence)

@@ -24,9 +24,13 @@ from reknit.job.status.status import Key, Status
 
 Remedy = Literal["", "replace", "drain", "scale"]
 
+# Seconds for which a raised alert counts toward flapping.
 FLAP_WINDOW = 600.0
-FREE_FLAPS = 2  # Each further incident within the window doubles the release time.
+# Each further incident within the window doubles the release time.
+FREE_FLAPS = 2
+# The first release time of a flapping alert, in seconds.
 FIRST_DAMPING = 10.0
+# The longest release time that flapping can cause, in seconds.
 MAX_DAMPING = 300.0
 
 _TYPES = {(alert.value.name, alert.value.variant): alert for alert in AlertType}
@@ -38,18 +42,27 @@ class Finding:
     """A problem that an alert rule currently detects.
 
     It becomes an alert if it lasts for `hold` seconds.
+
+    Attributes:
+        subject: The name of a worker, a node or the job.
+        reason: What the rule observed.
+        suggestion: What the user should do in this case.
+        hold: Seconds for which the condition must hold before the alert is raised.
+        release: Seconds for which the condition must be absent before the alert is cleared.
+        remedy: An action that the membership service can carry out.
+        target: The worker, node or number of workers to which the remedy applies.
+        details: Further lines, such as a Python stack.
     """
 
     alert: AlertType
-    subject: str  # The name of a worker, a node or the job.
-    reason: str  # What the rule observed.
-    suggestion: str = ""  # What the user should do in this case.
-    hold: float = 0.0  # Seconds for which the condition must hold before the alert is raised.
-    # Seconds for which the condition must be absent before the alert is cleared.
+    subject: str
+    reason: str
+    suggestion: str = ""
+    hold: float = 0.0
     release: float = 0.0
-    remedy: Remedy = ""  # An action that the membership service can carry out.
-    target: str = ""  # The worker, node or number of workers to which the remedy applies.
-    details: str = ""  # Further lines, such as a Python stack.
+    remedy: Remedy = ""
+    target: str = ""
+    details: str = ""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -109,6 +122,8 @@ def reconcile(
         if key in due and _PRECEDENCE[due[key].alert] > _PRECEDENCE[active]:
             events.append(_cleared(alert, "superseded"))
             continue
+
+        # The alert stays active until its problem has been absent for the release time.
         due.pop(key, None)
         current = detected.get((active, alert.subject))
         releases[key] = current.release if current is not None else pending.releases.get(key, 0.0)
@@ -123,6 +138,7 @@ def reconcile(
 
     publications = (Publication(event, alert_id(status.job, event)) for event in events)
     new, in_flight = not_yet_requested(publications, pending.in_flight, now)
+    # Remember when each alert was raised, so that `clear_delay` can recognize flapping.
     for publication in new:
         event = publication.event
         if isinstance(event, Alert) and event.state == "raised":

@@ -22,14 +22,16 @@ from .scaling_policy import MANUAL_OVERRIDE_SECONDS, Bounds, Choice, ScalingStat
 from .state import View
 from .throughput import ThroughputModel
 
-SETTLE_SECONDS = 20.0  # Seconds after a membership change during which step times are not measured.
+# Seconds after a membership change during which step times are not measured.
+SETTLE_SECONDS = 20.0
 # Seconds for which more workers must be better before scaling up is recommended.
 SCALE_UP_DELAY = 30.0
 # Seconds for which fewer workers must be better before scaling down is recommended.
 SCALE_DOWN_DELAY = 300.0
 # Seconds after which a request for nodes is repeated if it has not been met.
 NODE_REQUEST_RETRY = 300.0
-NODE_RELEASE_DELAY = 60.0  # Seconds after a request for nodes during which no node is released.
+# Seconds after a request for nodes during which no node is released.
+NODE_RELEASE_DELAY = 60.0
 # Seconds for which ranks may run collectives without `reknit.State` before an alert.
 NO_STATE_DELAY = 60.0
 # Memory needed for a new worker, as a multiple of the largest worker's memory.
@@ -84,6 +86,7 @@ def _usable_sizes(view: View, now: float) -> list[int]:
 
 
 def _choose(view: View, goal: Goal, bounds: Bounds, now: float) -> Choice | None:
+    """Choose a worker count with the speed model of the job's mode, or return None to keep it."""
     status = view.status
     if status.mode == "ring":
         return choose(
@@ -113,7 +116,11 @@ def _choose(view: View, goal: Goal, bounds: Bounds, now: float) -> Choice | None
 
 
 def scale(view: View, now: float) -> Iterable[Finding] | None:
-    """Recommend a number of workers that would better meet the job's `--autoscale` goal."""
+    """Recommend a number of workers that would better meet the job's `--autoscale` goal.
+
+    As for any rule, an empty result clears the alerts. None leaves them unchanged, which applies
+    while the job is not steady and after a user has scaled it.
+    """
     goal = goal_of(view)
     status = view.status
     if goal is None:

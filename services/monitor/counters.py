@@ -56,24 +56,31 @@ K = TypeVar("K")
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Totals:
-    """The cumulative statistics of one job, for the Prometheus counters and histograms."""
+    """The cumulative statistics of one job, for the Prometheus counters and histograms.
 
-    steps: int = 0  # Committed steps. Steps that are repeated after a restore count again.
+    Attributes:
+        steps: Committed steps. Steps that are repeated after a restore count again.
+        recomputed: Slots (micro-batches) that were recomputed after failures.
+        recoveries: Time from detecting a membership change to the next committed step, keyed by
+            whether the change was planned.
+        worlds: Number of membership changes, keyed by whether the change was planned.
+        exits: Unexpected worker exits, by cause.
+        alerts: Number of times that each (alert, severity) was raised.
+        saved: Time from the request of each checkpoint to its commit.
+        saved_at: Unix time of the latest checkpoint.
+    """
+
+    steps: int = 0
     samples: int = 0
-    recomputed: int = 0  # Slots (micro-batches) that were recomputed after failures.
+    recomputed: int = 0
     step_times: Histogram = dataclasses.field(default_factory=Histogram)
-    # Time from detecting a membership change to the next committed step, keyed by whether the
-    # change was planned.
     recoveries: Mapping[bool, Histogram] = dataclasses.field(default_factory=dict)
     worlds: Mapping[bool, int] = dataclasses.field(default_factory=dict)
-    # Unexpected worker exits, by cause.
     exits: Mapping[str, int] = dataclasses.field(default_factory=dict)
-    # Number of times that each (alert, severity) was raised.
     alerts: Mapping[tuple[str, str], int] = dataclasses.field(default_factory=dict)
-    # Time from the request of each checkpoint to its commit.
     saved: Histogram = dataclasses.field(default_factory=Histogram)
     failed_saves: int = 0
-    saved_at: float | None = None  # Unix time of the latest checkpoint.
+    saved_at: float | None = None
     saved_bytes: int = 0
 
     def apply(self, event: Event, before: Status, after: Status, wall: float) -> Totals:  # noqa: PLR0911 - One case per event type.
@@ -112,6 +119,7 @@ class Totals:
         return self
 
     def _committed(self, event: StepsCommitted, before: Status, after: Status) -> Totals:
+        """Add the steps of a ledger record, except those that an earlier record has covered."""
         first = max(event.first, before.committed)
         schedule = known_schedule(after.terms)
         samples = 0
@@ -154,7 +162,7 @@ def _is_first_exit(event: WorkerExited, before: Status) -> bool:
 def _is_membership_change(world: WorldChanged, before: Status, after: Status) -> bool:
     """Return whether an event counts as a change. In restart mode, only a restart does."""
     if after.world is before.world:
-        return False
+        return False  # The status has ignored the event as a duplicate or as outdated.
     if world.mode == "ring":
         return True
     has_run = any(earlier.status == "running" for earlier in before.worlds)

@@ -19,15 +19,19 @@ from .state import View, flush_heartbeats, with_event, with_heartbeat
 
 # Seconds by which the estimated offset of the broker's clock must be wrong to be corrected.
 CLOCK_TOLERANCE = 0.05
+
 ALL_RULES = (*RULES, *autoscaler.RULES)
+# Seconds between two rule evaluations while no events arrive.
 EVALUATION_INTERVAL = 0.5
-QUIET_TICK = 1.2  # Maximum seconds between two rule evaluations in restart mode.
+# Maximum seconds between two rule evaluations in restart mode.
+QUIET_TICK = 1.2
 # With at least this many workers, bursts of events are evaluated together. A large job starts with
 # thousands.
 LARGE_JOB_WORKERS = 64
 # Maximum number of seconds by which the evaluation of such an event is delayed.
 BATCH_SECONDS = 0.1
-FINISHED_INTERVAL = 10.0  # Seconds between periodic rule evaluations after the run has finished.
+# Seconds between periodic rule evaluations after the run has finished.
+FINISHED_INTERVAL = 10.0
 
 
 def decide(view: View, item: ReducerInput) -> Decision[View]:
@@ -49,9 +53,11 @@ def decide(view: View, item: ReducerInput) -> Decision[View]:
     before = view
     if isinstance(event, Event):
         view = with_event(view, event, item)
-        if view.status.finished is event:
+        has_ended_run = view.status.finished is event  # The status ignores a stale `JobFinished`.
+        if has_ended_run:
             view = dataclasses.replace(view, history=view.history.downsampled())
     elif item.at and abs(item.at - now - view.clock_offset) > CLOCK_TOLERANCE:
+        # The tick shows that the clock offset is wrong. Correct it, and handle the tick again.
         return decide(dataclasses.replace(view, clock_offset=item.at - now), item)
     elif now - view.last_evaluation < _evaluation_interval(view):
         return Decision(view, wake=_silence_ends(view, item.at))

@@ -45,9 +45,13 @@ from .time_series import Point, Series, add, filter_increasing_steps, points_bet
 MAX_CHANGES = 500
 # Maximum number of recent observations that are kept for the next membership change.
 MAX_OBSERVATIONS = 40
-MAX_LINKS = 12  # Only this many workers, the slowest to connect, have their spans recorded.
-_OPEN_CHANGES = 3  # Only this many of the latest changes accept further spans.
-_TRACE_ID = slice(3, 35)  # The position of the trace ID in a W3C `traceparent` header.
+# Only this many workers, the slowest to connect, have their spans recorded.
+MAX_LINKS = 12
+# Only this many of the latest changes accept further spans.
+_OPEN_CHANGES = 3
+# The position of the trace ID in a W3C `traceparent` header.
+_TRACE_ID = slice(3, 35)
+
 _LINK_STAGES = ("connected", "handshake")
 # Seconds for which an observation can be attributed to a membership change.
 OBSERVATION_WINDOW = 30.0
@@ -57,15 +61,21 @@ Kind = Literal["waiting", "started", "lost", "joined", "left", "rebuilt", "pause
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ChangeSpan:
-    """One timed stage of a membership change, which the dashboard shows as a bar."""
+    """One timed stage of a membership change, which the dashboard shows as a bar.
 
-    # The stage, such as `detected`, `decided`, `connected`, `handshake` or `first commit`.
+    Attributes:
+        stage: The stage, such as `detected`, `decided`, `connected`, `handshake` or `first commit`.
+        source: The worker, node or service that reported the span.
+        begin: Unix time.
+        failed: Whether the span reports a failure.
+    """
+
     stage: str
-    source: str  # The worker, node or service that reported the span.
-    begin: float  # Unix time.
+    source: str
+    begin: float
     end: float
     message: str = ""
-    failed: bool = False  # Whether the span reports a failure.
+    failed: bool = False
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -88,13 +98,21 @@ class Change:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Changes:
-    """A run's membership changes, and the recent failure reports that may cause the next one."""
+    """A run's membership changes, and the recent failure reports that may cause the next one.
+
+    Events that precede a change collect in `observations` and `joining`. Its `WorldChanged` moves
+    the relevant spans into a new `Change`, to which the events of the recovery add further spans.
+
+    Attributes:
+        known: The latest `MAX_CHANGES` changes, oldest first.
+        discarded: Number of older changes that were discarded.
+        observations: Recent observations, with the worker or node that they concern.
+        joining: The startup spans of each joining worker.
+    """
 
     known: tuple[Change, ...] = ()
-    discarded: int = 0  # Number of older changes that were discarded.
-    # Recent observations, with the worker or node that they concern.
+    discarded: int = 0
     observations: tuple[tuple[str, ChangeSpan], ...] = ()
-    # The startup spans of each joining worker.
     joining: Mapping[str, tuple[ChangeSpan, ...]] = dataclasses.field(default_factory=dict)
 
     def apply(self, event: Event, time: float, trace: str, source: str, step: int) -> Changes:
@@ -221,6 +239,7 @@ class Changes:
         )
 
     def _track_joining(self, event: Event, time: float) -> Changes:
+        """Record the three startup stages of a worker, for the change that will admit it."""
         match event:
             case WorkerStarted():
                 span = ChangeSpan(
@@ -332,22 +351,31 @@ class JobHistory:
     """The time series, membership changes, checkpoints and earlier runs of one job.
 
     All times are Unix times on the broker's clock.
+
+    Attributes:
+        training_started: When training started, or 0 if it has not started yet.
+        latest: Time of the latest event.
+        samples: Cumulative number of committed samples. It does not decrease after a restore.
+        step_seconds: The step time, in restart mode with `State`.
+        collective_rate: Collectives per second, in restart mode without `State`.
+        logged: Metrics that the script logs.
+        measured: Evaluation results, keyed by `name metric`.
+        compared: Number of slots that were verified by redundant computation.
+        checkpoints: The checkpoints that have not been deleted, each with its commit time.
+        earlier: The summaries of the job's earlier runs.
     """
 
     started: float = 0.0
-    training_started: float = 0.0  # When training started, or 0 if it has not started yet.
-    latest: float = 0.0  # Time of the latest event.
-    # Cumulative number of committed samples. It does not decrease after a restore.
+    training_started: float = 0.0
+    latest: float = 0.0
     samples: Series = ()
     workers: Series = ()
     loss: Series = ()
-    step_seconds: Series = ()  # Restart mode with `State`.
-    collective_rate: Series = ()  # Restart mode without `State`.
-    # Metrics that the script logs.
+    step_seconds: Series = ()
+    collective_rate: Series = ()
     logged: Mapping[str, Series] = dataclasses.field(default_factory=dict)
-    # Evaluation results, keyed by `name metric`.
     measured: Mapping[str, Series] = dataclasses.field(default_factory=dict)
-    compared: int = 0  # Number of slots that were verified by redundant computation.
+    compared: int = 0
     changes: Changes = dataclasses.field(default_factory=Changes)
     checkpoints: tuple[tuple[float, CheckpointCommitted], ...] = ()
     earlier: tuple[Run, ...] = ()

@@ -25,12 +25,17 @@ SMOOTHING = 0.9  # Weight of the previous value in the exponential moving averag
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class StepTimeModel:
-    """Predicts the step time for any number of workers from compute times and overheads."""
+    """Predicts the step time for any number of workers from compute times and overheads.
 
-    slots: int = 0  # Slots per step.
-    slot_seconds: float = 0.0  # Compute time per slot, or 0 before the first measurement.
-    # For each worker count, the overhead per step in seconds and the monotonic time of its latest
-    # measurement.
+    Attributes:
+        slots: Slots per step.
+        slot_seconds: Compute time per slot, or 0 before the first measurement.
+        overheads: For each worker count, the overhead per step in seconds and the monotonic time of
+            its latest measurement.
+    """
+
+    slots: int = 0
+    slot_seconds: float = 0.0
     overheads: Mapping[int, tuple[float, float]] = dataclasses.field(default_factory=dict)
 
     def measured(
@@ -92,8 +97,8 @@ class StepTimeModel:
         return max_slots_per_worker(self.slots, workers) < without_last
 
 
+# The models of ring mode and of restart mode, which have the same methods for predictions.
 SpeedModel = StepTimeModel | ThroughputModel
-"""The models of ring mode and of restart mode, which have the same methods for predictions."""
 
 
 def max_slots_per_worker(slots: int, workers: int) -> int:
@@ -110,18 +115,26 @@ MANUAL_OVERRIDE_SECONDS = 600.0
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ScalingState:
-    """The autoscaler's state for one run: its step time model and the latest scaling requests."""
+    """The autoscaler's state for one run: its step time model and the latest scaling requests.
+
+    Attributes:
+        speed: The step time measurements in ring mode.
+        throughput: Replaces `speed` in restart mode.
+        manually_scaled_at: When a user last scaled the job, on the broker's clock.
+        wanted: Worker count that the autoscaler last set, or 0 if there is none or a user has
+            overridden it.
+        request: The latest request for nodes.
+        requested_at: The time of `request`, on the broker's clock.
+        request_seq: Stream sequence of that request, for the next compare-and-set.
+    """
 
     speed: StepTimeModel = dataclasses.field(default_factory=StepTimeModel)
-    # Replaces `speed` in restart mode.
     throughput: Throughput = dataclasses.field(default_factory=Throughput)
-    # When a user last scaled the job, on the broker's clock.
     manually_scaled_at: float = float("-inf")
-    # Worker count that the autoscaler last set, or 0 if there is none or a user has overridden it.
     wanted: int = 0
-    request: NodesRequested | None = None  # The latest request for nodes.
+    request: NodesRequested | None = None
     requested_at: float = 0.0
-    request_seq: int = 0  # Stream sequence of that request, for the next compare-and-set.
+    request_seq: int = 0
 
     def apply(
         self, event: Event, before: Status, after: Status, at: float, seq: int
@@ -164,9 +177,12 @@ class ScalingState:
 
 # Efficiency by which the current count may miss the goal. A larger count must beat it by half this.
 SLACK = 0.05
-RESERVE = 1.1  # Safety factor on the predicted remaining time, which must fit before the deadline.
-SCALE_DOWN_RESERVE = 1.3  # The larger safety factor that applies before workers are released.
-COST_THRESHOLD = 0.95  # Another worker count must cost less than this fraction of the current cost.
+# Safety factor on the predicted remaining time, which must fit before the deadline.
+RESERVE = 1.1
+# The larger safety factor that applies before workers are released.
+SCALE_DOWN_RESERVE = 1.3
+# Another worker count must cost less than this fraction of the current cost.
+COST_THRESHOLD = 0.95
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -54,7 +54,16 @@ class NonFiniteSteps(NamedTuple):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Incidents:
-    """The unresolved failures of each worker, and the history of diverged results on each node."""
+    """The unresolved failures of each worker, and the history of diverged results on each node.
+
+    Attributes:
+        failed: The script's exception, by worker.
+        exited: The unexpected exit, by worker.
+        diverged: The divergence of each worker that has not resynced yet.
+        nodes_diverged: The divergences in this run that count against each node.
+        not_finite: The current series of non-finite steps.
+        differed: The latest evaluation for which two workers computed different results.
+    """
 
     failed: Mapping[str, WorkerFailed] = dataclasses.field(default_factory=dict)
     exited: Mapping[str, WorkerExited] = dataclasses.field(default_factory=dict)
@@ -63,7 +72,6 @@ class Incidents:
         default_factory=dict
     )
     not_finite: NonFiniteSteps | None = None
-    # The latest evaluation for which two workers computed different results.
     differed: EvaluationDiffers | None = None
 
     def apply(self, event: Event, status: Status) -> Incidents:  # noqa: PLR0911 - One case per event type.
@@ -75,7 +83,7 @@ class Incidents:
                 return dataclasses.replace(self, exited={**self.exited, event.worker: event})
             case WorkerDiverged():
                 events = self.nodes_diverged.get(event.node, ())
-                # The script is the likelier cause of these.
+                # A divergence that the script may have caused does not count against the node.
                 if event.by != "script" and event.what != "gradient":
                     events = (*events, event)
                 return dataclasses.replace(
@@ -106,6 +114,7 @@ class Incidents:
     def _finite_again(
         self, event: StepsCommitted | CheckpointRestored, status: Status
     ) -> Incidents:
+        """Forget the non-finite steps after a later commit or a restore, if the loss is finite."""
         assert self.not_finite is not None
         older = isinstance(event, StepsCommitted) and event.last <= self.not_finite.latest.step
         if older or event.run != status.run or status.non_finite_since is not None:
@@ -143,47 +152,62 @@ def _was_replaced(status: Status, name: str, incarnation: int) -> bool:
 # ------------------------------------------------------------------------------- The state of a job
 
 
-MAX_HEARTBEAT_AGE = 3.0  # Seconds for which a heartbeat is considered current.
-MAX_QUEUED = 2000  # Maximum number of heartbeats that are buffered before they are applied.
+# Seconds for which a heartbeat is considered current.
+MAX_HEARTBEAT_AGE = 3.0
+# Maximum number of heartbeats that are buffered before they are applied.
+MAX_QUEUED = 2000
 # After this many seconds without any heartbeat, the monitor suspects its own connection.
 OUTAGE_SECONDS = 2.0
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class View:
-    """The monitor's state for one job, which the alert rules and the dashboard read."""
+    """The monitor's state for one job, which the alert rules and the dashboard read.
 
-    status: Status  # Derived from the event log and from heartbeats.
-    # The job's history, for the dashboard.
+    Attributes:
+        status: Derived from the event log and from heartbeats.
+        history: The job's history, for the dashboard.
+        timeline: The use of the job's time, for the report.
+        is_abridged: Whether `history`, `timeline` and `totals` still lack the old periodic events.
+        traced: The number of the timeline's incidents that need no further trace.
+        incidents: Failures that are not resolved yet.
+        signals: Trends from which failures are predicted.
+        scaling: The state of the autoscaler.
+        has_provider: Whether a node provider is configured.
+        instance_id: The unique name of this monitor instance, which identifies its own requests for
+            nodes.
+        totals: Counters for Prometheus.
+        pending_alerts: Timers of the alerts that are about to be raised or cleared.
+        muted: The active alerts whose notifications a silence has suppressed.
+        pending_heartbeats: Heartbeats that are not applied yet, with their receive times.
+        subscribed_at: Monotonic time at which the replay of the event log ended, or None during
+            replay.
+        last_heartbeat: Monotonic time of the latest heartbeat from any worker or agent.
+        last_evaluation: Monotonic time at which the rules were last evaluated.
+        due: Whether events have arrived since the rules were last evaluated.
+        clock_offset: The broker's clock minus the local monotonic clock, in seconds.
+        evaluated: Monotonic time at which a worker last started a micro-batch of an evaluation.
+    """
+
+    status: Status
     history: JobHistory = dataclasses.field(default_factory=JobHistory)
-    # The use of the job's time, for the report.
     timeline: Timeline = dataclasses.field(default_factory=Timeline)
-    # Whether `history`, `timeline` and `totals` still lack the old periodic events.
     is_abridged: bool = False
-    traced: int = 0  # The number of the timeline's incidents that need no further trace.
-    # Failures that are not resolved yet.
+    traced: int = 0
     incidents: Incidents = dataclasses.field(default_factory=Incidents)
-    # Trends from which failures are predicted.
     signals: HealthSignals = dataclasses.field(default_factory=HealthSignals)
-    # The state of the autoscaler.
     scaling: ScalingState = dataclasses.field(default_factory=ScalingState)
-    has_provider: bool = False  # Whether a node provider is configured.
-    # The unique name of this monitor instance, which identifies its own requests for nodes.
+    has_provider: bool = False
     instance_id: str = ""
-    totals: Totals = dataclasses.field(default_factory=Totals)  # Counters for Prometheus.
-    # Timers of the alerts that are about to be raised or cleared.
+    totals: Totals = dataclasses.field(default_factory=Totals)
     pending_alerts: PendingAlerts = dataclasses.field(default_factory=PendingAlerts)
     muted: Muted = dataclasses.field(default_factory=dict)
-    # Heartbeats that are not applied yet, with their receive times.
     pending_heartbeats: tuple[tuple[AnyHeartbeat, float], ...] = ()
-    # Monotonic time at which the replay of the event log ended, or None during replay.
     subscribed_at: float | None = None
-    # Monotonic time of the latest heartbeat from any worker or agent.
     last_heartbeat: float = float("-inf")
-    last_evaluation: float = float("-inf")  # Monotonic time at which the rules were last evaluated.
-    due: bool = False  # Whether events have arrived since the rules were last evaluated.
-    clock_offset: float = 0.0  # The broker's clock minus the local monotonic clock, in seconds.
-    # Monotonic time at which a worker last started a micro-batch of an evaluation.
+    last_evaluation: float = float("-inf")
+    due: bool = False
+    clock_offset: float = 0.0
     evaluated: float = float("-inf")
 
     @property
@@ -277,7 +301,8 @@ def with_event(view: View, event: Event, item: ReducerInput) -> View:
 def with_history(view: View, complete: View | None) -> View:
     """Return the monitor's state with the figures that need the whole log.
 
-    `complete` is None while it is read.
+    At startup, the monitor replays an abridged log. `complete` is the state from a separate replay
+    of the whole log, or None while that replay is in progress.
     """
     if complete is None:
         return dataclasses.replace(view, is_abridged=True)

@@ -15,9 +15,12 @@ from reknit.events import MilestoneReached, Workload
 
 # Seconds after which a measurement expires, because network load varies during the day.
 MEASUREMENT_TTL = 6 * 3600.0
-MIN_SECONDS = 10.0  # The shortest measurement that counts.
-_DECAY_SECONDS = 600.0  # The time constant of the moving average.
-_MAX_EXTRAPOLATION = 2  # The factor by which a candidate may exceed the measured sizes.
+# The shortest measurement that counts.
+MIN_SECONDS = 10.0
+# The time constant of the moving average.
+_DECAY_SECONDS = 600.0
+# The factor by which a candidate may exceed the measured sizes.
+_MAX_EXTRAPOLATION = 2
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -31,13 +34,19 @@ class Measurement:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Throughput:
-    """The measurements of a run."""
+    """The measurements of a run.
+
+    Attributes:
+        by_size: The measurement at each world size.
+        first_step: The `first_step` milestone of the latest attempt that has completed a step.
+        step: The latest step that was observed in that attempt.
+        step_at: When the step changed to that value.
+    """
 
     by_size: Mapping[int, Measurement] = dataclasses.field(default_factory=dict)
-    # That of the latest attempt that has completed a step.
     first_step: MilestoneReached | None = None
-    step: int | None = None  # The latest step that was observed in that attempt.
-    step_at: float | None = None  # When the step changed to that value.
+    step: int | None = None
+    step_at: float | None = None
 
     def workload(self, generation: int) -> Workload | None:
         """Return an attempt's workload, or None before its first step of ``reknit.State``."""
@@ -59,6 +68,9 @@ class Throughput:
         """Record the current step.
 
         Only whole steps are measured, so that a long step is not cut short.
+
+        The first call sees a step that is already in progress, so the first change of the step only
+        starts the clock. Each later change adds to the moving average of `size`.
         """
         if self.step is None:
             return dataclasses.replace(self, step=step)
@@ -95,7 +107,11 @@ class ThroughputModel:
     waiting: float  # The fraction of their time that the ranks spend in collectives.
 
     def step_seconds(self, workers: int) -> float:
-        """Return the predicted seconds with `workers` ranks."""
+        """Return the predicted seconds with `workers` ranks.
+
+        The two nearest measured sizes determine the fixed part of Amdahl's law. The rest of the
+        time scales inversely with the number of ranks.
+        """
         nearest, *others = sorted(self.step_times, key=lambda size: abs(math.log(size / workers)))
         seconds = self.step_times[nearest]
         if others:

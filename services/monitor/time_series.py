@@ -11,8 +11,10 @@ from collections.abc import Iterable, Sequence
 from itertools import chain, groupby
 from typing import NamedTuple, TypeAlias
 
-KEPT = 256  # A level is full at twice this many points, and then moves this many to the next level.
-JOINED = 4  # Number of points that are merged into one.
+# A level is full at twice this many points, and then moves this many to the next level.
+KEPT = 256
+# Number of points that are merged into one.
+JOINED = 4
 # Values within this many seconds form one point. Such bursts follow a membership change.
 BURST = 0.1
 # Minimum number of seconds between two points from which a rate is computed.
@@ -30,12 +32,9 @@ class Point(NamedTuple):
     weight: int = 1  # Number of values that were merged.
 
 
+# A time series, stored as levels of decreasing resolution, with the most recent points in the first
+# level. The points within a level are in chronological order.
 Series: TypeAlias = tuple[tuple[Point, ...], ...]
-"""A time series, stored as levels of decreasing resolution, with the most recent points in the
-first level.
-
-The points within a level are in chronological order.
-"""
 
 
 def add(curve: Series, time: float, step: int, value: float, burst: float = BURST) -> Series:

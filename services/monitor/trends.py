@@ -91,7 +91,8 @@ def _slope(samples: tuple[Sample, ...]) -> float:
 # ----------------------------------------------------------------------------- The signals of a run
 
 
-LINK_FAILURE_WINDOW = 600.0  # Seconds for which a broken connection is remembered.
+# Seconds for which a broken connection is remembered.
+LINK_FAILURE_WINDOW = 600.0
 # A worker is tracked once its compute time reaches this multiple of the median of the others.
 SLOWNESS_THRESHOLD = 1.5
 
@@ -106,16 +107,20 @@ class LinkFailure:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class HealthSignals:
-    """The trends and connection failures of one run, from which alert rules predict failures."""
+    """The trends and connection failures of one run, from which alert rules predict failures.
 
-    # Resident bytes of each training worker. The trend is reset when the worker restarts.
+    Attributes:
+        memory: Resident bytes of each training worker. The trend is reset when the worker restarts.
+        disks: Used disk space of each node in bytes, offset by an unknown constant.
+        slowness: For each slow worker, the ratio of its compute time to that of the other workers.
+        breaks: The recently broken connections between nodes.
+        replaced: Nodes on which a worker was replaced because it kept slowing down.
+    """
+
     memory: Mapping[str, Trend] = dataclasses.field(default_factory=dict)
-    # Used disk space of each node in bytes, offset by an unknown constant.
     disks: Mapping[str, Trend] = dataclasses.field(default_factory=dict)
-    # For each slow worker, the ratio of its compute time to that of the other workers.
     slowness: Mapping[str, Trend] = dataclasses.field(default_factory=dict)
     breaks: tuple[LinkFailure, ...] = ()
-    # Nodes on which a worker was replaced because it kept slowing down.
     replaced: frozenset[str] = frozenset()
 
     def apply_heartbeat(

@@ -64,7 +64,12 @@ async def _run() -> None:
 
 
 class _Service:
-    """Connects a `ReductionServer` to the event log of its job."""
+    """Connects a `ReductionServer` to the event log of its job.
+
+    `run` replays the log, and then offers the server to the current run and to each later run. A
+    signal or `_fail` makes it drain and close the server. All methods run on the event loop, except
+    for `_trace` and `_should_trace`, which run on the threads of the server's rounds.
+    """
 
     def __init__(self, context: ServerContext, bus: Bus) -> None:
         self._context = context
@@ -124,6 +129,7 @@ class _Service:
                 self._on_offer_with_own_name(event)
 
     def _on_offer_with_own_name(self, offer: ReductionServerJoined) -> None:
+        """Resolve a conflict of names in favor of the server whose offer is later in the log."""
         if offer.address == self._server.address:
             self._registered = True
         elif self._registered:

@@ -44,6 +44,9 @@ class Counters:
     """The totals of a server since it started.
 
     Rounds that only measure its bandwidth are not counted.
+
+    Attributes:
+        rejected: The number of connections that were closed because of an invalid or stale frame.
     """
 
     rounds: int = 0
@@ -51,7 +54,6 @@ class Counters:
     received_bytes: int = 0
     sent_bytes: int = 0
     failed_rounds: int = 0
-    # The number of connections that were closed because of an invalid or stale frame.
     rejected: int = 0
 
 
@@ -73,7 +75,7 @@ class _Client:
         self.id = secrets.randbits(63)
         self.sock = sock
         self.host: str = sock.getpeername()[0]
-        self._lock = threading.Lock()
+        self._lock = threading.Lock()  # Serializes sends by the connection's and a round's thread.
         self._sent_at = time.monotonic()
         self._last_keepalive = Kind.ALIVE
 
@@ -102,6 +104,13 @@ class _Client:
 
 @dataclasses.dataclass(slots=True, eq=False)
 class _ActiveRound:
+    """A round from its first description until it has ended.
+
+    The round is incomplete until all of `clients` have sent its description, which `arrived`
+    counts. The round's thread then has the sole right to read from their sockets. Setting
+    `finished`, after a success or an abort, returns the sockets to their connections' threads.
+    """
+
     round: Round
     clients: dict[int, _Client]
     arrived: int = 0
@@ -134,6 +143,7 @@ class ReductionServer:
         # Once this is set, the server asks the workers to disconnect after their current round.
         self.draining = False
         self._on_round = on_round
+        # Guards changes to `counters`, `_clients`, `_incomplete` and each round's `arrived`.
         self._lock = threading.Lock()
         self._clients: dict[int, _Client] = {}
         # The rounds that some of their workers have not sent yet.
@@ -160,6 +170,7 @@ class ReductionServer:
     # ------------------------------------------------------------------- The thread of a connection
 
     def _serve(self, sock: socket.socket) -> None:
+        """Send a worker its connection ID, and handle its rounds until the connection closes."""
         if self.draining:
             return
         # A worker may still be computing the gradients of a round that it has started.
@@ -187,6 +198,7 @@ class ReductionServer:
         client.keep_alive(kind)
 
     def _next_round(self, client: _Client) -> Round:
+        """Wait for a worker's description of its next round, and validate it."""
         self._keep_alive(client)
         while not client.wait_for_data(KEEPALIVE):
             self._keep_alive(client)
@@ -225,6 +237,7 @@ class ReductionServer:
             raise
 
     def _join(self, client: _Client, described: Round) -> _ActiveRound:
+        """Count a worker as arrived. The last worker to arrive starts the thread of the round."""
         with self._lock:
             active = self._find_or_create_round(client, described)
             if active.round != described:
@@ -276,6 +289,7 @@ class ReductionServer:
     # ------------------------------------------------------------------------ The thread of a round
 
     def _run(self, active: _ActiveRound) -> None:
+        """Compute a round, abort it on any error, and release the threads of its connections."""
         start = time.time_ns()
         failure = "an unexpected error occurred"
         try:

@@ -87,7 +87,11 @@ def _apply_to_leases(state: ShardsState, event: Event, seq: int) -> ShardsState:
 def _next_plan(
     state: ShardsState, now: float, *, is_tick: bool
 ) -> tuple[ShardsPlanned | None, ShardsState]:
-    """Return a new assignment of micro-batches, if one is needed, and the updated state."""
+    """Return a new assignment of micro-batches, if one is needed, and the updated state.
+
+    Each generation starts with version 1 of its plan. A new version follows if the eligible workers
+    change, or if a periodic check of their speeds justifies a rebalancing.
+    """
     world = state.running_world
     if world is None or state.sample_schedule is None:
         return None, state

@@ -19,7 +19,8 @@ from reknit.job.leases.state import Leases, WorkQueue, failed_shards
 # Number of failed work items after which the run fails, if no item has succeeded or is still in
 # progress.
 MAX_INITIAL_FAILURES = 4
-_MAX_NAMES = 5  # Maximum number of failed shards that a grant lists by name.
+# Maximum number of failed shards that a grant lists by name.
+_MAX_NAMES = 5
 
 
 def grant_leases(leases: Leases, job: str, granted_seq: int) -> list[Publication]:
@@ -47,6 +48,7 @@ def grant_leases(leases: Leases, job: str, granted_seq: int) -> list[Publication
 
 
 def _reason_to_fail(name: str, lease: WorkQueue) -> str | None:
+    """Return why the run must fail if shards only fail, or ``None`` if any may still succeed."""
     if lease.moved or lease.held:
         return None
     failures = list(itertools.chain.from_iterable(lease.failures.values()))
@@ -59,6 +61,10 @@ def _reason_to_fail(name: str, lease: WorkQueue) -> str | None:
 
 
 def _grants(name: str, lease: WorkQueue) -> Iterator[Grant]:
+    """Reply to each request with a refusal, the end of the queue, or some of the free shards.
+
+    If no shard is free but the queue has not ended, the request remains pending.
+    """
     free = lease.free
     holding = {held.holder for held in lease.held}
     workers = len(holding | lease.requests.keys())

@@ -95,10 +95,15 @@ def _baseline_seconds(
 
 # Weight of one heartbeat in the moving average. At 4 Hz, the average covers about one second.
 SMOOTHING = 0.2
+# Seconds between two checks of whether a rebalancing would save time.
 CHECK_SECONDS = 5.0
-MIN_GAIN = 0.10  # Minimum fraction of the predicted step time that a new split must save.
-MIN_SAVING = 0.001  # Minimum saving in seconds. Smaller differences are measurement noise.
+# Minimum fraction of the predicted step time that a new split must save.
+MIN_GAIN = 0.10
+# Minimum saving in seconds. Smaller differences are measurement noise.
+MIN_SAVING = 0.001
+# The lower bound of `SpeedTracker.required_checks`.
 MIN_CHECKS = 3
+# The upper bound of `SpeedTracker.required_checks`.
 MAX_CHECKS = 24
 # A worker that is this many times slower than the others' median is named as a straggler.
 STRAGGLER_FACTOR = 1.5
@@ -109,13 +114,18 @@ class SpeedTracker:
     """Tracks each worker's measured speed, and how consistently rebalancing would save time.
 
     The data comes from heartbeats, so it is lost when the service restarts.
+
+    Attributes:
+        seconds: Smoothed compute seconds per slot, by worker and incarnation.
+        promising: Number of consecutive checks that predicted a sufficient gain.
+        required_checks: Number of such checks that the next rebalancing requires.
+        checked_at: Time of the latest check, in monotonic seconds.
     """
 
-    # Smoothed compute seconds per slot, by worker and incarnation.
     seconds: Mapping[tuple[str, int], float] = dataclasses.field(default_factory=dict)
-    promising: int = 0  # Number of consecutive checks that predicted a sufficient gain.
-    required_checks: int = MIN_CHECKS  # Number of such checks that the next rebalancing requires.
-    checked_at: float = float("-inf")  # Time of the latest check, in monotonic seconds.
+    promising: int = 0
+    required_checks: int = MIN_CHECKS
+    checked_at: float = float("-inf")
 
     def observe(self, heartbeat: WorkerHeartbeat) -> SpeedTracker:
         """Update the moving average of a worker's compute time per micro-batch."""

@@ -45,32 +45,45 @@ def key_of(member: Member) -> Key:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ShardsState:
-    """The shards service's state for one job."""
+    """The shards service's state for one job.
 
-    job: str  # The job's name.
-    run: str = ""  # ID of the current run; empty before the first run.
-    over: bool = False  # Whether the run has finished.
-    min_nodes: int = 1  # The minimum number of nodes, below which the job pauses.
-    world: WorldChanged | None = None  # The run's latest membership.
-    world_trace: str = ""  # Traceparent of the latest membership change.
+    Attributes:
+        job: The job's name.
+        run: ID of the current run; empty before the first run.
+        over: Whether the run has finished.
+        min_nodes: The minimum number of nodes, below which the job pauses.
+        world: The run's latest membership.
+        world_trace: Traceparent of the latest membership change.
+        registered: The latest registration of each worker in this run.
+        sample_schedule: The run's sample schedule, once a member has reported it.
+        current: Workers that have the current training state, including non-members.
+        leaving: Workers that are leaving or being drained.
+        plan: The run's latest assignment of slots.
+        plan_seq: Stream sequence of the job's latest plan, for compare-and-set; 0 if there is none.
+        speeds: Prior estimates, which outlive a run.
+        tracker: Speed measurements from heartbeats.
+        leases: The state of leased work items.
+        granted_seq: Stream sequence of the latest `lease.granted`, for compare-and-set.
+        requested_at: Monotonic time of each recent publication request, by publication ID.
+    """
+
+    job: str
+    run: str = ""
+    over: bool = False
+    min_nodes: int = 1
+    world: WorldChanged | None = None
+    world_trace: str = ""
     members: frozenset[Key] = frozenset()
-    # The latest registration of each worker in this run.
     registered: Mapping[str, WorkerRegistered] = dataclasses.field(default_factory=dict)
-    # The run's sample schedule, once a member has reported it.
     sample_schedule: SampleSchedule | None = None
-    # Workers that have the current training state, including non-members.
     current: frozenset[Key] = frozenset()
-    leaving: frozenset[Key] = frozenset()  # Workers that are leaving or being drained.
-    plan: ShardsPlanned | None = None  # The run's latest assignment of slots.
-    # Stream sequence of the job's latest plan, for compare-and-set; 0 if there is none.
+    leaving: frozenset[Key] = frozenset()
+    plan: ShardsPlanned | None = None
     plan_seq: int = 0
-    # Prior estimates, which outlive a run.
     speeds: speed.Speeds = dataclasses.field(default_factory=dict)
-    # Speed measurements from heartbeats.
     tracker: SpeedTracker = dataclasses.field(default_factory=SpeedTracker)
-    leases: Leases = dataclasses.field(default_factory=Leases)  # The state of leased work items.
-    granted_seq: int = 0  # Stream sequence of the latest `lease.granted`, for compare-and-set.
-    # Monotonic time of each recent publication request, by publication ID.
+    leases: Leases = dataclasses.field(default_factory=Leases)
+    granted_seq: int = 0
     requested_at: Mapping[str, float] = dataclasses.field(default_factory=dict)
 
     @property

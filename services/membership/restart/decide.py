@@ -86,6 +86,10 @@ def _has_enough_ready_nodes(log_state: LogState, local: LocalObservations, now: 
 
 
 def _decide(state: MembershipState, now: float) -> Decision[MembershipState]:
+    """Publish the events about nodes, and either new targets or the attempt's next event.
+
+    An alert is remediated only if neither of the latter is due.
+    """
     log_state = state.log_state
     publications = node_events(state, now)
 

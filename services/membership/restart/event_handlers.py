@@ -88,6 +88,7 @@ def _with_omitted_attempts(log_state: LogState, world: WorldChanged) -> LogState
 
 
 def _apply_to_attempts(log_state: LogState, event: Event, seq: int) -> Attempts:
+    """Apply an event that makes a node ready, or that starts, stops or resizes an attempt."""
     attempts = log_state.attempts
     match event:
         case NodeReady(run=log_state.run):
@@ -150,6 +151,7 @@ def _record_start(log_state: LogState, attempts: Attempts, world: WorldChanged) 
 
 
 def _new_attempt(attempts: Attempts, world: WorldChanged, at: float) -> Attempts:
+    """Create the attempt that `world` starts, which consumes its nodes' idle processes."""
     members = set(world.members)
     used = {node for node, report in attempts.ready.items() if members.issuperset(report.members)}
     # If a node's processes changed while this event was being published, its agent does not start
@@ -159,12 +161,12 @@ def _new_attempt(attempts: Attempts, world: WorldChanged, at: float) -> Attempts
         for member in members
         if member.node not in used
     }
-    planned = next(iter(outdated.values()), None)
+    stop_reason = next(iter(outdated.values()), None)
     attempt = Attempt(
         world.generation,
         world.members,
         lost=outdated,
-        planned=planned,
+        planned_stop_reason=stop_reason,
         started_at=at,
     )
     ready = {node: report for node, report in attempts.ready.items() if node not in used}
@@ -178,7 +180,9 @@ def _inherited_attempt(attempts: Attempts, world: WorldChanged, at: float) -> At
     """
     reason = "the event log was lost"
     lost = {member.node: reason for member in world.members}
-    attempt = Attempt(world.generation, world.members, lost=lost, planned=reason, started_at=at)
+    attempt = Attempt(
+        world.generation, world.members, lost=lost, planned_stop_reason=reason, started_at=at
+    )
     # An agent that has missed the start of this attempt starts it now.
     ready = {
         node: report
@@ -192,15 +196,16 @@ def _inherited_attempt(attempts: Attempts, world: WorldChanged, at: float) -> At
 
 
 def _record_stop(attempts: Attempts, world: WorldChanged) -> Attempts:
+    """Mark the latest attempt as stopping, and record the reasons that `world` gives."""
     if world.missing_nodes:
-        attempts = replace(attempts, timed_out=world.reason)
+        attempts = replace(attempts, join_timeout_reason=world.reason)
     attempt = attempts.latest
     if attempt is None:
         return attempts
     if world.retry_at is not None:
         attempt = replace(attempt, retry_at=world.retry_at)
-    if world.planned and not attempt.planned:
-        attempt = replace(attempt, planned=world.reason)
+    if world.planned and not attempt.planned_stop_reason:
+        attempt = replace(attempt, planned_stop_reason=world.reason)
 
     newly_lost = {evidence.about: evidence.detail for evidence in world.evidence}
     attempt = replace(attempt, stopping=True, lost={**attempt.lost, **newly_lost})
@@ -208,6 +213,7 @@ def _record_stop(attempts: Attempts, world: WorldChanged) -> Attempts:
 
 
 def _on_worker_event(attempts: Attempts, event: WorkerLeaving | WorkerExited) -> Attempts:
+    """Record that a process leaves or has exited, which may start a planned stop."""
     process = event.worker, event.incarnation
     ready = attempts.ready
     # Only running ranks announce that they leave, so only an exit can affect the idle processes of
@@ -222,7 +228,7 @@ def _on_worker_event(attempts: Attempts, event: WorkerLeaving | WorkerExited) ->
         if isinstance(event, WorkerExited):
             attempt = replace(attempt, exits=put(attempt.exits, event.worker, event))
         if not attempt.has_reason_to_stop:
-            attempt = replace(attempt, planned=_reason_to_stop(event))
+            attempt = replace(attempt, planned_stop_reason=_reason_to_stop(event))
     return replace(attempts, latest=attempt, ready=ready)
 
 

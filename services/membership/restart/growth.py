@@ -30,8 +30,10 @@ from reknit.services.membership.state import LogState
 MAX_COST = 3600.0
 # Limits the seconds for which a job with slow restarts waits for one more node.
 MAX_ARRIVAL_WINDOW = 30.0
-ARRIVAL_WINDOWS = 3  # A series of arrivals postpones growth for at most this many windows.
-_MAX_DOUBLINGS = 12  # Even a cost of one second then exceeds `MAX_COST`.
+# A series of arrivals postpones growth for at most this many windows.
+ARRIVAL_WINDOWS = 3
+# Even a cost of one second then exceeds `MAX_COST`.
+_MAX_DOUBLINGS = 12
 
 
 # ------------------------------------------------------------------------------------ The event log
@@ -56,7 +58,7 @@ def apply(before: LogState, after: LogState, event: Event, at: float) -> LogStat
             ]
             growth = replace(growth, stopped_at=at - min(idle_times, default=0.0))
         if after.attempts.dead_agents != before.attempts.dead_agents:
-            growth = _without(growth, attempt, after.attempts.dead_agents)
+            growth = _record_departures(growth, attempt, after.attempts.dead_agents)
 
     if growth is after.growth:
         return after
@@ -68,6 +70,7 @@ def _has_just_ended(previous: Attempt, attempt: Attempt) -> bool:
 
 
 def _with_event(log_state: LogState, attempt: Attempt, event: Event, at: float) -> Growth:
+    """Return the growth state after an event that has not started a new attempt."""
     growth = log_state.growth
     match event:
         case MilestoneReached(
@@ -75,12 +78,14 @@ def _with_event(log_state: LogState, attempt: Attempt, event: Event, at: float) 
         ):
             growth = replace(growth, has_stepped=True, setup_seconds=at - attempt.started_at)
         case AgentJoined(run=log_state.run, again=False):
-            growth = _without(growth, attempt, {event.node})
+            growth = _record_departures(growth, attempt, {event.node})
             growth = replace(growth, arrivals=_with_arrival(log_state, at))
         case AgentLeft() if log_state.has_left(event.node):
-            growth = _without(growth, attempt, {event.node})
+            growth = _record_departures(growth, attempt, {event.node})
         case WorldChanged(run=log_state.run):
-            growth = _without(growth, attempt, {evidence.about for evidence in event.evidence})
+            growth = _record_departures(
+                growth, attempt, {evidence.about for evidence in event.evidence}
+            )
             if event.awaiting or event.retry_at is not None:
                 growth = replace(growth, has_waited=True)
             if event.planned and at >= backoff_end(log_state, attempt):
@@ -101,6 +106,7 @@ def _with_event(log_state: LogState, attempt: Attempt, event: Event, at: float) 
 
 
 def _with_arrival(log_state: LogState, at: float) -> Arrivals:
+    """Extend the current series of arrivals, or start a new one if its window has expired."""
     arrivals = log_state.growth.arrivals
     if arrivals is not None and at - arrivals.latest < _arrival_window(log_state):
         return Arrivals(first=arrivals.first, latest=at)
@@ -111,7 +117,8 @@ def _spares(log_state: LogState, attempt: Attempt) -> frozenset[str]:
     return frozenset(log_state.present_nodes) - attempt.nodes
 
 
-def _without(growth: Growth, attempt: Attempt, nodes: Collection[str]) -> Growth:
+def _record_departures(growth: Growth, attempt: Attempt, nodes: Collection[str]) -> Growth:
+    """Record that nodes have left, so that they count as new nodes if they return."""
     departed = growth.departed | attempt.nodes.intersection(nodes)
     stable_spares = growth.stable_spares.difference(nodes)
     return replace(
@@ -175,7 +182,11 @@ def _survivors(log_state: LogState, attempt: Attempt) -> set[str]:
 
 
 def _settle(log_state: LogState, attempt: Attempt) -> Growth:
-    """Subtract the training time of an attempt that has ended from the backoff."""
+    """Subtract the training time of an attempt that has ended from the backoff.
+
+    The training time is the attempt's duration minus its setup, which is estimated if the attempt
+    has reported no step. Once the backoff has expired, no node counts as new or flapping.
+    """
     growth = log_state.growth
     is_flapping = growth.is_flapping or not growth.new_nodes <= _survivors(log_state, attempt)
     duration = 0.0
@@ -252,6 +263,7 @@ def deferral(
 def _deferral_for_backoff(
     log_state: LogState, attempt: Attempt, waiting: tuple[str, ...], now: float
 ) -> GrowthDeferred | None:
+    """Defer growth until the job has trained for long enough to make up for its resizes."""
     backoff = _total_backoff(log_state, log_state.growth)
     end = backoff_end(log_state, attempt)
     if backoff <= 0 or now >= end:
@@ -269,6 +281,7 @@ def _deferral_for_backoff(
 def _deferral_for_arrivals(
     log_state: LogState, attempt: Attempt, waiting: tuple[str, ...], now: float
 ) -> GrowthDeferred | None:
+    """Defer growth while nodes keep arriving, unless the job could not use any more."""
     growth = log_state.growth
     if growth.arrivals is None or _is_full(log_state, len(attempt.nodes) + len(waiting)):
         return None

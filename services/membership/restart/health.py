@@ -19,6 +19,7 @@ def apply(attempts: Attempts, event: Event, run: str) -> Attempts:
     """Update the nodes' health with an event that the latest attempt already includes."""
     attempt = attempts.latest
     match event:
+        # The attempt stores this very event only if it has accepted it as its root cause.
         case WorkerFailed() if attempt is not None and attempt.failure is event:
             suspected = {member.node: attempt.generation for member in attempt.suspects}
             return replace(attempts, blamed={**attempts.blamed, **suspected})

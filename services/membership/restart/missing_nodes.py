@@ -27,6 +27,7 @@ SUSPECT_AFTER = 2.0
 RETURN_TIMEOUT = 150.0
 # The time that a node has to reconnect after all heartbeats were interrupted.
 _RECONNECT_SECONDS = 10.0
+
 _MAX_NAMES = 8
 
 
@@ -73,6 +74,7 @@ def usable_nodes(log_state: LogState, local: LocalObservations, now: float) -> s
 
 
 def _unresponsive_holders(log_state: LogState, local: LocalObservations, now: float) -> set[str]:
+    """Return the unresponsive nodes that hold a snapshot part which no responsive node has."""
     unresponsive = unresponsive_nodes(log_state, local, now)
     if not unresponsive:
         return set()
@@ -217,7 +219,7 @@ def lost_nodes(
     timeout = log_state.settings.unresponsive_timeout
     # In a planned stop, the ranks may still be saving, and the loss of a node would interrupt them.
     has_responsive_node = any(not node_is_gone(local, node, now) for node in running)
-    may_be_saving = bool(attempt.planned) and has_responsive_node
+    may_be_saving = bool(attempt.planned_stop_reason) and has_responsive_node
     if attempt.stopping and not may_be_saving:
         timeout = min(timeout, SUSPECT_AFTER)
     return [

@@ -67,6 +67,7 @@ def select(log_state: LogState, counts: Mapping[str, int], limits: SizeLimits) -
 def _select_largest(
     log_state: LogState, counts: Mapping[str, int], limits: SizeLimits
 ) -> dict[str, int]:
+    """Use as many preferred nodes as permitted, or else search for the largest usable size."""
     nodes = _by_preference(log_state, counts)
     permitted = [number for number in permitted_node_counts(log_state) if number <= len(nodes)]
     if not permitted:
@@ -105,6 +106,10 @@ def _select_equal_nodes(
 def _select_unequal_nodes(
     counts: Mapping[str, int], permitted: Sequence[int], candidates: Iterable[int]
 ) -> dict[str, int]:
+    """Return the fewest nodes whose ranks add up to the first possible candidate size.
+
+    Sets of sizes are bit masks, in which bit ``s`` represents the size ``s``.
+    """
     sizes_by_node_count = _subset_sums(tuple(counts.values()))[0]
     possible_sizes = 0
     for number in permitted:

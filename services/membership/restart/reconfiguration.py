@@ -50,6 +50,7 @@ from .root_cause import hang_failure, root_cause
 
 # Seconds without enough ready nodes before the service publishes what it is waiting for.
 _ANNOUNCE_AFTER = 1.0
+
 _MAX_NAMES = 8
 
 Proposal = WorldChanged | WorkerFailed | JobFinished | SizeLimited | ResizePlanned | GrowthDeferred
@@ -100,7 +101,7 @@ def propose(state: MembershipState, now: float) -> Proposal | None:
         return JobFinished(run=log_state.run, outcome="stopped", reason=reason)
 
     if attempt is not None:
-        if attempt.failure is None and not attempt.planned:
+        if attempt.failure is None and not attempt.planned_stop_reason:
             return _result_of(log_state, attempt)
         if stop := _stop_unsupervised_ranks(state, attempt, now):
             return stop
@@ -116,6 +117,7 @@ def _result_of(log_state: LogState, attempt: Attempt) -> WorkerFailed | JobFinis
 
 
 def _must_delay_end(state: MembershipState, end: JobFinished, now: float) -> bool:
+    """Return whether a failed run still awaits health checks or parts of its snapshot."""
     is_numerical = end.numerical_fault is not None
     if is_numerical and rollbacks.awaits_health_checks(state.log_state, state.local, now):
         return True
@@ -125,12 +127,15 @@ def _must_delay_end(state: MembershipState, end: JobFinished, now: float) -> boo
 def _failed_end(log_state: LogState, local: LocalObservations, now: float) -> JobFinished | None:
     """Return the event that ends a failed run, or ``None`` if the run may continue."""
     attempts = log_state.attempts
-    if attempts.timed_out is not None:
+    if attempts.join_timeout_reason is not None:
         return JobFinished(
-            run=log_state.run, outcome="failed", reason=attempts.timed_out, missing_nodes=True
+            run=log_state.run,
+            outcome="failed",
+            reason=attempts.join_timeout_reason,
+            missing_nodes=True,
         )
     if (failure := attempts.fatal_failure) is not None:
-        reason = f"{failure.error}; {attempts.fatal}"
+        reason = f"{failure.error}; {attempts.give_up_reason}"
         if failure.unattributed:
             return JobFinished(
                 run=log_state.run, outcome="failed", reason=reason, unattributed=True
@@ -151,13 +156,13 @@ def _stop_unsupervised_ranks(
     An attempt that began in an earlier event log has such ranks. If one of them is blocked in a
     collective, its node would never become ready again.
     """
-    if attempt.stopping or not attempt.planned:
+    if attempt.stopping or not attempt.planned_stop_reason:
         return None
     busy = {member.node for member in attempt.members if member.worker not in attempt.exits}
     busy.difference_update(state.log_state.attempts.ready)
     if busy.isdisjoint(live_nodes(state.log_state, state.local, now)):
         return None
-    return _world(state, "paused", attempt.planned, planned=True)
+    return _world(state, "paused", attempt.planned_stop_reason, planned=True)
 
 
 def _supervise(state: MembershipState, attempt: Attempt, now: float) -> Proposal | None:
@@ -170,16 +175,18 @@ def _supervise(state: MembershipState, attempt: Attempt, now: float) -> Proposal
         )
     if attempt.stopping:
         return None
-    if attempt.planned:
-        return _world(state, "paused", attempt.planned, planned=True)
+    if attempt.planned_stop_reason:
+        return _world(state, "paused", attempt.planned_stop_reason, planned=True)
     if attempt.has_failed:
         return _world(state, "paused", "a rank failed, so all ranks are being stopped")
     return _hang_or_growth(state, attempt, now)
 
 
 def _hang_or_growth(state: MembershipState, attempt: Attempt, now: float) -> Proposal | None:
+    """Check an attempt that has no reason to stop for a hang, and then for a resize."""
     if state.log_state.stop is not None:
         return None
+    # `decide` sets `outage_at` to the time of each tick during an outage.
     if state.local.outage_at == now:
         return None  # The ranks of an unresponsive node could not save for a resize.
     if failure := _detect_hang(state, attempt, now):
@@ -291,6 +298,7 @@ def _wait_or_start(state: MembershipState, now: float) -> WorldChanged | None:
 def _start_after_pause(
     state: MembershipState, previous: Attempt, now: float
 ) -> WorldChanged | None:
+    """Announce the pause before a retry, and start the ranks once it has expired."""
     broker_time = state.local.broker_time(now)
     if previous.retry_at is None:
         reason = (
@@ -324,7 +332,7 @@ def _start(state: MembershipState, now: float) -> WorldChanged | None:
     if previous is None:
         return _world(state, "running", f"started {size}", members)
 
-    cause = previous.failure.error if previous.failure is not None else previous.planned
+    cause = previous.failure.error if previous.failure is not None else previous.planned_stop_reason
     world = _world(
         state,
         "running",
@@ -396,6 +404,10 @@ def _world(
     evidence: Sequence[Evidence] = (),
     awaiting: str = "",
 ) -> WorldChanged:
+    """Build the next membership change. Only one that starts ranks has `members`.
+
+    The event repeats the run's totals, so that a reader does not need the earlier attempts.
+    """
     log_state = state.log_state
     previous = log_state.attempts.latest
     before: set[str] = set()

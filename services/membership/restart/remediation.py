@@ -16,7 +16,8 @@ def propose(
 ) -> DrainRequested | JobScaled | None:
     """Return the first remediation that is due and safe, if any."""
     attempt = log_state.attempts.latest
-    if attempt is None or local.outage_at == now:
+    has_outage = local.outage_at == now  # `decide` updates this on each tick during an outage.
+    if attempt is None or has_outage:
         return None
     for alert in due_alerts(log_state, local.broker_time(now)):
         if _is_stable(log_state, attempt) and _is_safe(log_state, local, attempt, alert, now):

@@ -17,7 +17,7 @@ def apply(attempts: Attempts, event: Event, run: str) -> Attempts:
     match event:
         case JobRestartRequested() if event.run == run:
             if not attempt.has_reason_to_stop:
-                attempt = replace(attempt, planned=event.reason)
+                attempt = replace(attempt, planned_stop_reason=event.reason)
             # The operator may have removed the cause of the earlier failures.
             attempt = replace(attempt, retry_pause=0.0)
             return replace(attempts.without_failures(), latest=attempt)

@@ -25,14 +25,20 @@ def handle_failure(log_state: LogState, attempt: Attempt, failure: WorkerFailed)
 
 
 def _count_failure(log_state: LogState, attempt: Attempt, failure: WorkerFailed) -> LogState:
+    """Count a failure against the job, and either permit a restart or give up.
+
+    A signature identifies a failure of the script, so that its repetition can be recognized. An
+    external failure, such as the loss of a node, has none. It counts as a restart, but causes
+    neither a pause nor a quarantine.
+    """
     log_state = _extend_series(log_state, attempt, failure)
     node = attempt.members[failure.rank].node
     is_repeated = _is_repeated(log_state, failure)
     blames_script = is_repeated and not _may_be_faulty(log_state, node, failure)
-    fatal = _reason_to_give_up(log_state, failure, repeated=blames_script)
+    give_up_reason = _reason_to_give_up(log_state, failure, repeated=blames_script)
 
     attempts = log_state.attempts
-    if fatal is None:
+    if give_up_reason is None:
         if failure.signature:
             attempts = _schedule_retry(log_state, attempt)
             log_state = _count_against_node(log_state, node, failure)
@@ -40,12 +46,12 @@ def _count_failure(log_state: LogState, attempt: Attempt, failure: WorkerFailed)
 
     if steps := steps_reached(attempt):
         attempts = replace(attempts, last_steps=steps)
-    fatal_failure = None if fatal is None else failure
+    fatal_failure = None if give_up_reason is None else failure
     attempts = replace(
         attempts,
         last_signature=failure.signature,
         restarts_without_progress=attempts.restarts_without_progress + 1,
-        fatal=fatal,
+        give_up_reason=give_up_reason,
         fatal_failure=fatal_failure,
     )
     return replace(log_state, attempts=attempts)
@@ -72,6 +78,7 @@ def _can_run_without(log_state: LogState, node: str) -> bool:
 
 
 def _count_against_node(log_state: LogState, node: str, failure: WorkerFailed) -> LogState:
+    """Count a new failure toward a quarantine, or quarantine a node that alone repeats one."""
     if failure.unattributed:
         return log_state
 
@@ -86,6 +93,7 @@ def _count_against_node(log_state: LogState, node: str, failure: WorkerFailed) -
 
 
 def _extend_series(log_state: LogState, attempt: Attempt, failure: WorkerFailed) -> LogState:
+    """Add a failure of the script to the series, with all nodes on which it has occurred."""
     if not failure.signature:  # The cause is outside the script.
         return log_state
 

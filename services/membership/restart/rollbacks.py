@@ -55,6 +55,10 @@ def apply(attempts: Attempts, report: NumericalFaultReported) -> Attempts:
 
 
 def _count_rollback(rollbacks: Rollbacks, fault: NumericalFault) -> Rollbacks:
+    """Count the consecutive rollbacks that have not returned to a later step.
+
+    If the replicas keep differing, their comparison is disabled, and the run continues.
+    """
     count = 1 if fault.good_step > rollbacks.good_step else rollbacks.without_progress + 1
     if fault.kind == "replicas-differ" and count > MAX_ROLLBACKS_WITHOUT_PROGRESS:
         return Rollbacks(without_replica_comparison(rollbacks.checks))

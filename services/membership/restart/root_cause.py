@@ -18,10 +18,12 @@ from reknit.services.membership.attempts import Attempt
 # torch has neither an exception type nor an exit code for a timeout. Its messages are the only
 # evidence for the waits that the flight recorder does not show.
 _TIMEOUT_ERROR = re.compile(r"timed out|(wait|socket|operation) timeout", re.IGNORECASE)
+
 _WATCHDOG_TIMEOUT = re.compile(r"collective operation timeout|WorkNCCL::checkTimeout")
 
 # Finds a communication error that the script has wrapped in another exception.
 _COMMUNICATION_ERROR = re.compile(r"gloo/transport/|torch\.distributed\.Dist\w*Error")
+
 _UNOBSERVED_WAIT = Stall(seconds=0.0, collective="an unknown operation", open_ended=True)
 
 
@@ -57,6 +59,7 @@ def root_cause(attempt: Attempt) -> WorkerFailed | None:
 
 
 def _is_independent_of_loss(attempt: Attempt, exit_: WorkerExited) -> bool:
+    """Return whether a rank's failure is its own, and not a reaction to the loss of a node."""
     if exit_.error is not None:
         return True
     # Without an exception, an exit code may be any program's reaction to the loss of a peer.
@@ -85,6 +88,10 @@ def _was_waiting(exit_: WorkerExited) -> bool:
 
 
 def _may_be_secondary(exit_: WorkerExited, *, after_timeout: bool) -> bool:
+    """Return whether a rank may have failed only because another rank failed or hung.
+
+    `after_timeout` specifies whether any rank of the attempt has timed out.
+    """
     was_interrupted = after_timeout and _was_waiting(exit_)
     error = exit_.error
     if error is None:
@@ -164,6 +171,7 @@ def _secondary_failure(attempt: Attempt, failed: Sequence[WorkerExited]) -> Work
 
 
 def _exit_failure(attempt: Attempt, exit_: WorkerExited) -> WorkerFailed:
+    """Return the failure that an exit describes. An external kill gets no signature."""
     rank = attempt.rank_of(exit_.worker, exit_.incarnation)
     assert rank is not None
     subject = f"rank {rank} on {exit_.node}"

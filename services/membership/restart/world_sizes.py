@@ -35,8 +35,10 @@ from . import node_selection
 # Seconds for which the job avoids a failed size. This exceeds the default ``join_timeout``, so that
 # a wait can end.
 MIN_BACKOFF = 900.0
+
 _MAX_BACKOFF = 86_400.0
-_BACKOFF_FACTOR = 3.0  # The backoff is this multiple of the time since the first failure.
+# The backoff is this multiple of the time since the first failure.
+_BACKOFF_FACTOR = 3.0
 # A script without `State` that has run collectives for longer is assumed to have trained.
 _SETUP_SECONDS = 60.0
 # The number of restarts without progress that SIGKILL may cause before the size is suspected.
@@ -60,7 +62,7 @@ def apply(attempts: Attempts, event: Event, run: str) -> Attempts:
             attempts = replace(attempts, uses_state=True)
         case SizeLimited(generation=attempt.generation) if event.run == run:
             attempt = replace(
-                attempt, limited=event, limit_announcements=attempt.limit_announcements + 1
+                attempt, announced_limit=event, limit_announcements=attempt.limit_announcements + 1
             )
         case JobScaled(alert=""):
             limits = sizes.without_failures(limits)
@@ -83,12 +85,17 @@ def _after_report(attempt: Attempt, report: UsableSizesReported) -> Attempt:
 
 
 def _has_script_failed(attempt: Attempt) -> bool:
-    if attempt.lost or attempt.planned:
+    if attempt.lost or attempt.planned_stop_reason:
         return False
     return attempt.has_failed
 
 
 def _has_trained(attempts: Attempts, attempt: Attempt) -> bool:
+    """Return whether an ended attempt has shown that the script works at its world size.
+
+    With `reknit.State`, each rank that has exited must have passed the restored step and its first
+    gradient accumulation. Otherwise, the time for which the ranks worked is the only evidence.
+    """
     if not attempts.uses_state:
         min_seconds = _SETUP_SECONDS if _has_script_failed(attempt) else MIN_WORK
         return attempt.worked_seconds >= min_seconds
@@ -180,6 +187,12 @@ def _may_have_trained(attempts: Attempts, attempt: Attempt) -> bool:
 def _may_have_caused(
     attempts: Attempts, attempt: Attempt, failure: WorkerFailed, *, would_end_run: bool
 ) -> bool:
+    """Return whether the attempt's world size may have caused its failure.
+
+    This requires that no node was lost, and that the job can return to a different, usable size
+    (the fallback). The size is then suspected if the run would otherwise end, if the size is
+    already excluded, if the script failed before it could have trained, or if failures recur.
+    """
     limits = sizes.without_temporary(attempts.size_limits)
     size = len(attempt.members)
     if limits.fallback is None or limits.fallback == size:
@@ -305,7 +318,7 @@ def announce_limit(
         if reason is not None and may_grow:
             is_deferred = _largest_size(log_state, counts, sizes.without_temporary(limits)) > size
 
-    announced = attempt.limited
+    announced = attempt.announced_limit
     if announced is None:
         announced = SizeLimited(log_state.run, attempt.generation, reason=None)
     limited = SizeLimited(log_state.run, attempt.generation, reason, is_deferred)

@@ -30,8 +30,10 @@ from .order import first_order, next_order
 
 # Seconds to wait for more joining workers, so that one membership change admits them all.
 JOIN_WINDOW = 0.1
-JOIN_SYNC_WINDOW = 1.0  # Replaces `JOIN_WINDOW` while other joining workers are still syncing.
-QUIET_AFTER_WORLD = 0.3  # Minimum seconds between a membership change and the next admission.
+# Replaces `JOIN_WINDOW` while other joining workers are still syncing.
+JOIN_SYNC_WINDOW = 1.0
+# Minimum seconds between a membership change and the next admission.
+QUIET_AFTER_WORLD = 0.3
 
 
 def waiting_workers(log_state: LogState) -> tuple[Worker, ...]:

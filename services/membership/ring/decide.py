@@ -53,9 +53,12 @@ from .run_outcome import count_missing_nodes, outcome, stop_for_missing_nodes
 EVICTION_TTL = 1.0
 # Seconds after which the peer of a broken link is probed, unless the break has been explained.
 LINK_PROBE_DELAY = 0.005
-RECHECK_DELAY = 0.02  # Seconds until a worker that is about to be declared dead is checked again.
-_ROUNDING_ERROR = 1e-6  # Seconds by which floating-point rounding may shift a deadline.
-_WAKEUP_MARGIN = 0.001  # Seconds by which a wakeup follows its deadline.
+# Seconds until a worker that is about to be declared dead is checked again.
+RECHECK_DELAY = 0.02
+# Seconds by which floating-point rounding may shift a deadline.
+_ROUNDING_ERROR = 1e-6
+# Seconds by which a wakeup follows its deadline.
+_WAKEUP_MARGIN = 0.001
 
 
 def on_tick(state: MembershipState, now: float) -> Decision[MembershipState]:
@@ -72,6 +75,11 @@ def on_tick(state: MembershipState, now: float) -> Decision[MembershipState]:
 
 
 def _decide(state: MembershipState, verdict: Verdict, now: float) -> Decision[MembershipState]:
+    """Publish the events about workers, nodes and targets, and at most one change of the run.
+
+    In order of priority, that change is the end of the run, a stop for missing nodes, a new
+    membership, or the remediation of an alert.
+    """
     log_state = state.log_state
     local = state.local
     mismatched = mismatched_workers(log_state, local, now)

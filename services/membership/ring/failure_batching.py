@@ -17,20 +17,27 @@ from reknit.services.membership.state import LocalObservations, LogState
 
 from .failure_detector import Verdict
 
-SETTLE = 0.1  # Seconds for which the set of failed workers must be stable.
-MAX_DELAY = 3.0  # Maximum seconds by which any membership change is delayed.
-UNSTABLE_WAIT = 0.5  # Maximum seconds that a membership change waits for unstable members.
-CHECK_WAIT = 0.05  # Maximum seconds that a certain death waits for the results of urgent probes.
-BURST = 0.03  # Seconds to wait for further failures after two workers have died.
+# Seconds for which the set of failed workers must be stable.
+SETTLE = 0.1
+# Maximum seconds by which any membership change is delayed.
+MAX_DELAY = 3.0
+# Maximum seconds that a membership change waits for unstable members.
+UNSTABLE_WAIT = 0.5
+# Maximum seconds that a certain death waits for the results of urgent probes.
+CHECK_WAIT = 0.05
+# Seconds to wait for further failures after two workers have died.
+BURST = 0.03
 # Extra seconds for each additional failure. A machine that is tearing down many processes is slow
 # to schedule the agent that reports them.
 BURST_EACH = 0.015
-MAX_BURST = 0.15  # Maximum seconds to wait for further failures.
+# Maximum seconds to wait for further failures.
+MAX_BURST = 0.15
 # Seconds from the first report of a broken connection until the ring is rebuilt. Doubles with each
 # retry.
 RELINK = 0.15
 # Replaces `RELINK` if a worker broke the link because results diverged, since no death will follow.
 DIVERGED = 0.01
+
 _MAX_DOUBLINGS = 8
 
 

@@ -34,22 +34,33 @@ from reknit.services.membership.state import LocalObservations, LogState, node_k
 MIN_STALL = 1.0
 # The ring must also have waited this many step times, because a long step is not a failure.
 LONG_STEPS = 3.0
-REPORT_TTL = 3.0  # Seconds for which an agent's reachability report is valid.
+# Seconds for which an agent's reachability report is valid.
+REPORT_TTL = 3.0
+
 NO_REPORTS = Reachability({}, frozenset())
-_MAX_NAMES = 4  # The maximum number of workers that a message lists.
+# The maximum number of workers that a message lists.
+_MAX_NAMES = 4
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Verdict:
-    """The failure detector's result: which workers are dead, finished, suspected or slow."""
+    """The failure detector's result: which workers are dead, finished, suspected or slow.
 
-    dead: Mapping[str, tuple[Evidence, ...]]  # Workers with sufficient failure evidence.
-    done: frozenset[str]  # Members that finished or left gracefully.
-    suspect: Mapping[str, tuple[Evidence, ...]]  # Workers with insufficient failure evidence.
-    slow: frozenset[str]  # Members whose heartbeats are late.
-    # Members with late heartbeats on nodes that some observers, but too few, report as unreachable.
+    Attributes:
+        dead: Workers with sufficient failure evidence.
+        done: Members that finished or left gracefully.
+        suspect: Workers with insufficient failure evidence.
+        slow: Members whose heartbeats are late.
+        disputed: Members with late heartbeats on nodes that some observers, but too few, report as
+            unreachable.
+        nearly_dead: Members on unreachable nodes whose heartbeats are just starting to be late.
+    """
+
+    dead: Mapping[str, tuple[Evidence, ...]]
+    done: frozenset[str]
+    suspect: Mapping[str, tuple[Evidence, ...]]
+    slow: frozenset[str]
     disputed: frozenset[str] = frozenset()
-    # Members on unreachable nodes whose heartbeats are just starting to be late.
     nearly_dead: frozenset[str] = frozenset()
 
     @property

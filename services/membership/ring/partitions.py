@@ -23,11 +23,13 @@ TRIES = 4
 # attempt suffices if every failure occurred in both directions, which indicates a partition rather
 # than packet loss.
 TRIES_KNOWN = 2
-MAX_TRIES = 8  # Attempts after which workers are evicted even if untested orders remain.
+# Attempts after which workers are evicted even if untested orders remain.
+MAX_TRIES = 8
 # Replaces `TRIES` if all failed links involve workers that have not committed a step since their
 # last eviction.
 TRIES_AGAIN = 1
-_MAX_EVIDENCE = 4  # The maximum number of failed links that are reported for an evicted worker.
+# The maximum number of failed links that are reported for an evicted worker.
+_MAX_EVIDENCE = 4
 
 
 def surviving_partition(
@@ -39,8 +41,11 @@ def surviving_partition(
 ) -> tuple[Member, ...]:
     """Return the members that continue after `tries` failed attempts to connect, in ring order.
 
-    All members are returned until an eviction is due. `before` holds the workers that were evicted
-    in an earlier partition and have not committed a step since.
+    All members are returned until an eviction is due. Then the best connected group survives (see
+    `_partition_priority`), and loses further members until some ring order avoids all failed links.
+
+    `before` holds the workers that were evicted in an earlier partition and have not committed a
+    step since. They are evicted sooner.
     """
     all_members = tuple(members)
     if not linkage.unmade or tries < TRIES_AGAIN:

@@ -50,7 +50,8 @@ from .partitions import partition_evidence, surviving_partition
 
 # Seconds that started processes may take to register before the job is published as paused.
 BOOT = 60.0
-ANNOUNCE_EVERY = 1.0  # Minimum seconds between two updates of what a paused job is waiting for.
+# Minimum seconds between two updates of what a paused job is waiting for.
+ANNOUNCE_EVERY = 1.0
 
 
 class _Change(NamedTuple):
@@ -78,7 +79,12 @@ def propose(state: MembershipState, verdict: Verdict, now: float) -> WorldChange
 def _propose_without_ring(
     state: MembershipState, verdict: Verdict, staying: Sequence[Member], now: float
 ) -> WorldChanged | None:
-    """Return the membership that starts a new ring, or that states what the job waits for."""
+    """Return the membership that starts a new ring, or that states what the job waits for.
+
+    If responsive workers still hold the training state, their ring starts as soon as it can run.
+    Otherwise, a ring starts only after any pause before a retry, and once `may_start` permits it.
+    Workers of quarantined nodes take part only if the quorum needs them.
+    """
     log_state = state.log_state
     local = state.local
     inside = [log_state.workers[member.worker] for member in staying]
@@ -277,6 +283,7 @@ def _propose_pause(
 def _should_announce_wait(
     log_state: LogState, local: LocalObservations, members: tuple[Member, ...], now: float
 ) -> bool:
+    """Return whether the job has lacked nodes for long enough, and the details have changed."""
     if not log_state.started and not members:
         # The job is still starting. An agent can take minutes to import torch before its first
         # fork.

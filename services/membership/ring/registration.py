@@ -56,6 +56,7 @@ def _is_same_registration(worker: Worker, event: WorkerRegistered) -> bool:
 def _replace_incarnation(
     log_state: LogState, previous: Worker, event: WorkerRegistered
 ) -> LogState:
+    """End a worker's previous incarnation, or count a rejoin if the same process returns."""
     if previous.key not in log_state.endings:
         detail = f"replaced by incarnation {event.incarnation}"
         evidence = make_evidence("join", event.worker, event.worker, detail)
@@ -66,6 +67,7 @@ def _replace_incarnation(
 
 
 def _accept(log_state: LogState, event: WorkerRegistered, seq: int) -> LogState:
+    """Register a worker. The first accepted worker defines the run's configuration."""
     log_state = mark_node_found(log_state, event.node)
     log_state = _retire_address(log_state, event)
     log_state = _record_inexact(log_state, event)

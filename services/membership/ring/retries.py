@@ -16,7 +16,12 @@ from reknit.services.membership.state import LogState, RingAttempt, put
 
 
 def with_failure(log_state: LogState, failure: Failure) -> RingAttempt:
-    """Return the latest attempt after a failure of the script."""
+    """Return the latest attempt after a failure of the script.
+
+    A failure beyond the step of the latest attempt follows progress, and starts a new series. If a
+    worker that has already failed in that attempt fails again after its restart and the pause, this
+    is the next attempt of the same series. Any other failure belongs to the latest attempt.
+    """
     attempt = log_state.ring_attempt
     if attempt is None or max(failure.step, failure.committed) > attempt.step:
         # The failing step may itself be committed, because a script can raise after its micro-batch

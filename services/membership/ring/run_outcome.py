@@ -23,13 +23,15 @@ from reknit.services.membership.state import LocalObservations, LogState
 
 from . import retries
 
-RETRIES = 3  # Number of restarts allowed after identical failures without progress.
+# Number of restarts allowed after identical failures without progress.
+RETRIES = 3
 # Failures at the same step count as repeats if they occur within this many committed steps.
 REPEAT_WINDOW = 10
 # Replaces `REPEAT_WINDOW` for diverged weights, which can take many steps to recur.
 DIVERGENCE_WINDOW = 1000
 # Seconds after which an immediate stop ends the run, even if some exits have not been reported.
 STOP_TIMEOUT = 5.0
+# Exceptions that are usually a consequence of another process's failure.
 _SECONDARY_ERRORS = frozenset(
     {
         "BrokenPipeError",
@@ -155,6 +157,7 @@ def _root_cause(failures: Sequence[Failure]) -> Failure:
 
 
 def _find_fatal_failures(log_state: LogState) -> _FatalFailures | None:
+    """Return the result of the first rule that ends the run, or ``None`` to keep restarting."""
     rules = (
         _before_the_first_step,
         _usage_error,
@@ -173,6 +176,7 @@ def _find_fatal_failures(log_state: LogState) -> _FatalFailures | None:
 
 
 def _before_the_first_step(log_state: LogState) -> _FatalFailures | None:
+    """Fail the run on the first error of a script that has never committed a step."""
     if log_state.has_committed:
         return None
     failures = [failure for failure in log_state.failures if _is_startup_error(failure)]
@@ -205,6 +209,7 @@ def _usage_error(log_state: LogState) -> _FatalFailures | None:
 
 
 def _repeated_startup_failure(log_state: LogState) -> _FatalFailures | None:
+    """Fail the run if one worker keeps failing in the same way before the first step."""
     last = log_state.failures[-1]
     if log_state.has_committed or last.cause == "external":
         return None
@@ -223,6 +228,7 @@ def _repeated_startup_failure(log_state: LogState) -> _FatalFailures | None:
 
 
 def _repeated_step_failure(log_state: LogState) -> _FatalFailures | None:
+    """Fail the run if the script keeps failing in one step, and the retry period has expired."""
     last = log_state.failures[-1]
     if not last.is_script_error:
         return None
@@ -296,6 +302,7 @@ def _all_agents_gave_up(log_state: LogState) -> _FatalFailures | None:
 
 
 def _completed(log_state: LogState) -> JobFinished:
+    """End a run that has applied its last step. NaN or unsaved weights still make it fail."""
     endings = [ending for ending in log_state.endings.values() if ending.complete]
     step = max(ending.step for ending in endings)
     for ending in endings:

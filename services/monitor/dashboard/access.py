@@ -15,8 +15,10 @@ from http import HTTPStatus
 from reknit.security.dashboard_token import view_token
 
 _PROBES = ("/livez", "/readyz")
-# Any other path, including one that is added later, needs the access token.
+# The paths for which the view-only token suffices. Any other protected path, including one that is
+# added later, needs the access token.
 _VIEWS = ("/stream", "/charts", "/change", "/report", "/runs", "/metrics")
+
 _HOST = re.compile(r"(?:\[(?P<ipv6>[0-9a-f:.]+)\]|(?P<name>[\w.-]+))(?::\d+)?")
 
 
@@ -82,6 +84,7 @@ class AccessPolicy:
         return True  # DNS rebinding needs a name.
 
     def _has_token(self, path: str, headers: Mapping[str, str]) -> bool:
+        """Return whether a request is not cross-site, and has a token that is valid for `path`."""
         is_cross_site = headers.get("sec-fetch-site", "none") not in ("same-origin", "none")
         if self.token is None or is_cross_site:
             return False

@@ -13,12 +13,16 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Mapping
 from typing import Any
 
-UPDATE_INTERVAL = 0.25  # Minimum number of seconds between two snapshots.
+# Minimum number of seconds between two snapshots.
+UPDATE_INTERVAL = 0.25
 # Maximum fraction of CPU time spent on snapshots. Large jobs are therefore updated less often.
 MAX_CPU_FRACTION = 0.05
+# Seconds without a change after which a client receives a keep-alive comment.
 KEEP_ALIVE = 15.0
-_TIMER_TOLERANCE = 0.01  # A client whose timer fires this many seconds early still gets an update.
-_MAX_PATCHES = 20  # Number of recent patches that are kept for slow clients.
+# A client whose timer fires this many seconds early still gets an update.
+_TIMER_TOLERANCE = 0.01
+# Number of recent patches that are kept for slow clients.
+_MAX_PATCHES = 20
 
 
 class JobStream:
@@ -37,7 +41,7 @@ class JobStream:
         self._current: dict[str, Any] = {}
         self._version = 0
         self._patches: deque[tuple[int, str]] = deque(maxlen=_MAX_PATCHES)
-        self._next = 0.0
+        self._next = 0.0  # The earliest time at which `refresh` computes another snapshot.
 
     def refresh(self, now: float) -> None:
         """Recompute the snapshot, unless it was computed very recently."""
@@ -56,7 +60,11 @@ class JobStream:
         self._next = now + interval - _TIMER_TOLERANCE
 
     def since(self, version: int) -> tuple[int, list[str]]:
-        """Return the latest version, and the server-sent events for a client at `version`."""
+        """Return the latest version, and the server-sent events for a client at `version`.
+
+        A new client passes version 0. It receives the whole snapshot, as does a client that has
+        fallen behind the retained patches.
+        """
         if version == self._version:
             return version, []
         missing = [text for patch_version, text in self._patches if patch_version > version]

@@ -54,15 +54,21 @@ _LIVE = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Jobs:
-    """The interface through which the dashboard reads and controls jobs."""
+    """The interface through which the dashboard reads and controls jobs.
 
-    views: Callable[[], Mapping[str, View]]  # Returns the state of each job, by name.
-    clock: Callable[[], float]  # Returns the time on the clock that the views use.
-    # None if the dashboard is read-only.
+    Attributes:
+        views: Returns the state of each job, by name.
+        clock: Returns the time on the clock that the views use.
+        publish: Publishes an event for a job. None if the dashboard is read-only.
+        output: Returns the latest output of a worker.
+        live: False if the jobs are not running, and only their event log is available.
+    """
+
+    views: Callable[[], Mapping[str, View]]
+    clock: Callable[[], float]
     publish: Callable[[str, Event], Awaitable[object]] | None = None
-    # Returns the latest output of a worker.
     output: Callable[[View, str], Awaitable[str]] | None = None
-    live: bool = True  # False if the jobs are not running, and only their event log is available.
+    live: bool = True
 
 
 def routes(jobs: Jobs) -> list[Route]:
@@ -93,6 +99,8 @@ def _read_static_files() -> dict[str, bytes]:
 
 
 class _Handlers:
+    """The request handlers. The module docstring lists the path and the response of each."""
+
     def __init__(self, jobs: Jobs) -> None:
         self._jobs = jobs
         self._streams: dict[str, JobStream] = {}
@@ -136,7 +144,7 @@ class _Handlers:
     async def stream(self, request: Request) -> Response:
         job = request.query_params.get("job", "")
         if job:
-            self._view(request)
+            self._view(request)  # Responds with 404 if the job does not exist.
         stream = self._streams.get(job)
         if stream is None:
             # Clients that use the evicted stream keep their reference to it.

@@ -108,6 +108,7 @@ async def serving(
 async def _serve(
     server: _Server, settings: MonitorSettings, on_listening: Callable[[str, int], None]
 ) -> None:
+    """Retry until the port is bound, report the port, and serve until a stop is requested."""
     last_error = ""
     port_file = os.environ.get(MONITOR_PORT_FILE, "")
     host = settings.monitor_host or loopback()

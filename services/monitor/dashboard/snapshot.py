@@ -22,6 +22,7 @@ from reknit.services.monitor.time_series import Point, Series, points_between, r
 JsonObject = dict[str, Any]
 # Seconds that a phase or a heartbeat gap must last to be displayed. Shorter ones would flicker.
 MIN_DISPLAY_SECONDS = 2.0
+
 ROUTINE_PHASES = ("compute", "reduce", "user")
 _MAX_LISTED_WORKERS = 4
 _PROGRESS_FIELDS = (

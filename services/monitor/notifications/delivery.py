@@ -226,7 +226,9 @@ def recipients(settings: MonitorSettings) -> list[Sender]:
     return senders
 
 
+# Seconds between two repeats of the active alerts, for recipients that need them.
 RENEW_EVERY = 60.0
+
 _alert_log = log.get("monitor")
 
 

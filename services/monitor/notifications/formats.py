@@ -15,22 +15,29 @@ from reknit.job.status.alerts import AlertGroup, group_alerts
 
 from .notification import SEVERITIES, Notification
 
+# Seconds after which Alertmanager resolves an alert that has not been sent again.
 RESOLVE_TIMEOUT = 240.0
-"""Seconds after which Alertmanager resolves an alert that has not been sent again."""
-_ZERO_TIME = "0001-01-01T00:00:00Z"  # Alertmanager's end time of an alert that is still firing.
+# Alertmanager's end time of an alert that is still firing.
+_ZERO_TIME = "0001-01-01T00:00:00Z"
+
 _COLORS = {"info": "#5b7fa6", "warning": "warning", "critical": "danger"}
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Format:
-    """The payload format of a webhook, and whether its receiver expects batches or repeats."""
+    """The payload format of a webhook, and whether its receiver expects batches or repeats.
 
-    # Converts the ordered notifications of one job to a JSON value.
+    Attributes:
+        body: Converts the ordered notifications of one job to a JSON value.
+        batched: Whether one payload can hold several notifications.
+        waits: Whether to wait for further notifications, so that people receive fewer messages.
+        renewed: Whether active alerts must be sent again periodically.
+    """
+
     body: Callable[[Sequence[Notification]], Any]
-    batched: bool = True  # Whether one payload can hold several notifications.
-    # Whether to wait for further notifications, so that people receive fewer messages.
+    batched: bool = True
     waits: bool = True
-    renewed: bool = False  # Whether active alerts must be sent again periodically.
+    renewed: bool = False
 
 
 def flat_json(notifications: Sequence[Notification]) -> Any:

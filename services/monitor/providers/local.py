@@ -13,11 +13,9 @@ from reknit.config.resolve import NOT_FOR_NEW_NODES
 
 from .provider import ProviderRequest
 
+# Prefix of the nodes that this provider starts (`local-1`, `local-2`, ...). It never stops other
+# nodes.
 NAME = "local"
-"""Prefix of the nodes that this provider starts (`local-1`, `local-2`, ...).
-
-It never stops other nodes.
-"""
 
 
 class LocalProvider:

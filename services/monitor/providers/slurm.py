@@ -55,10 +55,12 @@ class Slurm:
 
     async def provide(self, request: ProviderRequest) -> tuple[str, ...]:
         """Submit or cancel Slurm jobs, and return the names of the surplus nodes to drain."""
+        # List this user's jobs with the fields of `_QueuedJob`, the latest job first.
         listed = await _slurm(
             "squeue", "--me", "-hr", f"--name={request.job}", "-t", _STATES, "-S-i", "-o%A %i %Z"
         )
         queue = [_QueuedJob(*line.split(" ", 2)) for line in listed.splitlines()]
+        # The nodes that have joined, by the Slurm job number that follows `slurm-` in their names.
         nodes = {
             node.split("-")[1]: node for node in request.current_nodes if node.startswith("slurm-")
         }

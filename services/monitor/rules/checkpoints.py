@@ -12,11 +12,11 @@ from reknit.services.monitor.state import View
 
 from .rule import Rule
 
-OVERDUE_FACTOR = 2.0  # A checkpoint is overdue after this multiple of the configured interval.
+# A checkpoint is overdue after this multiple of the configured interval.
+OVERDUE_FACTOR = 2.0
+# Minimum seconds without a checkpoint before the overdue alert is raised, if the interval is given
+# in steps.
 MIN_OVERDUE_SECONDS = 30.0
-"""Minimum seconds without a checkpoint before the overdue alert is raised, if the interval is given
-in steps.
-"""
 
 
 def check_failed(view: View, _now: float) -> Iterable[Finding]:
@@ -80,7 +80,7 @@ def check_overdue(view: View, now: float) -> Iterable[Finding]:
 def check_replication(view: View, now: float) -> Iterable[Finding]:
     """Report that the latest snapshot would not survive the loss of a node.
 
-    One fault affects many ranks.
+    One network fault usually affects many ranks, so they share a single alert for the job.
     """
     errors = [
         heartbeat.replication_error

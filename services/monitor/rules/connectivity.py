@@ -22,9 +22,12 @@ from .rule import Rule
 
 # Seconds. A worker that saves a checkpoint or holds the GIL can miss heartbeats for a while.
 TIMEOUT = 15.0
+# Seconds without any heartbeat after which the whole job is reported.
 JOB_TIMEOUT = 10.0
+
 HEARTBEAT_RELEASE = 1.0
-SERVER_HOLD = 3.0  # After a broker outage, a reduction server may reconnect later than the workers.
+# After a broker outage, a reduction server may reconnect later than the workers.
+SERVER_HOLD = 3.0
 
 
 def _missed_heartbeats(view: View, now: float) -> Iterable[Finding]:
@@ -45,6 +48,7 @@ def _already_raised(view: View) -> Iterable[Finding]:
 
 
 def _workers(view: View, now: float) -> Iterable[Finding]:
+    """Report the ring workers that send no heartbeats."""
     # In restart mode, the agent sends the heartbeats of its ranks, so one alert covers the whole
     # node.
     if not view.status.has_running_world or view.status.mode != "ring":
@@ -84,6 +88,7 @@ def _check_agent_heartbeats(view: View, now: float) -> Iterable[Finding]:
 
 
 def _job(view: View, now: float) -> Iterable[Finding]:
+    """Report one alert for the whole job if no heartbeats arrive at all."""
     if not view.status.has_running_world or not view.status.members:
         return
     if view.heartbeats_stopped(now) and view.seconds_subscribed(now) > JOB_TIMEOUT:

@@ -28,6 +28,7 @@ def check_script_errors(view: View, now: float) -> Iterable[Finding]:
 
 
 def _failed_rank(view: View, now: float) -> Iterable[Finding]:
+    """Report the latest root cause, until the restarted ranks have run for `RECOVERED_AFTER`."""
     status = view.status
     failure = status.failure
     world = status.world

@@ -15,14 +15,15 @@ from . import remediation
 from .rule import Rule
 
 RECOVERY_SECONDS = 10.0
+# Recovery counts as stalled after this many typical step times or `RECOVERY_SECONDS`, whichever is
+# longer.
 RECOVERY_STEPS = 3.0
-"""Recovery counts as stalled after this many typical step times or `RECOVERY_SECONDS`, whichever is
-longer.
-"""
+
 LEAVING_SECONDS = 5.0
 # Seconds for which a job may wait for nodes without an alert, if no worker was lost.
 WAIT_SECONDS = 60.0
-SYNC_SECONDS = 120.0  # Seconds that a joining worker may take to receive the state and catch up.
+# Seconds that a joining worker may take to receive the state and catch up.
+SYNC_SECONDS = 120.0
 
 
 def _check_lost_workers(view: View, _now: float) -> Iterable[Finding]:
@@ -176,6 +177,7 @@ def _is_recovering(view: View) -> bool:
 
 # Duration in seconds of the quarantine after a node flaps for the sixth time within minutes.
 FLAPPING_QUARANTINE = 20.0
+
 FLAPPING_RELEASE = 60.0
 
 

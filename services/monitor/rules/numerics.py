@@ -167,7 +167,8 @@ MAX_SLOTS = 3
 MAX_SAMPLES = 8
 # Seconds. A script may log a non-finite loss for a single step, which it then skips.
 LOGGED_LOSS_HOLD = 3.0
-GRADIENT_RELEASE = 10.0  # Seconds without a non-finite gradient after which the alert is cleared.
+# Seconds without a non-finite gradient after which the alert is cleared.
+GRADIENT_RELEASE = 10.0
 
 
 def _non_finite_loss(view: View, _now: float) -> Iterable[Finding]:
@@ -193,6 +194,7 @@ def _non_finite_loss(view: View, _now: float) -> Iterable[Finding]:
 
 
 def _non_finite_logged_loss(view: View) -> Iterable[Finding]:
+    """Report a non-finite loss from `reknit.log`, unless a rollback or a restore undoes it."""
     status = view.status
     loss = status.reported.metrics.get("loss")
     if loss is None or math.isfinite(loss.value):

@@ -17,13 +17,13 @@ from reknit.services.monitor.state import View
 from .rule import Rule
 
 STUCK_AFTER = 120.0
-MIN_OBSERVATION_SECONDS = 10.0  # The monitor must have received heartbeats for this long.
+# The monitor must have received heartbeats for this long.
+MIN_OBSERVATION_SECONDS = 10.0
 # The alert is raised this many seconds before the membership service evicts the worker.
 EARLY_WARNING = 1.0
+# Multiplies the limit for the first step, for user code between two steps, and for an evaluation
+# batch.
 USER_CODE_FACTOR = 5.0
-"""Multiplies the limit for the first step, for user code between two steps, and for an evaluation
-batch.
-"""
 
 
 def check_frozen_workers(view: View, _now: float) -> Iterable[Finding]:
@@ -135,6 +135,7 @@ def _suggestion(phase: str) -> str:
 
 
 def _job_stalled(view: View, now: float, limit: float, *, between_steps: bool) -> list[Finding]:
+    """Report a job that commits no steps. `between_steps` means that all workers run user code."""
     status = view.status
     assert view.subscribed_at is not None
     is_first_step = status.progressed_at is None

@@ -18,12 +18,17 @@ from .rule import Rule
 
 # Raise the alert if memory is predicted to run out within this many seconds.
 MEMORY_HORIZON = 600.0
+# Bytes by which a worker must have grown before its trend is extrapolated.
 MIN_MEMORY_GROWTH = 64 << 20
+# Seconds for which a problem must last before its alert is raised.
 HOLD = 10.0
+# Seconds for which a problem must be absent before its alert is cleared.
 RELEASE = 30.0
+
 MIB = 1 << 20
 # Fraction of the time for which all tasks on the node were stalled on memory (Linux PSI).
 PRESSURE_THRESHOLD = 0.25
+
 PRESSURE_HOLD = 15.0
 
 
@@ -39,6 +44,7 @@ def _memory_growth(view: View, _now: float) -> Iterable[Finding]:
 
 
 def _on_node(view: View, node: str, trends: Mapping[str, Trend]) -> Iterable[Finding]:
+    """Report the fastest-growing worker if the combined growth will exhaust a node's memory."""
     heartbeat = view.status.nodes[node].heartbeat
     if heartbeat is None or heartbeat.memory_free <= 0:
         return
@@ -100,6 +106,7 @@ def _memory_pressure(view: View, _now: float) -> Iterable[Finding]:
 
 # Raise the alert if the disk is predicted to be full within this many seconds.
 DISK_HORIZON = 900.0
+# Bytes by which disk use must have grown before its trend is extrapolated.
 MIN_DISK_GROWTH = 16 << 20
 # A disk with fewer free bytes is always reported, regardless of its trend.
 MIN_FREE_BYTES = 64 << 20

@@ -21,8 +21,11 @@ from reknit.services.monitor.state import View
 from .rule import Rule
 from .stragglers import median_without
 
+# The alert is raised when the other ranks lose this fraction of their time to one rank.
 RAISE_AT = 0.15
-CLEAR_AT = 0.08  # Like `RAISE_AT`, the fraction of their time that the other ranks lose.
+# An active alert uses this lower fraction, so that it does not flap.
+CLEAR_AT = 0.08
+# Seconds for which a problem must be absent before its alert is cleared.
 RELEASE = 2 * WAIT_WINDOW_SECONDS
 
 
@@ -54,6 +57,8 @@ def find_delays(waits: Mapping[int, Waits]) -> dict[int, Delay]:
     if len(windows) < 2:
         return {}
 
+    # Each column holds one time window of all ranks. In each window, a rank delays its peers by the
+    # amount by which their median waiting time exceeds its own.
     columns = list(zip(*windows.values(), strict=False))
     ordered = [sorted(window.waiting for window in column) for column in columns]
     delays = {}

@@ -20,14 +20,20 @@ from reknit.services.monitor.trends import SAMPLE_INTERVAL
 from . import remediation
 from .rule import Rule
 
+# A straggler exceeds this multiple of the other workers' median compute time.
 RAISE_AT = 2.0
-CLEAR_AT = 1.5  # Like `RAISE_AT`, a multiple of the median compute time of the other workers.
+# An active alert uses this lower multiple, so that it does not flap.
+CLEAR_AT = 1.5
+# Seconds for which a problem must last before its alert is raised.
 HOLD = 10.0
+# Seconds for which a problem must be absent before its alert is cleared.
 RELEASE = 5.0
-NOISE_SECONDS = 0.002  # Smaller differences in the compute time per slot are treated as noise.
+# Smaller differences in the compute time per slot are treated as noise.
+NOISE_SECONDS = 0.002
 # Fraction of the compute time that workers must be idle for a load imbalance alert.
 IDLE_FRACTION = 0.25
-MIN_IDLE_SECONDS = 0.02  # Minimum idle seconds per step for that alert.
+# Minimum idle seconds per step for that alert.
+MIN_IDLE_SECONDS = 0.02
 # Suggest draining the slowest worker if that cuts the step's compute time to this fraction.
 DRAIN_THRESHOLD = 0.8
 # The factors by which an alert may suggest multiplying the number of slots.
@@ -183,10 +189,13 @@ def median_without(ordered: list[float], value: float) -> float:
 # ----------------------------------------------------------------------------- Worsening stragglers
 
 
-MIN_SLOWDOWN = 3.0  # Minimum ratio of the worker's compute time to that of the others.
+# Minimum ratio of the worker's compute time to that of the others.
+MIN_SLOWDOWN = 3.0
 # Minimum ratio of the slowdown in the last third of the samples to that in the first third.
 MIN_WORSENING = 1.5
-MIN_WORSENING_SECONDS = 60.0  # Minimum number of seconds that the samples must span.
+# Minimum number of seconds that the samples must span.
+MIN_WORSENING_SECONDS = 60.0
+
 WORSENING_RELEASE = 10.0
 
 
