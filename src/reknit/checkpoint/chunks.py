@@ -21,9 +21,10 @@ from reknit._utils.errors import CheckpointError
 
 from .manifest import INDEX_NUMBER, Manifest, StoredFile, check_file, hash_file, read_manifest
 
-HEADER_BYTES = PAGE  # Direct I/O needs aligned data.
+# Direct I/O needs aligned data.
+HEADER_BYTES = PAGE
 BLOCK_BYTES = 4 * 1024 * 1024
-# One fsync of a whole large file would look like unresponsive storage.
+# The data between two fsync calls. One fsync of a large file would look like unresponsive storage.
 SYNC_BYTES = 4 * BLOCK_BYTES
 _HASH_BYTES = 16
 

@@ -52,16 +52,25 @@ def commit(
             over the job.
     """
     if not event_log:
-        return _write(root, draft, on_checked)
+        return _commit_manifest(root, draft, on_checked)
     records = RunRecords(root, draft.job)
     term = records.wait_for_term(draft.run, event_log)
-    manifest = _write(root, msgspec.structs.replace(draft, term=term), on_checked)
-    # A term that has begun meanwhile may have missed this manifest.
+    manifest = _commit_manifest(root, msgspec.structs.replace(draft, term=term), on_checked)
+    # A run that has claimed the next term during the write may have missed this manifest. Check
+    # the term again, which raises `Fenced` in that case, so that the commit is not announced.
     records.held_term(draft.run, event_log)
     return manifest
 
 
-def _write(root: StoragePath, draft: Manifest, on_checked: Callable[[str], None]) -> Manifest:
+def _commit_manifest(
+    root: StoragePath, draft: Manifest, on_checked: Callable[[str], None]
+) -> Manifest:
+    """Check a draft, assign its number in the commit order, and write its manifest.
+
+    Several processes may commit the same checkpoint, so an existing manifest is reused. It is
+    replaced only if it is damaged, or if readers ignore it because another term has written it too
+    late.
+    """
     path = root / draft.job / draft.directory
     if (path / MANIFEST).exists():
         with contextlib.suppress(CheckpointError):  # A damaged manifest is rewritten.
@@ -71,7 +80,7 @@ def _write(root: StoragePath, draft: Manifest, on_checked: Callable[[str], None]
             (path / MANIFEST).unlink(missing_ok=True)
 
     _check_files(path, draft, on_checked)
-    superseded = _superseded(path.parent, draft) if isinstance(path, Path) else set()
+    superseded = _superseded_directories(path.parent, draft) if isinstance(path, Path) else set()
     listed = list_manifests(root, draft.job, optional=superseded)
     _check_order(draft, usable_manifests(listed))
 
@@ -92,7 +101,7 @@ def _write(root: StoragePath, draft: Manifest, on_checked: Callable[[str], None]
     return make_durable(path, manifest)
 
 
-def _superseded(job: Path, draft: Manifest) -> set[str]:
+def _superseded_directories(job: Path, draft: Manifest) -> set[str]:
     """Return the directories with an earlier step than the draft's committed predecessor.
 
     The draft's number does not depend on them, so a permanent I/O error in one of them must not

@@ -20,22 +20,30 @@ class StoredTensor(msgspec.Struct, frozen=True, array_like=True):
     The order of the fields is stored in checkpoints.
     """
 
-    path: str  # For example, `optimizer.state.0.exp_avg`.
+    # For example, `optimizer.state.0.exp_avg`.
+    path: str
     dtype: str
     shape: tuple[int, ...]
-    device: str  # The device type.
-    size: int  # Bytes.
-    checksum: int = 0  # Covers the bytes only.
-    segment: int = 0  # The segment that holds the bytes; see `worker/state/snapshots/parts.py`.
-    offset: int = 0  # Within that segment.
+    # The device type.
+    device: str
+    # Bytes.
+    size: int
+    # Covers the bytes only.
+    checksum: int = 0
+    # The segment that holds the bytes; see `worker/state/snapshots/parts.py`.
+    segment: int = 0
+    # Within that segment.
+    offset: int = 0
     global_shape: tuple[int, ...] = ()
     global_offset: tuple[int, ...] = ()
     # The index among the tensors that were in a declared container from the start, or -1.
     declared_index: int = -1
-    sharded_like: str = ""  # For a DTensor: a module tensor with the same mesh and placements.
+    # For a DTensor: a module tensor with the same mesh and placements.
+    sharded_like: str = ""
     # Whether the checksum has the algorithm for accelerators; see `checksums.py`.
     device_checksum: bool = False
-    device_offset: int = 0  # The index of the device, relative to that of `Items.accelerator()`.
+    # The index of the device, relative to that of `Items.accelerator()`.
+    device_offset: int = 0
 
 
 class ShardGrid(msgspec.Struct, frozen=True, array_like=True):
@@ -43,7 +51,8 @@ class ShardGrid(msgspec.Struct, frozen=True, array_like=True):
 
     # The tensor dimension and the number of chunks, with the coarsest split first.
     splits: tuple[tuple[int, int], ...]
-    ranks: tuple[int, ...]  # In the row-major order of the splits.
+    # In the row-major order of the splits.
+    ranks: tuple[int, ...]
 
 
 class Description(msgspec.Struct, frozen=True, kw_only=True):
@@ -52,16 +61,21 @@ class Description(msgspec.Struct, frozen=True, kw_only=True):
     tensors: tuple[StoredTensor, ...]
     # In the form of `checkpoint/formats/non_tensor_codec.py`, with indices into `tensors`.
     items: dict[str, Any]
-    position: bytes = b""  # An encoded `frames.Position`.
-    parameters: tuple[int, ...] = ()  # The indices of the tensors that are parameters.
-    grids: dict[str, ShardGrid] = {}  # By `StoredTensor.sharded_like`.
+    # An encoded `frames.Position`.
+    position: bytes = b""
+    # The indices of the tensors that are parameters.
+    parameters: tuple[int, ...] = ()
+    # By `StoredTensor.sharded_like`.
+    grids: dict[str, ShardGrid] = {}
     # The further paths of tied DTensors. A rank with an empty shard stores each path.
     aliases: dict[str, int] = {}
-    parallel: tuple[str, ...] = ()  # The modules that are wrapped in DDP.
+    # The modules that are wrapped in DDP.
+    parallel: tuple[str, ...] = ()
     # The Hugging Face configuration files of each module.
     configurations: dict[str, dict[str, str]] = {}
     optimizers: dict[str, SavedOptimizer] = {}
-    conditions: dict[str, str] = {}  # See `verification/conditions.py`.
+    # See `verification/conditions.py`.
+    conditions: dict[str, str] = {}
     # The tensors that are intentionally not finite; see `numerics/finite_check.py`.
     tolerated: dict[str, int] = {}
     # Whether all other tensors of modules and optimizers are finite, on all ranks.

@@ -62,6 +62,7 @@ def candidates(
     depth = {owner: len(ancestry(manifests, owner)) for owner in owners}
 
     def preference(item: Listed) -> tuple[bool, bool, int]:
+        """Sort readable checkpoints first, then this run's, then those of its nearest ancestor."""
         owner = run_of_listed(item)
         return item.manifest is None, owner != run, -depth.get(owner, 0)
 
@@ -134,6 +135,7 @@ def _read_latest(
     resume: bool,
     after: str,
 ) -> tuple[T | None, tuple[str, ...]]:
+    """Implement `read_latest`, but pass the stored path to `read` without downloading it."""
     stored = call_with_retries(lambda: list_checkpoints(checkpoint_dir, job), checkpoint_dir)
     listed = candidates(stored, run=run, resume=resume, after=after)
 
@@ -225,7 +227,8 @@ def read_latest_on_all_ranks(
                 f"the ranks found different checkpoints in {checkpoint_dir}",
                 hint="use a --checkpoint-dir that all nodes share, or an object store",
             )
-        rejected.add(max(names))  # The names start with the step.
+        # Retry without the latest choice. The names start with the step, so they sort by it.
+        rejected.add(max(names))
 
 
 def run_of_listed(listed: Listed) -> str:

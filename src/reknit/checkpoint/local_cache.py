@@ -53,8 +53,10 @@ from .storage import StoragePath, is_address
 
 NOT_UPLOADED = "not-uploaded"
 HIGHEST_NUMBER_FILE = "newest"
-PRIVATE = 0o700  # The same permissions as a job's directory in the state directory.
-CONCURRENT_TRANSFERS = 4  # Maximum number of concurrent uploads or downloads.
+# The same permissions as a job's directory in the state directory.
+PRIVATE = 0o700
+# Maximum number of concurrent uploads or downloads.
+CONCURRENT_TRANSFERS = 4
 # The size of a request. A chunk of the minimum size needs only one.
 _DOWNLOAD_BYTES = 17 * 1024 * 1024
 
@@ -155,6 +157,7 @@ def _downloading(path: StoragePath) -> Iterator[Path]:
 
 
 def _fetch_file(path: StoragePath, local: Path, stored: StoredFile) -> None:
+    """Download and verify a file, unless the cache has an intact copy."""
     with contextlib.suppress(CheckpointError):
         verify_file(local / stored.file, stored)
         return

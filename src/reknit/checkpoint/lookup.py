@@ -118,6 +118,10 @@ def _parse_reference(
 
 
 def _find_by_name(location: JobLocation, reference: str) -> Listed:
+    """Return the only checkpoint with the given ID or directory name, or else step.
+
+    A checkpoint that a rollback has abandoned is selected only if no other one matches.
+    """
     checkpoint_dir, job = location
     listed = [item for item in list_checkpoints(checkpoint_dir, job) if item.is_visible]
     matches = [item for item in listed if reference in (item.name.checkpoint, item.path.name)]

@@ -40,8 +40,10 @@ FORMAT = 3  # Increase this whenever the code can no longer read existing checkp
 MANIFEST = "manifest.json"
 PIN = "pinned"
 INDEX_NUMBER = -1  # File number of a checkpoint's index. Chunks are numbered from 0.
-_DIRECTORY = re.compile(r"step-(\d{8,})-([A-Za-z0-9][A-Za-z0-9_-]*)")
-_FILE = re.compile(r"(?:chunk-\d{5,}|index)-[A-Za-z0-9][A-Za-z0-9_-]*\.(?:safetensors|msgpack)")
+_DIRECTORY_PATTERN = re.compile(r"step-(\d{8,})-([A-Za-z0-9][A-Za-z0-9_-]*)")
+_FILE_PATTERN = re.compile(
+    r"(?:chunk-\d{5,}|index)-[A-Za-z0-9][A-Za-z0-9_-]*\.(?:safetensors|msgpack)"
+)
 
 
 class StoredFile(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -50,11 +52,14 @@ class StoredFile(msgspec.Struct, frozen=True, array_like=True, gc=False):
     It is stored as an array, because a manifest may list thousands of files.
     """
 
-    number: int  # Chunk number, or `INDEX_NUMBER` for the index.
-    bytes: int  # File size.
+    # Chunk number, or `INDEX_NUMBER` for the index.
+    number: int
+    # File size.
+    bytes: int
     # Hexadecimal XXH3-128 hash of the index, or of the header and block hashes of a chunk.
     hash: str
-    worker: str  # The worker that wrote the file.
+    # The worker that wrote the file.
+    worker: str
 
     @property
     def file(self) -> str:
@@ -78,50 +83,70 @@ class Manifest(Part, frozen=True):
     `msgspec.field(name=...)`.
     """
 
-    checkpoint: str  # Checkpoint ID, unique within the job.
-    number: int  # Position in the commit order of the job's checkpoints, starting at 1.
+    # Checkpoint ID, unique within the job.
+    checkpoint: str
+    # Position in the commit order of the job's checkpoints, starting at 1.
+    number: int
     job: str
-    run: str  # ID of the run that wrote the checkpoint.
-    step: int  # Number of committed steps in the saved state, which is also the next step to run.
+    # ID of the run that wrote the checkpoint.
+    run: str
+    # Number of committed steps in the saved state, which is also the next step to run.
+    step: int
     index: StoredFile
-    chunks: tuple[StoredFile, ...]  # The chunk files, ordered by number.
-    epoch: int = 0  # Epoch of the next step.
-    seed: int = 0  # Root seed of the sample order and of each micro-batch's random numbers.
-    terms: Terms | None = None  # The run configuration, including numerics, or None if unknown.
-    generation: int = 0  # The membership generation in which the checkpoint was taken.
-    chain: int = 0  # Rolling hash of the all-reduce results up to the last committed step.
+    # The chunk files, ordered by number.
+    chunks: tuple[StoredFile, ...]
+    # Epoch of the next step.
+    epoch: int = 0
+    # Root seed of the sample order and of each micro-batch's random numbers.
+    seed: int = 0
+    # The run configuration, including numerics, or None if unknown.
+    terms: Terms | None = None
+    # The membership generation in which the checkpoint was taken.
+    generation: int = 0
+    # Rolling hash of the all-reduce results up to the last committed step.
+    chain: int = 0
+    # The number of steps, from step 0 on, whose sample ledger records were checked when the
+    # checkpoint was saved.
     verified_steps: int = 0
-    """The number of steps, from step 0 on, whose sample ledger records were checked when the
-    checkpoint was saved.
-    """
-    parent: str = ""  # ID of the previous checkpoint in the lineage, or empty for the first.
-    workers: int = 0  # Number of workers that held this state, or 0 if unknown.
-    bytes: int = 0  # Total size of all files.
-    created: float = 0.0  # Unix time of the commit. It is not used to order checkpoints.
-    finite: bool = True  # False if any weight is NaN or Inf.
+    # ID of the previous checkpoint in the lineage, or empty for the first.
+    parent: str = ""
+    # Number of workers that held this state, or 0 if unknown.
+    workers: int = 0
+    # Total size of all files.
+    bytes: int = 0
+    # Unix time of the commit. It is not used to order checkpoints.
+    created: float = 0.0
+    # False if any weight is NaN or Inf.
+    finite: bool = True
+    # The value of the `--keep-best` metric, if this exact state was evaluated.
     measured: Mapping[str, float] = msgspec.field(default_factory=dict)
-    """The value of the `--keep-best` metric, if this exact state was evaluated."""
-    # Retention keeps the latest checkpoint up to each of these steps.
+    # For each recorded loss spike, a step before it. Retention keeps the latest checkpoint up to
+    # each of these steps, so that the run can be rolled back.
     steps_before_spikes: tuple[int, ...] = ()
-    # The same for the last normal loss, which a spike may yet follow.
+    # The step to roll back to if a spike follows the last normal loss. Except with `--keep 1`,
+    # retention also keeps the latest checkpoint up to this step.
     normal_loss_step: int | None = None
     # True in restart mode, whose data is the concatenation of the ranks' parts.
     has_parts: bool = False
-    # True if a failing job wrote it from its last snapshot, which may hold the cause.
+    # True if a failing job wrote the checkpoint from its last snapshot. That state may have caused
+    # the failure, so the checkpoint does not count toward `--keep`.
     after_failure: bool = False
+    # The directories of the earlier trainings' final checkpoints, which a resume from this
+    # checkpoint also reads.
     requires: tuple[str, ...] = ()
-    """The directories of the earlier trainings' final checkpoints, which a resume from this
-    checkpoint also reads.
-    """
     # The runs that `run` was resumed from, even if their checkpoints are deleted.
     earlier_runs: tuple[str, ...] = ()
     # The ID of the latest earlier checkpoint that counts toward `--keep`.
     regular_ancestor: str | None = None
-    best_ancestor: BestCheckpoint | None = None  # The best earlier checkpoint of the lineage.
-    ends_training: bool = False  # Restart mode: whether this is the final state of a training.
-    # The term in which the checkpoint was committed, or None if the run had none.
+    # The best earlier checkpoint of the lineage.
+    best_ancestor: BestCheckpoint | None = None
+    # Restart mode: whether this is the final state of a training.
+    ends_training: bool = False
+    # The ownership period in which the checkpoint was committed, or None if the run had none.
+    # See `reknit.job.run.terms`. It is unrelated to the field `terms`.
     term: int | None = None
-    format: int = FORMAT  # Version of the checkpoint format.
+    # Version of the checkpoint format.
+    format: int = FORMAT
 
     @property
     def directory(self) -> str:
@@ -256,11 +281,15 @@ class CheckpointStatus(enum.Enum):
 class Listed:
     """An entry in the listing of a job's checkpoints."""
 
-    path: StoragePath  # The checkpoint's directory.
-    manifest: Manifest | None  # None if the manifest cannot be read.
-    problem: str = ""  # Why the manifest makes the checkpoint unusable, or empty if it is valid.
+    # The checkpoint's directory.
+    path: StoragePath
+    # None if the manifest cannot be read.
+    manifest: Manifest | None
+    # Why the manifest makes the checkpoint unusable, or empty if it is valid.
+    problem: str = ""
     status: CheckpointStatus = CheckpointStatus.INCLUDED
-    pinned: bool = False  # True if the checkpoint is exempt from retention.
+    # True if the checkpoint is exempt from retention.
+    pinned: bool = False
     # The error to raise if a run needs this checkpoint.
     format_error: UnsupportedFormat | None = None
 
@@ -361,7 +390,7 @@ def directory_name(step: int, checkpoint: str) -> str:
 
 def parse_directory(name: str) -> DirectoryName | None:
     """Parse the name of a checkpoint's directory, or return None for any other name."""
-    match = _DIRECTORY.fullmatch(name)
+    match = _DIRECTORY_PATTERN.fullmatch(name)
     if match is None:
         return None
     return DirectoryName(step=int(match[1]), checkpoint=match[2])
@@ -379,7 +408,7 @@ def chunk_file(chunk: int, worker: str) -> str:
 
 def is_checkpoint_file(name: str) -> bool:
     """Return whether `name` is a valid name for a checkpoint's data file or index file."""
-    return _FILE.fullmatch(name) is not None
+    return _FILE_PATTERN.fullmatch(name) is not None
 
 
 def file_numbers(chunks: int) -> range:
@@ -508,12 +537,12 @@ def list_manifests(
     """
     directory = checkpoint_dir / job
     try:
-        return _list(directory, job, optional)
+        return _list_job_directory(directory, job, optional)
     except OSError as error:
         raise CheckpointError(f"failed to list {directory}: {error.strerror}") from error
 
 
-def _list(directory: StoragePath, job: str, optional: Container[str]) -> list[Listed]:
+def _list_job_directory(directory: StoragePath, job: str, optional: Container[str]) -> list[Listed]:
     try:
         paths = {path.name: path for path in directory.iterdir() if parse_directory(path.name)}
     except FileNotFoundError:
@@ -523,7 +552,7 @@ def _list(directory: StoragePath, job: str, optional: Container[str]) -> list[Li
     for name, path in paths.items():
         try:
             if exists(path / MANIFEST):
-                listed.append(_read(path, job))
+                listed.append(_read_listing_entry(path, job))
         except (CheckpointError, OSError):
             if name not in optional:
                 raise
@@ -533,7 +562,9 @@ def _list(directory: StoragePath, job: str, optional: Container[str]) -> list[Li
         unlisted = [
             directory / name for name in find_unlisted(directory, highest) if name not in paths
         ]
-        listed += [_read(path, job) for path in unlisted if (path / MANIFEST).exists()]
+        listed += [
+            _read_listing_entry(path, job) for path in unlisted if (path / MANIFEST).exists()
+        ]
 
     changes = read_changes(directory) if listed else []
     return sorted((_mark_if_abandoned(item, changes) for item in listed), key=recency_key)
@@ -555,7 +586,8 @@ def _mark_if_abandoned(item: Listed, changes: Sequence[RecordedChange]) -> Liste
     return item
 
 
-def _read(path: StoragePath, job: str) -> Listed:
+def _read_listing_entry(path: StoragePath, job: str) -> Listed:
+    """Read and classify one checkpoint. Damage is recorded in the entry, but an outage raises."""
     pinned = exists(path / PIN)
     try:
         manifest = read_manifest(path)

@@ -24,10 +24,12 @@ from reknit._utils.errors import StoreUnreachable, UsageError
 
 from .storage import StoragePath, is_address
 
+# Seconds for which an object store operation is retried before it fails.
 RETRY_TIMEOUT = 120.0
-"""Seconds for which an object store operation is retried before it fails."""
-_WARN_AFTER = 5.0  # Seconds of failed attempts before a warning is logged.
-_FIRST_PAUSE = 0.2  # Seconds before the first retry. Each further pause is twice as long.
+# Seconds of failed attempts before a warning is logged.
+_WARN_AFTER = 5.0
+# Seconds before the first retry. Each further pause is twice as long.
+_FIRST_PAUSE = 0.2
 _MAX_PAUSE = 10.0
 _UNKNOWN_SIZE = -1
 _EXTRAS = {"s3": "s3", "s3a": "s3", "gs": "gcs", "gcs": "gcs"}
@@ -147,7 +149,7 @@ class ObjectPath:
 
     def read_range(self, start: int, size: int) -> bytes:
         """Download a byte range of the object. The result is shorter if the object ends earlier."""
-        # The store's error for an invalid range would be retried.
+        # Clamp the range, because the store's error for an invalid one would be retried.
         end = min(start + size, self.stat().st_size)
         if start >= end:
             return b""
@@ -188,6 +190,7 @@ class ObjectPath:
                 raise
 
     def _call(self, method: str, *args: Any, **kwargs: Any) -> Any:
+        """Call an fsspec method, and retry transient errors with backoff until the timeout."""
         started = time.monotonic()
         pause = _FIRST_PAUSE
         warned = False

@@ -1,8 +1,10 @@
 """Derives the layout of the whole state from the parts that the ranks of restart mode have saved.
 
-This module is pure.
+A *part* is the data that one rank has written. A *segment* is a sequence of tensors, which may be
+divided into *slices* that are stored in different parts.
 
-The work grows with ranks times tensors, so neither a commit nor a resume does it.
+The work grows with ranks times tensors, so neither a commit nor a resume derives the layout. All
+functions are pure.
 """
 
 from __future__ import annotations
@@ -79,6 +81,7 @@ def build_layout(first: Description, others: Iterable[Description], segments: Se
     sharded = {
         stored.path: index for index, stored in enumerate(first.tensors) if stored.sharded_like
     }
+    # If the unsharded parameters differ between ranks, rank 0 does not have the whole model.
     checksums = {_unsharded_checksums(first)}
     for description in others:
         if description.has_shards:

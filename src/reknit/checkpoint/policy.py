@@ -152,6 +152,7 @@ def best_so_far(goal: str, manifest: Manifest) -> BestCheckpoint | None:
 
 
 def _best_ancestors(goal: str, manifests: Iterable[Manifest]) -> list[BestCheckpoint]:
+    """Return the best ancestors that the manifests have recorded for this same goal."""
     return [
         manifest.best_ancestor
         for manifest in manifests
@@ -177,6 +178,7 @@ def find_deletable(
     runs = ancestry(usable, run)
     related = [manifest for manifest in usable if manifest.run in runs]
 
+    # Find the checkpoints that this run manages. All others are left alone.
     managed_ids = _lineage_checkpoints(related, run)
     # A protected checkpoint of an earlier run must expire eventually, although no chain of parents
     # leads to it.
@@ -185,6 +187,7 @@ def find_deletable(
     managed_ids |= {ancestor.checkpoint for ancestor in _best_ancestors(goal, linked)}
     managed = [manifest for manifest in usable if manifest.checkpoint in managed_ids]
 
+    # Each retention rule protects some of them, and the remaining ones expire.
     latest = managed[:1]
     regular = [manifest for manifest in managed if manifest.is_regular]
     pinned = usable_manifests(item for item in listed if item.pinned)
@@ -260,6 +263,7 @@ def _first_of_intervals(lineage: Sequence[Manifest], seconds: float) -> set[str]
 
 
 def _required_directories(listed: Sequence[Listed], *, without: set[str]) -> set[str]:
+    """Return the directories that the usable checkpoints outside `without` need for a resume."""
     required: set[str] = set()
     for manifest in usable_manifests(listed):
         if manifest.checkpoint not in without:
@@ -332,6 +336,10 @@ def find_dependent_run(listed: Sequence[Listed], checkpoint: str) -> str:
 
 
 def _lineage_checkpoints(manifests: Sequence[Manifest], run: str) -> set[str]:
+    """Return the IDs of a run's checkpoints and of their existing ancestors.
+
+    The search also follows `regular_ancestor`, because a parent may already be deleted.
+    """
     unvisited = {manifest.checkpoint: manifest for manifest in manifests}
     pending = [manifest.checkpoint for manifest in manifests if manifest.run == run]
     lineage: set[str] = set()

@@ -29,7 +29,8 @@ class Report(msgspec.Struct, frozen=True):
 
     writer: str
     files: tuple[StoredFile, ...]
-    finite: bool  # False if a weight in these files is NaN or Inf.
+    # False if a weight in these files is NaN or Inf.
+    finite: bool
     # Identifies the whole state, and must be equal in all reports of a checkpoint.
     fingerprint: int
 

@@ -53,7 +53,7 @@ class CheckpointReader:
         encoded = self._data.read_index_file()
         try:
             if self.manifest.has_parts:
-                self.index = self._derive_index(encoded)
+                self.index = self._derive_index_and_segments(encoded)
             else:
                 self.index = Index.decode(encoded)
         except (StateError, WireError) as error:
@@ -74,7 +74,12 @@ class CheckpointReader:
             self._data.read(self._segments.stored_at[number] + start, piece)
 
     @parsing("the index of the checkpoint")
-    def _derive_index(self, encoded: bytes) -> Index:
+    def _derive_index_and_segments(self, encoded: bytes) -> Index:
+        """Build the index of a checkpoint of restart mode, and set `_segments` for `read`.
+
+        `encoded` holds the header of each rank's part. If the state is fully replicated, only the
+        description of rank 0 is read.
+        """
         parts: list[StoredPart] = msgpack_codec.decode(encoded, list[StoredPart])
         starts = [0, *itertools.accumulate(part.size for part in parts)]
 

@@ -1,4 +1,7 @@
-"""Stores the terms of a job next to its checkpoints. `reknit.job.run.terms` has the rules.
+"""Stores the terms of a job next to its checkpoints.
+
+A *term* is the period in which one run may commit and delete checkpoints. `reknit.job.run.terms`
+has the rules.
 
     <checkpoint_dir>/<job>/run-records/
         00000002.json           the record of term 2; creating it claims the term
@@ -38,8 +41,10 @@ from .storage import StoragePath, exists
 
 _RECORD = re.compile(r"(\d{8})\.json")
 _LEASE = re.compile(r"(\d{8})-\w+")
-_TIMEOUT = 15.0  # Seconds for which requests to an object store are retried.
-# After an outage of the storage, a commit can overtake the launcher's claim.
+# Seconds for which requests to an object store are retried.
+_TIMEOUT = 15.0
+# The seconds between the checks of `wait_for_term`. After an outage of the storage, a commit can
+# overtake the launcher's claim, and must wait for it.
 _CLAIM_PAUSES = (0.1, 0.4, 1.0, 1.5)
 
 
@@ -49,6 +54,11 @@ class Fenced(CheckpointError):
 
 class RunRecords:
     """The terms and leases of one job.
+
+    A launcher calls `mark` before it requests a run, and `claim` once the run is open. It calls
+    `renew` periodically, `record_completion` if the run completes, and `release` when it exits.
+    A process that commits or deletes checkpoints checks `held_term`. All state is in the storage,
+    so any number of instances can exist.
 
     Each method may block, or raise `OSError` or a `ReknitError`.
     """
@@ -109,7 +119,7 @@ class RunRecords:
         """Return whether a run holds its term, may claim it, or has lost it."""
         assert spec.term is not None
         latest_term = self.latest_term()
-        # A new run can follow a damaged record.
+        # The record is read only if it matters, so that a damaged one does not block a new run.
         is_needed = spec.continuation is not None or latest_term >= spec.term
         record = _read(self._path(latest_term)) if is_needed else None
         return terms.standing(record, spec, event_log)
@@ -200,7 +210,8 @@ class RunRecords:
     def _uncommitted_checkpoints(self) -> list[str]:
         names = []
         for path in (self._root / self._job).iterdir():
-            # An unreadable checkpoint must be neither hidden nor an obstacle.
+            # Skip an unreadable checkpoint. Listing it could hide a valid commit from readers,
+            # and raising would prevent the claim.
             with contextlib.suppress(OSError):
                 if parse_directory(path.name) and not has_manifest(path):
                     names.append(path.name)
@@ -249,8 +260,11 @@ def _numbered(directory: StoragePath, pattern: re.Pattern[str]) -> list[tuple[in
 
 
 def _overwrite(path: StoragePath, data: bytes) -> None:
-    # NFS shows new contents at the next `open`, whereas it may cache the target of a renamed file
-    # for a minute.
+    """Write a file in place, which on a disk is not atomic.
+
+    NFS shows new contents at the next `open`, whereas it may cache the target of a renamed file for
+    a minute. A renewed lease would then appear to have expired.
+    """
     if not isinstance(path, Path):
         path.write_bytes(data)
         return

@@ -24,10 +24,12 @@ RING = "ring.steps"
 class SavedTensor(msgspec.Struct, frozen=True, array_like=True):
     """Where the data of a tensor is stored."""
 
-    shape: tuple[int, ...]  # The global shape of a sharded tensor, and otherwise empty.
+    # The global shape of a sharded tensor, and otherwise empty.
+    shape: tuple[int, ...]
     # The number of each shard's entry, and its offset in the tensor.
     shards: tuple[tuple[int, tuple[int, ...]], ...]
-    device: str = "cpu"  # The device type.
+    # The device type.
+    device: str = "cpu"
     # The index among the tensors that were in a declared container from the start, or -1.
     declared_index: int = -1
     # The index of the device, relative to that of the worker's first parameter.
@@ -37,7 +39,8 @@ class SavedTensor(msgspec.Struct, frozen=True, array_like=True):
 class SavedOptimizer(msgspec.Struct, frozen=True):
     """What the state dict of an optimizer does not record."""
 
-    kind: str  # The qualified name of its class.
+    # The qualified name of its class.
+    kind: str
     # The parameter names in each group, with "" for a parameter outside any module.
     groups: list[list[str]]
 
@@ -50,9 +53,11 @@ class Skeleton(msgspec.Struct, frozen=True, kw_only=True):
 
     format: int
     tensors: tuple[SavedTensor, ...]
-    items: dict[str, Any]  # They refer to `tensors` by index.
+    # They refer to `tensors` by index.
+    items: dict[str, Any]
     optimizers: dict[str, SavedOptimizer] = {}
-    parallel: tuple[str, ...] = ()  # The modules that are wrapped in DDP.
+    # The modules that are wrapped in DDP.
+    parallel: tuple[str, ...] = ()
     # The Hugging Face configuration files of each module.
     configurations: dict[str, dict[str, str]] = {}
     # False if parameters differ between ranks without being DTensors.

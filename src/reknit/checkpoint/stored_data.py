@@ -19,7 +19,9 @@ from .object_store import ObjectPath
 from .storage import StoragePath
 from .tensor_layout import split_range
 
-_CACHED_BLOCKS = 8  # Adjacent small ranges share a block, and several threads may be reading.
+# The number of verified blocks to cache. Adjacent small reads share a block, which would otherwise
+# be read and hashed for each of them, and several threads may be reading different blocks.
+_CACHED_BLOCKS = 8
 
 
 class StoredData:
@@ -33,9 +35,11 @@ class StoredData:
     def __init__(self, path: StoragePath) -> None:
         self.path = path
         self.manifest = read_manifest(path)
+        # The offset of each chunk in the data, followed by the total size.
         self._bounds = [0, *itertools.accumulate(map(data_size, self.manifest.chunks))]
         self.size = self._bounds[-1]
         self._chunks: dict[int, Chunk] = {}
+        # One lock per chunk, so that different chunks can be downloaded concurrently.
         self._locks: dict[int, threading.Lock] = collections.defaultdict(threading.Lock)
         self._cached_block = functools.lru_cache(_CACHED_BLOCKS)(Chunk.read_block)
 
@@ -54,7 +58,7 @@ class StoredData:
     def read(self, offset: int, target: memoryview) -> None:
         """Fill `target` with verified data."""
         for number, start, piece in split_range(self._bounds, offset, target):
-            chunk = self._chunk(number)
+            chunk = self._fetch_chunk(number)
             blocks = range(0, chunk.size + BLOCK_BYTES, BLOCK_BYTES)
             for block, block_offset, wanted in split_range(blocks, start, piece):
                 is_whole_block = len(wanted) == min(BLOCK_BYTES, chunk.size - blocks[block])
@@ -74,7 +78,7 @@ class StoredData:
         for number, start, piece in split_range(self._bounds, offset, target):
             stored = self.manifest.chunks[number]
             if download or self._is_local(stored.file):
-                self._chunk(number).read_unverified(start, piece)
+                self._fetch_chunk(number).read_unverified(start, piece)
                 continue
             assert isinstance(self.path, ObjectPath)
             name = f"{self.path.name}/{stored.file}"
@@ -87,7 +91,8 @@ class StoredData:
     def _is_local(self, file: str) -> bool:
         return isinstance(self.path, Path) or (cached_directory(self.path) / file).exists()
 
-    def _chunk(self, number: int) -> Chunk:
+    def _fetch_chunk(self, number: int) -> Chunk:
+        """Return the reader of a chunk, and download the file on first use if it is remote."""
         with self._locks[number]:
             if number not in self._chunks:
                 stored = self.manifest.chunks[number]

@@ -58,9 +58,12 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class Layout(msgspec.Struct, frozen=True, kw_only=True):
     """The positions of all tensors in a flat state buffer, together with the non-tensor state."""
 
-    entries: tuple[Entry, ...] = ()  # Non-overlapping and sorted by offset.
-    skeleton: bytes = b""  # The non-tensor state; see `checkpoint/skeleton.py`.
-    total: int = 0  # Size of the buffer in bytes, a multiple of `ALIGNMENT`.
+    # Non-overlapping and sorted by offset.
+    entries: tuple[Entry, ...] = ()
+    # The non-tensor state; see `checkpoint/skeleton.py`.
+    skeleton: bytes = b""
+    # Size of the buffer in bytes, a multiple of `ALIGNMENT`.
+    total: int = 0
     # In ring mode, `name dtype shape` of each module tensor, parameters before buffers. Equal on
     # all workers.
     signature: tuple[str, ...] = ()

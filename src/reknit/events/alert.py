@@ -13,22 +13,27 @@ class Alert(Event, frozen=True, tag="monitor.alert"):
     Each incident is raised and cleared once.
     """
 
-    alert: str  # Stable name of the alert rule, such as `worker-lost`.
-    subject: str  # Name of the worker, node, job or step that the alert concerns.
+    # Stable name of the alert rule, such as `worker-lost`.
+    alert: str
+    # Name of the worker, node, job or step that the alert concerns.
+    subject: str
     # Whether the incident started (`raised`) or ended (`cleared`).
     state: Literal["raised", "cleared"]
-    severity: Literal["info", "warning", "critical"]  # How urgently the incident needs attention.
-    reason: str  # Human-readable description of the condition.
-    suggestion: str = ""  # Recommended action for the user, or empty if there is none.
+    # How urgently the incident needs attention.
+    severity: Literal["info", "warning", "critical"]
+    # Human-readable description of the condition.
+    reason: str
+    # Recommended action for the user, or empty if there is none.
+    suggestion: str = ""
     # Incident counter per alert and subject. The raise and the clear of an incident share it.
     number: int = 0
+    # The automatic remediation that would help, or empty if there is none. The membership service
+    # applies the remediation only if the job has enabled that.
     remedy: Literal["", "replace", "drain", "scale"] = ""
-    """The automatic remediation that would help, or empty if there is none.
-
-    The membership service applies the remediation only if the job has enabled that.
-    """
-    target: str = ""  # The worker or node to remediate. For `scale`, the desired number of workers.
-    details: str = ""  # Further lines, such as a Python stack.
+    # The worker or node to remediate. For `scale`, the desired number of workers.
+    target: str = ""
+    # Further lines, such as a Python stack.
+    details: str = ""
     # The form or stage of the condition. See `reknit.job.status.alerts.AlertType`.
     variant: str = ""
 
@@ -45,12 +50,14 @@ class AlertSilenced(Event, frozen=True, tag="monitor.silenced"):
     one.
     """
 
-    alert: str  # Name of the alert to silence, or `all` for every alert.
+    # Name of the alert to silence, or `all` for every alert.
+    alert: str
     # End of the silence, as Unix time on the broker's clock. A past time removes the silence.
     until: float
     # Limits the silence to this worker, node (with its workers) or job. Empty matches all.
     subject: str = ""
-    seconds: float = 0.0  # Total duration of the silence.
+    # Total duration of the silence.
+    seconds: float = 0.0
     reason: str = ""
 
 

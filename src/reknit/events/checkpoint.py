@@ -50,10 +50,9 @@ class CheckpointRestored(Event, frozen=True, tag="checkpoint.restored"):
     chain: int = 0
     # Newer checkpoints that failed verification, each with the reason.
     skipped: tuple[str, ...] = ()
+    # The checkpoint's original step count if it was written with a different batch size, and -1
+    # otherwise.
     counted: int = -1
-    """The checkpoint's original step count if it was written with a different batch size, and -1
-    otherwise.
-    """
     # True if the state came from a worker's or node's memory instead of a checkpoint.
     memory: bool = False
     # The number of steps, from step 0 on, whose sample use the checkpoint records as verified.

@@ -37,7 +37,8 @@ class Part(msgspec.Struct, frozen=True, kw_only=True):
 class Content(Part, frozen=True):
     """A fingerprint of a dataset, used to check that all workers train on the same data."""
 
-    samples: dict[str, int] = {}  # Maps a few sample indices to the digests of those samples.
+    # Maps a few sample indices to the digests of those samples.
+    samples: dict[str, int] = {}
     # Maps a sample count to checksums over that many samples.
     sums: dict[str, tuple[int, ...]] = {}
 
@@ -59,44 +60,45 @@ class Terms(Part, frozen=True):
     Configurations are compared field by field, and the first difference is reported.
     """
 
-    slots: int  # Micro-batches per step, across all workers.
-    micro_batch: int  # Samples per micro-batch.
+    # Micro-batches per step, across all workers.
+    slots: int
+    # Samples per micro-batch.
+    micro_batch: int
     samples: int
     epochs: int
     seed: int
     # `name dtype shape` of each tracked tensor, in reduction order.
     parameters: tuple[str, ...] = ()
+    # The settings that affect numerical results: torch version, intra-op threads, CPU instruction
+    # set and flags.
     numerics: dict[str, str] = {}
-    """The settings that affect numerical results: torch version, intra-op threads, CPU instruction
-    set and flags.
-    """
+    # False if the model is on an accelerator without deterministic algorithms. The hardware may
+    # then differ.
     deterministic_kernels: bool = True
-    """False if the model is on an accelerator without deterministic algorithms.
-
-    The hardware may then differ.
-    """
-    verify: bool = False  # Whether the workers compare their weights at every step.
-    transport: str = "tcp"  # Name of the all-reduce transport.
-    content: Content = Content()  # Fingerprint of the dataset.
+    # Whether the workers compare their weights at every step.
+    verify: bool = False
+    # Name of the all-reduce transport.
+    transport: str = "tcp"
+    # Fingerprint of the dataset.
+    content: Content = Content()
     # Maps the user's source files to their digests. The script comes first.
     code: dict[str, str] = {}
     order: Order = "shuffled"
-    left_out: int = 0  # Number of samples dropped from each epoch by the loader's `drop_last`.
+    # Number of samples dropped from each epoch by the loader's `drop_last`.
+    left_out: int = 0
     # Micro-batches per epoch drawn by the script's sampler, or 0 without a sampler.
     batches: int = 0
-    most: int = 0  # Maximum number of steps in the run, or 0 for no limit.
+    # Maximum number of steps in the run, or 0 for no limit.
+    most: int = 0
     # Digest of the sample order that the script's sampler draws for the first epoch.
     drawn: int = 0
     # Number of micro-batches per block of the gradient sum, which determines its rounding.
     block_size: int = 1
     gradient_dtype: GradientDtype = "fp32"
+    # The gradient accumulation schedule, or empty if gradients are not accumulated. Each key is a
+    # training step, and its value is the number of steps per optimizer update from then on. The key
+    # -1 holds the upper limit for adaptive accumulation, which is based on the gradient noise.
     accumulate: dict[int, int] = {}
-    """The gradient accumulation schedule, or empty if gradients are not accumulated.
-
-    Each key is a training step, and its value is the number of steps per optimizer update from then
-    on. The key -1 holds the upper limit for adaptive accumulation, which is based on the gradient
-    noise.
-    """
 
 
 Layout = tuple[tuple[str, int], ...]
@@ -109,30 +111,33 @@ class Member(Part, frozen=True, gc=False):
     Its index in `WorldChanged.members` is its position in the all-reduce ring.
     """
 
-    worker: str  # Worker ID, such as `node-0`.
+    # Worker ID, such as `node-0`.
+    worker: str
     # Distinguishes the processes that have used this worker ID. A replacement has a higher value.
     incarnation: int
-    node: str  # Name of the worker's node.
-    pid: int  # Process ID of the worker on its node.
-    address: str  # `host:port` at which the worker accepts ring connections.
+    # Name of the worker's node.
+    node: str
+    # Process ID of the worker on its node.
+    pid: int
+    # `host:port` at which the worker accepts ring connections.
+    address: str
+    # Whether the worker computes micro-batches (`active`) or only keeps its state up to date in
+    # reserve (`spare`). The role does not indicate whether the worker is still syncing its state.
     role: Literal["active", "spare"] = "active"
-    """Whether the worker computes micro-batches (`active`) or only keeps its state up to date in
-    reserve (`spare`).
-
-    The role does not indicate whether the worker is still syncing its state.
-    """
 
 
 class RankError(Part, frozen=True):
     """An uncaught exception in a rank (restart mode)."""
 
-    summary: str  # The exception's type and the first line of its message.
+    # The exception's type and the first line of its message.
+    summary: str
     traceback: str
     # The exception's type and the file and line that raised it. Identifies a repeated failure.
     origin: str
     # Raised by torch.distributed, so probably caused by another rank's failure.
     communication: bool = False
-    fatal: bool = False  # A restart cannot help, for example because the user quit the debugger.
+    # A restart cannot help, for example because the user quit the debugger.
+    fatal: bool = False
 
 
 class Range(Part, frozen=True):
@@ -146,7 +151,8 @@ class Range(Part, frozen=True):
 class ListedHost(Part, frozen=True):
     """An entry in the `--discover` list of the hosts that should take part in the job."""
 
-    host: str  # Host name as it appears in the host list.
+    # Host name as it appears in the host list.
+    host: str
     # Total number of workers to run on the host. 0 keeps the number that its nodes started with.
     slots: int = 0
     # Addresses of the host, resolved on the node that read the list. May be empty.
@@ -165,8 +171,10 @@ class Scores(Part, frozen=True):
     """The metrics of a group of evaluation micro-batches that reported the same metric names."""
 
     names: tuple[str, ...]
-    numbers: tuple[int, ...]  # Indices of the micro-batches.
-    sums: tuple[float, ...]  # Flattened array of shape `(len(numbers), len(names))`.
+    # Indices of the micro-batches.
+    numbers: tuple[int, ...]
+    # Flattened array of shape `(len(numbers), len(names))`.
+    sums: tuple[float, ...]
     # Same shape as `sums`. A metric's mean is its total sum over its total weight.
     weights: tuple[float, ...]
 

@@ -14,7 +14,8 @@ class EvaluationPart(Event, frozen=True, tag="evaluation.part"):
     run: str
     # ID derived from the step, the rolling hash, the evaluation's name and its data.
     evaluation: str
-    step: int  # Number of committed steps in the evaluated state.
+    # Number of committed steps in the evaluated state.
+    step: int
     worker: str
     generation: int
     scores: tuple[Scores, ...]

@@ -8,11 +8,11 @@ from typing import Literal
 
 from .common import Heartbeat, Part
 
-INTERVAL = 0.25  # Seconds between two heartbeats.
+# Seconds between two heartbeats.
+INTERVAL = 0.25
+# Replaces `INTERVAL` for agents in restart mode, where no timeout for heartbeats is shorter than
+# two seconds.
 RESTART_MODE_INTERVAL = 0.5
-"""Replaces `INTERVAL` for agents in restart mode, where no timeout for heartbeats is shorter than
-two seconds.
-"""
 
 
 def heartbeat_stride(members: int) -> int:
@@ -34,25 +34,34 @@ def heartbeat_stride(members: int) -> int:
 class Stall(Part, frozen=True):
     """The state of a rank that has made no progress in collectives for a while (restart mode)."""
 
-    seconds: float  # Time since the last collective started or completed.
+    # Time since the last collective started or completed.
+    seconds: float
     # The collective that the rank waits in, such as "all_reduce #12 in group 0"; empty if none.
     collective: str = ""
-    shapes: str = ""  # Input shapes of that collective.
-    initializing: bool = False  # The rank waits in `init_process_group`.
-    stack: str = ""  # Python stack of the main thread.
+    # Input shapes of that collective.
+    shapes: str = ""
+    # The rank waits in `init_process_group`.
+    initializing: bool = False
+    # Python stack of the main thread.
+    stack: str = ""
     # While the rank is in `state.loop()`, the time since its last step or collective.
     idle_seconds: float | None = None
-    first_step: bool = False  # The rank has not completed a step in that loop yet.
-    group: str | None = None  # The name of the collective's process group, if it is known.
+    # The rank has not completed a step in that loop yet.
+    first_step: bool = False
+    # The name of the collective's process group, if it is known.
+    group: str | None = None
     # The ranks of that group. None means that any rank may belong to it.
     members: tuple[int, ...] | None = None
-    sequence: int | None = None  # The number of the collective within that group.
-    timed_out: bool = False  # The collective has reached the timeout of its process group.
+    # The number of the collective within that group.
+    sequence: int | None = None
+    # The collective has reached the timeout of its process group.
+    timed_out: bool = False
     # The collective is not enqueued yet, because NCCL is creating its communicator.
     connecting: bool = False
     # The rank waits in a call such as `recv`, which may take any time in a healthy job.
     open_ended: bool = False
-    starting: bool = False  # The script has not called `init_process_group` yet.
+    # The script has not called `init_process_group` yet.
+    starting: bool = False
 
 
 WAIT_WINDOW_SECONDS = 10.0
@@ -70,7 +79,8 @@ class WaitWindow(Part, frozen=True):
 class Waits(Part, frozen=True):
     """A rank's recent time in collectives, which reveals stragglers (restart mode)."""
 
-    windows: tuple[WaitWindow, ...]  # The latest `WAIT_WINDOWS` windows, oldest first.
+    # The latest `WAIT_WINDOWS` windows, oldest first.
+    windows: tuple[WaitWindow, ...]
     # The most frequent Python stack outside collectives. Agents omit it for most ranks.
     stack: str = ""
 
@@ -81,36 +91,42 @@ class WorkerHeartbeat(Heartbeat, frozen=True, tag="worker"):
     worker: str
     incarnation: int
     generation: int
-    step: int  # The step in progress.
-    committed: int  # Number of committed steps.
+    # The step in progress.
+    step: int
+    # Number of committed steps.
+    committed: int
+    # The worker's current activity.
+    # * `compute`: computing a micro-batch.
+    # * `reduce`: running the all-reduce.
+    # * `recover`: rebuilding the ring or running the recovery handshake.
+    # * `wait`: waiting for a membership change.
+    # * `sync`: receiving state from another worker.
+    # * `user`: running the script's own code between steps.
+    # * `evaluate`: running `ring.evaluate`.
+    # * `finish`: running the code after the last step.
     phase: Literal[
         "starting", "compute", "reduce", "recover", "wait", "sync", "user", "evaluate", "finish"
     ] = "starting"
-    """The worker's current activity.
-
-    * `compute`: computing a micro-batch.
-    * `reduce`: running the all-reduce.
-    * `recover`: rebuilding the ring or running the recovery handshake.
-    * `wait`: waiting for a membership change.
-    * `sync`: receiving state from another worker.
-    * `user`: running the script's own code between steps.
-    * `evaluate`: running `ring.evaluate`.
-    * `finish`: running the code after the last step.
-    """
-    in_phase: float = 0.0  # Seconds since the phase or the step last changed.
-    samples: int = 0  # Total number of samples in committed steps.
-    rate: float = 0.0  # Recent throughput of the whole job, in samples per second.
+    # Seconds since the phase or the step last changed.
+    in_phase: float = 0.0
+    # Total number of samples in committed steps.
+    samples: int = 0
+    # Recent throughput of the whole job, in samples per second.
+    rate: float = 0.0
     step_seconds: float = 0.0
     # Recent mean compute time per micro-batch, used to detect stragglers.
     compute_seconds: float = 0.0
-    slots: int = 0  # Number of micro-batches per step that are assigned to this worker.
+    # Number of micro-batches per step that are assigned to this worker.
+    slots: int = 0
     loss: float | None = None
     loss_finite: bool = True
     epoch: int = 0
     steps_in_all: int = 0
     rss: int = 0
-    current: bool = False  # Whether the worker's state is up to date. False while it is syncing.
-    cpu_seconds: float = 0.0  # CPU time that the process has used since it started.
+    # Whether the worker's state is up to date. False while it is syncing.
+    current: bool = False
+    # CPU time that the process has used since it started.
+    cpu_seconds: float = 0.0
     stall: Stall | None = None
     waits: Waits | None = None
     # Restart mode: the total time for which saving has blocked this process.
@@ -121,8 +137,8 @@ class WorkerHeartbeat(Heartbeat, frozen=True, tag="worker"):
     store_error: str = ""
 
 
+# The number of metrics that a process, a node or a job can report.
 MAX_METRICS = 64
-"""The number of metrics that a process, a node or a job can report."""
 
 
 class LoggedValue(Part, frozen=True):
@@ -155,8 +171,8 @@ class NodeProgress(Part, frozen=True):
     metrics: dict[str, LoggedValue] = {}
 
 
+# Whether a node could restart its workers without importing the script's packages again.
 StandbyStatus = Literal["off", "preparing", "ready"]
-"""Whether a node could restart its workers without importing the script's packages again."""
 
 
 class NodeHeartbeat(Heartbeat, frozen=True, tag="node"):
@@ -168,35 +184,41 @@ class NodeHeartbeat(Heartbeat, frozen=True, tag="node"):
     load: float = 0.0
     # Bytes available to the workers, given the machine, cgroup and configured limits.
     memory_free: int = 0
-    disk_free: int = 0  # Free bytes on the disk that holds the logs, or 0 if unknown.
-    state_directory_problem: str | None = None  # Why the node cannot write to its state directory.
+    # Free bytes on the disk that holds the logs, or 0 if unknown.
+    disk_free: int = 0
+    # Why the node cannot write to its state directory.
+    state_directory_problem: str | None = None
+    # Linux pressure stall information for `memory` and `io`. Each value is the fraction (0 to 1) of
+    # the last ten seconds in which all tasks were stalled on that resource.
     pressure: dict[str, float] = {}
-    """Linux pressure stall information for `memory` and `io`.
-
-    Each value is the fraction (0 to 1) of the last ten seconds in which all tasks were stalled on
-    that resource.
-    """
-    silent: tuple[str, ...] = ()  # Nodes that do not respond to this node's gossip probes.
+    # Nodes that do not respond to this node's gossip probes.
+    silent: tuple[str, ...] = ()
     # Most probes fail, so the fault is probably local and the node reports no other nodes.
     isolated: bool = False
-    view: int = 0  # Digest of the set of nodes that this node considers alive.
-    rtt: dict[str, float] = {}  # Round-trip time to each probed node, in milliseconds.
-    rss: int = 0  # Resident memory of the agent process, in bytes.
-    cpu_seconds: float = 0.0  # CPU time that the agent process has used.
+    # Digest of the set of nodes that this node considers alive.
+    view: int = 0
+    # Round-trip time to each probed node, in milliseconds.
+    rtt: dict[str, float] = {}
+    # Resident memory of the agent process, in bytes.
+    rss: int = 0
+    # CPU time that the agent process has used.
+    cpu_seconds: float = 0.0
     # Step count of the latest state snapshot in the node's memory, or -1 if there is none.
     copied: int = -1
-    copied_bytes: int = 0  # Memory used by state snapshots.
+    # Memory used by state snapshots.
+    copied_bytes: int = 0
+    # Restart mode: the generation and the number of each rank whose snapshot or replica the node
+    # holds.
     snapshot_parts: tuple[tuple[int, int], ...] = ()
-    """Restart mode: the generation and the number of each rank whose snapshot or replica the node
-    holds.
-    """
-    snapshot_address: str | None = None  # Restart mode: where the agent serves those parts.
+    # Restart mode: where the agent serves those parts.
+    snapshot_address: str | None = None
     # Bytes per second from each other node, measured before training started.
     bandwidth: dict[str, float] = {}
     # Restart mode: ranks have no broker connection, so the agent reports them.
     ranks: tuple[WorkerHeartbeat, ...] = ()
     standbys: StandbyStatus = "off"
-    progress: NodeProgress | None = None  # Restart mode, while ranks are running.
+    # Restart mode, while ranks are running.
+    progress: NodeProgress | None = None
 
 
 class ServerHeartbeat(Heartbeat, frozen=True, tag="server"):
@@ -205,8 +227,10 @@ class ServerHeartbeat(Heartbeat, frozen=True, tag="server"):
     server: str
     address: str
     draining: bool = False
-    workers: int = 0  # The number of connected workers.
-    rounds: int = 0  # The number of all-reduces for which it has added its share.
+    # The number of connected workers.
+    workers: int = 0
+    # The number of all-reduces for which it has added its share.
+    rounds: int = 0
     chunks: int = 0
     received_bytes: int = 0
     sent_bytes: int = 0

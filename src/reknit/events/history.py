@@ -80,7 +80,8 @@ class HistoryRequest(Part, frozen=True):
     """
 
     id: str
-    rollback_to: int | None = None  # The step of the checkpoint to return to.
+    # The step of the checkpoint to return to.
+    rollback_to: int | None = None
     # They are added to the skipped steps. An empty set clears those instead.
     skip_steps: StepRanges | None = None
     # The value of `--resume` in the command, which only `reknit run` has.
@@ -103,7 +104,8 @@ class History(Part, frozen=True):
     """The rollbacks and skips that the ranks of a run must honor."""
 
     skipped_steps: StepRanges = StepRanges()
-    rollback: RollbackPoint | None = None  # The latest rollback of this run.
+    # The latest rollback of this run.
+    rollback: RollbackPoint | None = None
     # The requests that the ranks have neither applied nor refused.
     pending: tuple[HistoryRequest, ...] = ()
     # The event log was lost, so the checkpoint directory may record later changes.

@@ -36,58 +36,63 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     `CheckpointSettings`.
     """
 
-    run: str  # Unique ID of this run of the job.
-    script: str  # The script, module or program that the workers run.
-    args: tuple[str, ...] = ()  # Command-line arguments of the script.
-    slots: int = 0  # Micro-batches per step. 0 uses the number that the script specifies.
+    # Unique ID of this run of the job.
+    run: str
+    # The script, module or program that the workers run.
+    script: str
+    # Command-line arguments of the script.
+    args: tuple[str, ...] = ()
+    # Micro-batches per step. 0 uses the number that the script specifies.
+    slots: int = 0
     # Micro-batches per block of the gradient sum. 0 uses the value in the script.
     block_size: int = 0
     # Seed for random numbers that the script does not seed itself. -1 derives it from the run ID.
     seed: int = -1
     # Minimum number of nodes. With fewer nodes, training does not start, or it pauses.
     min_nodes: int = 1
-    max_nodes: int = 1  # Maximum number of nodes that train at the same time.
+    # Maximum number of nodes that train at the same time.
+    max_nodes: int = 1
     # Restart mode: the permitted numbers of nodes. Empty permits the whole range.
     node_counts: tuple[int, ...] = ()
     # Number of workers per node, as specified on the node that submitted the run.
     nproc_per_node: int = 1
     # Ring mode: number of extra workers that hold the current state and replace failed workers.
     spares: int = 0
+    # An HMAC of the job name, keyed with the job's secret. It is used to reject nodes that have a
+    # different secret.
     secret_check: str = ""
-    """An HMAC of the job name, keyed with the job's secret.
-
-    It is used to reject nodes that have a different secret.
-    """
-    checkpoint_dir: str = ""  # Directory or object store URL under which checkpoints are stored.
-    checkpoint_every_steps: int = 0  # Steps between periodic checkpoints. 0 disables this schedule.
+    # Directory or object store URL under which checkpoints are stored.
+    checkpoint_dir: str = ""
+    # Steps between periodic checkpoints. 0 disables this schedule.
+    checkpoint_every_steps: int = 0
     # Seconds between periodic checkpoints. 0 disables this schedule.
     checkpoint_every_seconds: float = 0.0
-    checkpoint_keep: int = 3  # Number of recent checkpoints to retain.
+    # Number of recent checkpoints to retain.
+    checkpoint_keep: int = 3
     # One checkpoint is also retained for each interval of this many seconds. 0 disables it.
     keep_every: float = 0.0
     # Metric whose best checkpoint is also retained, in the syntax of `--keep-best`.
     keep_best: str = ""
-    mode: Mode = "ring"  # Whether the run uses restart mode or ring mode.
+    # Whether the run uses restart mode or ring mode.
+    mode: Mode = "ring"
     # Maximum number of worker restarts after failures, across the whole job.
     max_restarts: int = 100
+    # Fail the run if a failure persists. Restart mode then counts only failures without progress in
+    # between.
     stop_on_repeat: bool = True
-    """Fail the run if a failure persists.
-
-    Restart mode then counts only failures without progress in between.
-    """
     # Seconds that workers wait for one of them before it is evicted; 0 means no limit.
     stuck_after: float = 120.0
+    # Restart mode: seconds for which a node may send no heartbeats, or a rank may be suspended,
+    # without a restart.
     unresponsive_timeout: float = 60.0
-    """Restart mode: seconds for which a node may send no heartbeats, or a rank may be suspended,
-    without a restart.
-    """
     # Seconds for which the run waits for missing nodes; 0 means no limit.
     join_timeout: float = JOIN_TIMEOUT
     # Restart mode: seconds that ranks wait for one of them before an alert is raised.
     hang_alert_after: float = 30.0
     # Restart mode: restart the ranks on purpose, to test that `reknit.State` resumes exactly.
     test_resume: bool = False
-    test_resume_at: int = 0  # Restart mode: the step of a further resume test. 0 disables it.
+    # Restart mode: the step of a further resume test. 0 disables it.
+    test_resume_at: int = 0
     # Restart mode: the response to a resume that differs.
     on_resume_mismatch: Literal["alert", "stop"] = "alert"
     # Restart mode: the response to a suspect state.
@@ -96,7 +101,8 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     allow_dataset_change: bool = False
     # Restart mode: fail the run if the ranks cannot detect hangs.
     require_hang_detection: bool = False
-    last_call: float = 3.0  # Seconds to wait for more workers once the minimum number has joined.
+    # Seconds to wait for more workers once the minimum number has joined.
+    last_call: float = 3.0
     # Restart mode: the seconds of training before growth, per second that resizes have cost.
     grow_after: float = 4.0
     # Whether to resume from the latest checkpoint in the lineage of `resume_run`.
@@ -109,24 +115,28 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     first_run: str = ""
     # File or directory with the initial weights. Empty uses the script's own initialization.
     init_from: str = ""
-    init_digest: str = ""  # Hexadecimal hash of the initial weights.
+    # Hexadecimal hash of the initial weights.
+    init_digest: str = ""
     # Whether the user asked to start from scratch and ignore existing checkpoints.
     fresh: bool = False
     # Whether all workers compare their weights before each step is committed.
     verify_weights: bool = False
-    transport: str = "tcp"  # The all-reduce transport, such as `tcp` or `nccl`.
-    reduction: ReductionMethod = "auto"  # Whether reduction servers add the gradients.
-    gradient_dtype: GradientDtype = "fp32"  # The precision in which gradients are sent and added.
+    # The all-reduce transport, such as `tcp` or `nccl`.
+    transport: str = "tcp"
+    # Whether reduction servers add the gradients.
+    reduction: ReductionMethod = "auto"
+    # The precision in which gradients are sent and added.
+    gradient_dtype: GradientDtype = "fp32"
+    # How to treat a worker whose numerics differ from those of the other workers. `strict` rejects
+    # the worker. `relaxed` admits it, and the run is no longer bitwise reproducible. With
+    # nondeterministic kernels, `strict` also admits a worker that differs only in its hardware.
     numerics: Literal["strict", "relaxed"] = "strict"
-    """How to treat a worker whose numerics differ from those of the other workers.
-
-    `strict` rejects the worker. `relaxed` admits it, and the run is no longer bitwise reproducible.
-    With nondeterministic kernels, `strict` also admits a worker that differs only in its hardware.
-    """
-    chaos: bool = False  # Whether workers act on `job.chaos` fault injection requests.
+    # Whether workers act on `job.chaos` fault injection requests.
+    chaos: bool = False
+    # Whether the agents run the gossip protocol. It is `off` for single-node jobs.
     gossip: Literal["train", "off"] = "off"
-    """Whether the agents run the gossip protocol. It is `off` for single-node jobs."""
-    predict_failures: Literal["suggest", "act"] = "suggest"  # The response to a predicted failure.
+    # The response to a predicted failure.
+    predict_failures: Literal["suggest", "act"] = "suggest"
     # The autoscaling goal in the syntax of `--autoscale`, or empty if autoscaling is off.
     autoscale: str = ""
     # The term in which the run may write the job's checkpoints, or None if it claims none.
@@ -221,7 +231,7 @@ class RunRemembered(Event, frozen=True, tag="job.remembered"):
     # The latest membership. In restart mode, the latest one that started ranks.
     world: WorldChanged | None = None
     checkpoint: CheckpointCommitted | None = None
-    # The latest of each type.
+    # The latest request of each type.
     requests: tuple[JobScaled | HostsListed | JobStopRequested, ...] = ()
 
 
@@ -262,7 +272,8 @@ class JobInexact(Event, frozen=True, tag="job.inexact"):
     worker: str
     incarnation: int
     node: str
-    difference: str  # Description of the first difference.
+    # Description of the first difference.
+    difference: str
 
 
 ResumeVerdict = Literal["verified", "differs", "nondeterministic", "inconclusive", "not compared"]
@@ -272,16 +283,20 @@ class ResumeChecked(Event, frozen=True, tag="job.resume_checked"):
     """Reports whether the steps that were repeated after a restart gave the same results."""
 
     run: str
-    generation: int  # The generation of the attempt that repeated the steps.
-    step: int  # The step after which the ranks resumed.
+    # The generation of the attempt that repeated the steps.
+    generation: int
+    # The step after which the ranks resumed.
+    step: int
+    # A difference is `nondeterministic` if the kernels explain it, and `inconclusive` if a changed
+    # setup does.
     verdict: ResumeVerdict
-    """A difference is `nondeterministic` if the kernels explain it, and `inconclusive` if a changed
-    setup does.
-    """
-    detail: str  # What was compared, or the first difference and its likely causes.
-    test: bool = False  # Whether `--test-resume` restarted the ranks on purpose.
+    # What was compared, or the first difference and its likely causes.
+    detail: str
+    # Whether `--test-resume` restarted the ranks on purpose.
+    test: bool = False
     compared_steps: int = 0
-    tests_later_epoch: bool = False  # Whether a test has restored a step after the first epoch.
+    # Whether a test has restored a step after the first epoch.
+    tests_later_epoch: bool = False
 
 
 Milestone = Literal["setup", "restore", "first_step", "repeated_steps"]
@@ -300,14 +315,18 @@ class MilestoneReached(Event, frozen=True, tag="job.milestone"):
     """Reports that rank 0 has completed one part of a start or restart with `reknit.State`."""
 
     run: str
-    generation: int  # The generation of the attempt.
+    # The generation of the attempt.
+    generation: int
     # The part that is complete. `repeated_steps` is omitted if there are none.
     milestone: Milestone
-    step: int  # The number of completed steps, once the state has been restored.
+    # The number of completed steps, once the state has been restored.
+    step: int
     # With `restore`, the number of the following steps that an earlier attempt has completed.
     repeated_steps: int = 0
-    saving_seconds: float = 0.0  # Seconds for which saving has blocked the rank in this attempt.
-    workload: Workload | None = None  # Set from `first_step` on.
+    # Seconds for which saving has blocked the rank in this attempt.
+    saving_seconds: float = 0.0
+    # Set from `first_step` on.
+    workload: Workload | None = None
 
 
 class LastStepReported(Event, frozen=True, tag="job.last_step"):
@@ -320,9 +339,9 @@ class LastStepReported(Event, frozen=True, tag="job.last_step"):
     run: str
     generation: int  # The generation of the attempt.
     step: int | None = None  # The number of steps that `reknit.State` has counted.
-    idle_seconds: float | None = None  # As in `worker.exited`.
+    idle_seconds: float | None = None  # See `WorkerExited.idle_seconds`.
     saving_before: float = 0.0  # Seconds for which saving blocked the rank before its last step.
-    saving_after: float = 0.0  # The same after its last step.
+    saving_after: float = 0.0  # Seconds for which saving blocked the rank after its last step.
 
 
 class JobUnverified(Event, frozen=True, tag="job.unverified"):
@@ -345,11 +364,11 @@ class ChaosRequested(Event, frozen=True, tag="job.chaos"):
 
     worker: str
     fault: Literal["flip-bit"]
+    # The tensors to corrupt: parameters (`weights`), optimizer state (`moments`) or the next
+    # all-reduce `result`.
     target: Literal["weights", "moments", "result"] = "weights"
-    """The tensors to corrupt: parameters (`weights`), optimizer state (`moments`) or the next
-    all-reduce `result`.
-    """
-    at_step: int = -1  # Earliest step at which to inject the fault. -1 means immediately.
+    # Earliest step at which to inject the fault. -1 means immediately.
+    at_step: int = -1
     # Index of the bit to flip, counted from the target's first byte. -1 lets the worker choose.
     bit: int = -1
 
@@ -357,12 +376,18 @@ class ChaosRequested(Event, frozen=True, tag="job.chaos"):
 class JobFinished(Event, frozen=True, tag="job.finished"):
     """The run has completed, failed or been stopped."""
 
-    run: str  # ID of the run that ended.
-    outcome: Literal["completed", "failed", "stopped"]  # How the run ended.
-    reason: str = ""  # Human-readable description of why the run ended.
-    step: int = 0  # Number of committed steps, or 0 if no steps were reported.
-    state_hash: str = ""  # Ring mode: hash of the workers' final state, or empty if it is unknown.
-    root_worker: str = ""  # If the run failed, the worker on which the failure originated.
+    # ID of the run that ended.
+    run: str
+    # How the run ended.
+    outcome: Literal["completed", "failed", "stopped"]
+    # Human-readable description of why the run ended.
+    reason: str = ""
+    # Number of committed steps, or 0 if no steps were reported.
+    step: int = 0
+    # Ring mode: hash of the workers' final state, or empty if it is unknown.
+    state_hash: str = ""
+    # If the run failed, the worker on which the failure originated.
+    root_worker: str = ""
     # Whether the run failed because it had too few nodes for `join_timeout` seconds.
     missing_nodes: bool = False
     # The ranks have failed, but the evidence identifies no `root_worker`.

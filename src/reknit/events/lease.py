@@ -30,11 +30,14 @@ class Grant(Part, frozen=True):
     lease: str
     worker: str
     incarnation: int
-    shards: Spans = ()  # The granted shards. Empty if no shards remain or the worker is rejected.
-    refused: str = ""  # The reason if the worker is rejected.
+    # The granted shards. Empty if no shards remain or the worker is rejected.
+    shards: Spans = ()
+    # The reason if the worker is rejected.
+    refused: str = ""
     # In the final grant, the first few shards that were marked failed.
     failed: tuple[FailedShard, ...] = ()
-    failed_count: int = 0  # In the final grant, the total number of shards that were marked failed.
+    # In the final grant, the total number of shards that were marked failed.
+    failed_count: int = 0
 
 
 class LeaseGranted(Event, frozen=True, tag="lease.granted"):
@@ -60,8 +63,10 @@ class ShardsReported(Event, frozen=True, tag="work.reported"):
     failed: tuple[FailedShard, ...] = ()
     # Shards returned unstarted because the worker's current shard is slow.
     returned: tuple[Taken, ...] = ()
-    results: int = 0  # Number of results published in `results.given` events since the last report.
-    want: int = 0  # Maximum number of additional shards that the worker requests.
+    # Number of results published in `results.given` events since the last report.
+    results: int = 0
+    # Maximum number of additional shards that the worker requests.
+    want: int = 0
     # The worker has stopped working on this lease and releases its remaining shards.
     left: bool = False
 

@@ -17,19 +17,19 @@ class AgentJoined(Event, frozen=True, tag="node.joined"):
     nproc: int
     # The agent's NATS client ID, used to match `$SYS` disconnect advisories to the node.
     client_id: int = 0
+    # Topology labels such as rack and zone. Nodes with the same labels are placed next to each
+    # other in the ring.
     labels: dict[str, str] = {}
-    """Topology labels such as rack and zone.
-
-    Nodes with the same labels are placed next to each other in the ring.
-    """
-    gossip: str = ""  # `host:port` of the agent's gossip socket, or empty if gossip is off.
+    # `host:port` of the agent's gossip socket, or empty if gossip is off.
+    gossip: str = ""
     # The scheduler's ID for the run that this node was started for, or empty if unknown.
     identity: str = ""
     # Number of workers that the node's CPUs or accelerators can support, or 0 if unknown.
     capacity: int = 0
     # Whether a running agent registers with a new event log, so that its workers still exist.
     again: bool = False
-    probe: str = ""  # `host:port` of the node's bandwidth probe, or empty if it has none.
+    # `host:port` of the node's bandwidth probe, or empty if it has none.
+    probe: str = ""
     # Restart mode: `host:port` that accepts connections for as long as the agent's process exists.
     liveness: str = ""
 
@@ -41,15 +41,14 @@ class NodeReady(Event, frozen=True, tag="node.ready"):
     run: str
     # In order of local rank. Each address is a port reserved for that process.
     members: tuple[Member, ...]
-    node_rank: int = -1  # The value of `--node-rank`, or -1 if it was not given.
+    # The value of `--node-rank`, or -1 if it was not given.
+    node_rank: int = -1
     # Whether a resize needs new standbys, because a package may read the rank.
     depends_on_rank: bool = False
+    # The generation of the latest attempt that preceded the node's last successful health check. It
+    # is 0 if there was no such attempt, -1 if no check has succeeded yet, and None without
+    # `--health-check`.
     checked: int | None = None
-    """The generation of the latest attempt that preceded the node's last successful health check.
-
-    It is 0 if there was no such attempt, -1 if no check has succeeded yet, and None without
-    `--health-check`.
-    """
 
 
 class NodeUnhealthy(Event, frozen=True, tag="node.unhealthy"):
@@ -87,23 +86,25 @@ class AgentLeft(Event, frozen=True, tag="node.left"):
 
     node: str
     reason: str = ""
+    # If another process reports the agent's exit, the sequence number of its `node.joined` event; 0
+    # for the latest.
     arrival: int = 0
-    """If another process reports the agent's exit, the sequence number of its `node.joined` event;
-    0 for the latest.
-    """
     # Sequence number of the matching `node.joined` if the agent reports its own exit, or 0.
     joined: int = 0
     # Published by the agent's subreaper, which kills the node's remaining processes.
     swept: bool = False
+    # True if the run or the node's scripts have finished. False if the node was asked to leave or
+    # was lost.
     done: bool = False
-    """True if the run or the node's scripts have finished.
-
-    False if the node was asked to leave or was lost.
-    """
     # Membership published this event because the agent and all its workers are unresponsive.
     lost: bool = False
     # The agent exited by itself, because its workers failed and it does not restart them.
     gave_up: bool = False
+
+    @property
+    def is_third_party_report(self) -> bool:
+        """Whether another process reports the loss of the agent that `arrival` identifies."""
+        return self.arrival > 0
 
 
 class NodeQuarantined(Event, frozen=True, tag="node.quarantined"):
@@ -115,11 +116,13 @@ class NodeQuarantined(Event, frozen=True, tag="node.quarantined"):
 
     node: str
     run: str
+    # `flapping` if the node repeatedly leaves and rejoins, or `failing` if its workers fail
+    # repeatedly.
     cause: Literal["flapping", "failing"]
-    """`flapping` if the node repeatedly leaves and rejoins, or `failing` if its workers fail
-    repeatedly.
-    """
-    until: float  # End of the quarantine, as Unix time on the broker's clock.
-    seconds: float = 0.0  # Total duration of the quarantine.
-    count: int = 0  # Number of rejoins or failures that caused the quarantine.
+    # End of the quarantine, as Unix time on the broker's clock.
+    until: float
+    # Total duration of the quarantine.
+    seconds: float = 0.0
+    # Number of rejoins or failures that caused the quarantine.
+    count: int = 0
     reason: str = ""

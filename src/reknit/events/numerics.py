@@ -17,17 +17,21 @@ class NumericalFault(Part, frozen=True):
     """Describes a training state that is suspect. Steps count from 1."""
 
     kind: FaultKind
-    step: int  # The earliest step after which the state is known to be suspect.
+    # The earliest step after which the state is known to be suspect.
+    step: int
     # The step of the latest good snapshot or checkpoint, or 0 if the script would start again.
     good_step: int
-    tensor: str  # The name of the first suspect tensor.
-    rank: int | None = None  # Set only if there is evidence against this rank.
-    node: str | None = None  # The node on which that rank ran. The agent adds it.
-    samples: tuple[int, ...] = ()  # The dataset indices of that rank's batch, if they are known.
+    # The name of the first suspect tensor.
+    tensor: str
+    # Set only if there is evidence against this rank.
+    rank: int | None = None
+    # The node on which that rank ran. The agent adds it.
+    node: str | None = None
+    # The dataset indices of that rank's batch, if they are known.
+    samples: tuple[int, ...] = ()
+    # The first and last step that `--skip-steps` must skip to avoid the fault, if the loop supports
+    # that option.
     skip_steps: tuple[int, int] | None = None
-    """The first and last step that `--skip-steps` must skip to avoid the fault, if the loop
-    supports that option.
-    """
 
 
 class NumericalChecks(Part, frozen=True):
@@ -42,12 +46,11 @@ class NumericalFaultReported(Event, frozen=True, tag="job.numerical_fault"):
     """Reports a suspect state, or the result of the replay of its steps."""
 
     run: str
-    generation: int  # The generation of the attempt that reports.
+    # The generation of the attempt that reports.
+    generation: int
+    # A `detected` fault is replayed, and is then `transient` or has `recurred`. An `ignored` one is
+    # not replayed.
     outcome: FaultOutcome
-    """A `detected` fault is replayed, and is then `transient` or has `recurred`.
-
-    An `ignored` one is not replayed.
-    """
     fault: NumericalFault
 
     @property
@@ -70,9 +73,12 @@ class NumericalFaultReported(Event, frozen=True, tag="job.numerical_fault"):
 class LossSpike(Part, frozen=True):
     """A sudden rise of the loss that a script logs."""
 
-    step: int  # The first step in which an unusually high loss was observed.
-    loss: float  # The highest loss until the spike was detected.
-    normal_loss: float  # The last normal loss.
+    # The first step in which an unusually high loss was observed.
+    step: int
+    # The highest loss until the spike was detected.
+    loss: float
+    # The last normal loss.
+    normal_loss: float
     # Retention keeps the latest checkpoint up to this step, which precedes the last normal loss.
     good_step: int
     # The spike has ended when the mean of the recent losses is back at this value.

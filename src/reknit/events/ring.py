@@ -19,7 +19,8 @@ class RingBroken(Event, frozen=True, tag="ring.broken"):
     error: str = ""
     # True if the connection could not be established, and False if it broke later.
     unmade: bool = False
-    diverged: bool = False  # The worker closed the link itself because a digest did not match.
+    # The worker closed the link itself because a digest did not match.
+    diverged: bool = False
 
 
 class RingLinked(Event, frozen=True, tag="ring.linked"):

@@ -1,6 +1,8 @@
 """Finds the attempts of a job in restart mode that an abridged replay omits.
 
-All functions are pure.
+A process that starts late in a long job does not replay the events of every restart. An attempt is
+*settled* once its failures can no longer affect a decision, and a `Cut` separates the settled
+attempts from those that must be replayed. All functions are pure.
 
 See "Starting after a month" in docs/design/event-log.md.
 """
@@ -12,6 +14,7 @@ from collections.abc import Iterable
 
 from . import Logged, WorldChanged
 
+# The events that concern only one attempt.
 ATTEMPT_KINDS = (
     "job.milestone",
     "node.ready",
@@ -21,7 +24,7 @@ ATTEMPT_KINDS = (
     "worker.started",
     "world.changed",
 )
-"""The events that concern only one attempt."""
+# Those of them that also describe the idle processes which wait for the next attempt.
 _IDLE_PROCESS_KINDS = ("node.ready", "worker.exited", "worker.started")
 # Seconds of training after which no quarantine or backoff from an earlier failure remains.
 SETTLED_AFTER = 7200.0
@@ -39,14 +42,20 @@ class Cut:
     def keeps(self, kind: str, seq: int) -> bool:
         """Return whether an event of `ATTEMPT_KINDS` is needed.
 
-        Nodes announce their processes before an attempt.
+        Nodes announce the processes of an attempt before it starts, so the events about idle
+        processes are kept from one attempt earlier.
         """
         first = self.last_settled if kind in _IDLE_PROCESS_KINDS else self.first_needed
         return seq >= first or seq in self.spare_announcements
 
 
 def find_cut(log: Iterable[Logged]) -> Cut | None:
-    """Return the latest possible cut in a job's log, or in its last part."""
+    """Return the latest possible cut in a job's log or in its last part, or None if there is none.
+
+    The first attempt to be kept must either belong to an earlier run, or have started at least
+    `SETTLED_AFTER` seconds of training ago without continuing a series of failures. The latest two
+    attempts are always kept.
+    """
     worlds = ((entry.seq, entry.event) for entry in log if isinstance(entry.event, WorldChanged))
     starts = [(seq, world) for seq, world in worlds if world.status == "running"]
     for index in reversed(range(1, len(starts) - 1)):

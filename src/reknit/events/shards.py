@@ -14,13 +14,12 @@ class ShardsPlanned(Event, frozen=True, tag="shards.planned"):
     generation: int
     version: int
     slots: int
-    ranges: tuple[Range, ...]  # Contiguous ranges in ring order that cover `[0, slots)`.
+    # Contiguous ranges in ring order that cover `[0, slots)`.
+    ranges: tuple[Range, ...]
     reason: str = ""
+    # Each worker's measured relative speed, if the assignment is based on speed. A typical worker
+    # has 1.0.
     speeds: dict[str, float] = {}
-    """Each worker's measured relative speed, if the assignment is based on speed.
-
-    A typical worker has 1.0.
-    """
 
 
 class StepsCommitted(Event, frozen=True, tag="shards.committed"):
@@ -30,35 +29,35 @@ class StepsCommitted(Event, frozen=True, tag="shards.committed"):
     publishes them.
     """
 
-    run: str  # ID of the run that committed the steps.
-    first: int  # Index of the first of these steps. The steps of a run are numbered from 0.
-    last: int  # Index of the last of these steps (inclusive).
-    generation: int  # Generation of the membership that committed the steps.
+    # ID of the run that committed the steps.
+    run: str
+    # Index of the first of these steps. The steps of a run are numbered from 0.
+    first: int
+    # Index of the last of these steps (inclusive).
+    last: int
+    # Generation of the membership that committed the steps.
+    generation: int
     # The slots that each worker computed, including after recovery. Covers `[0, slots)`.
     ranges: tuple[Range, ...]
-    slots: int  # Number of slots (micro-batches) per step, across all workers.
+    # Number of slots (micro-batches) per step, across all workers.
+    slots: int
+    # One 64-bit rolling hash per step, which covers all all-reduce results so far and is equal on
+    # all workers.
     chains: tuple[int, ...] = ()
-    """One 64-bit rolling hash per step, which covers all all-reduce results so far and is equal on
-    all workers.
-    """
-    loss: float | None = None  # Mean loss of the last of these steps, over all micro-batches.
+    # Mean loss of the last of these steps, over all micro-batches.
+    loss: float | None = None
     # Number of micro-batches in these steps that were recomputed after a failure.
     computed_again: int = 0
+    # The steps without an optimizer update, whose gradients were accumulated into the next step.
     accumulated: tuple[int, ...] = ()
-    """The steps without an optimizer update, whose gradients were accumulated into the next
-    step.
-    """
+    # The number of micro-batches in these steps that a second worker recomputed, and that passed
+    # the check.
     compared: int = 0
-    """The number of micro-batches in these steps that a second worker recomputed, and that passed
-    the check.
-    """
+    # A histogram of step durations, which maps each bucket of `sampling.step_time_histogram` to a
+    # number of steps. The first step after a membership change is not counted.
     times: dict[int, int] = {}
-    """A histogram of step durations, which maps each bucket of `sampling.step_time_histogram` to a
-    number of steps.
-
-    The first step after a membership change is not counted.
-    """
-    seconds: float = 0.0  # Total duration of the steps that are counted in `times`.
+    # Total duration of the steps that are counted in `times`.
+    seconds: float = 0.0
     # Seconds from the commit of the last of these steps to the publication, or 0 if unknown.
     age: float = 0.0
     # Global means of the metrics that the script logged in the last step.

@@ -10,7 +10,8 @@ from .common import Event, Part
 class UsableSizes(Part, frozen=True):
     """States that a job can run only at certain world sizes, and why."""
 
-    sizes: tuple[int, ...]  # Numbers of ranks, in ascending order.
+    # Numbers of ranks, in ascending order.
+    sizes: tuple[int, ...]
     # A clause without a final period that completes "the job can run only at these sizes, because".
     reason: str
     # Whether the ranks lift the restriction later, for example at the end of an epoch.
@@ -28,10 +29,12 @@ class UsableSizesReported(Event, frozen=True, tag="job.usable_sizes"):
     """Reports that one part of the script restricts the world size, or no longer does."""
 
     run: str
-    generation: int  # The generation of the attempt that reports.
+    # The generation of the attempt that reports.
+    generation: int
     # The part of the script, such as `batch`. The report replaces the previous one of this source.
     source: str
-    usable: UsableSizes | None  # None lifts the restriction.
+    # None lifts the restriction.
+    usable: UsableSizes | None
 
     def excludes(self, world_size: int) -> bool:
         """Return whether the job cannot run with this number of ranks."""
@@ -54,8 +57,10 @@ class SizeLimits(Part, frozen=True):
 
     # The generation of the latest attempt. Later reports of earlier attempts are ignored.
     generation: int = 0
-    reports: tuple[UsableSizesReported, ...] = ()  # The latest restriction of each source.
-    fallback: int | None = None  # The size to which the job returns if a new one fails.
+    # The latest restriction of each source.
+    reports: tuple[UsableSizesReported, ...] = ()
+    # The size to which the job returns if a new one fails.
+    fallback: int | None = None
     failed: tuple[FailedSize, ...] = ()
     # The job avoids the failed sizes until this time on the broker's clock.
     retry_at: float | None = None
@@ -65,7 +70,9 @@ class SizeLimited(Event, frozen=True, tag="world.limited"):
     """Explains why a job does not use all of its nodes, or the requested number of ranks."""
 
     run: str
-    generation: int  # The generation of the running attempt.
-    reason: str | None  # None if the job is no longer limited.
+    # The generation of the running attempt.
+    generation: int
+    # None if the job is no longer limited.
+    reason: str | None
     # Whether the job would be resized now if the ranks lifted their temporary restrictions.
     is_deferred: bool = False

@@ -10,14 +10,14 @@ from reknit._utils.errors import UsageError
 from . import AREAS, Event, kind_of
 
 ROOT = "reknit"
-LIVE = "live"  # The broker republishes each event under `live.<subject>` after storing it.
+# The broker republishes each event under `live.<subject>` after storing it.
+LIVE = "live"
 MAX_NAME = 64
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]*")
 
+# The NATS subject prefix for large events, which keeps them from being sent to every subscriber of
+# a job.
 DATA = f"{ROOT}-data"
-"""The NATS subject prefix for large events, which keeps them from being sent to every subscriber of
-a job.
-"""
 
 
 def root_of(area: str) -> str:
@@ -26,9 +26,12 @@ def root_of(area: str) -> str:
 
 
 _KINDS = tuple(kind_of(event) for event in Event.__subclasses__())
-LEDGER_KIND = "shards.committed"  # The records of the sample ledger, which has its own stream.
+# The records of the sample ledger, which has its own stream.
+LEDGER_KIND = "shards.committed"
+# The periodic events of which the latest one remains in effect, however old it is.
 STANDING_KINDS = ("checkpoint.committed", "job.loss_spikes", "shards.planned")
-"""The periodic events of which the latest one remains in effect, however old it is."""
+# The events that accumulate in a long run, and whose old instances matter only to reports and
+# curves.
 PERIODIC_KINDS = (
     *STANDING_KINDS,
     "checkpoint.deleted",
@@ -37,9 +40,6 @@ PERIODIC_KINDS = (
     "ring.linked",
     "shards.not_finite",
 )
-"""The events that accumulate in a long run, and whose old instances matter only to reports and
-curves.
-"""
 
 
 def narrow(filters: Iterable[str], kinds: Collection[str]) -> list[str]:

@@ -28,9 +28,10 @@ class WorkerRegistered(Event, frozen=True, tag="worker.registered"):
     pid: int
     address: str
     terms: Terms
+    # The step whose weights the worker already holds if it rejoins after an eviction, or -1.
     has_state_of: int = -1
-    """The step whose weights the worker already holds if it rejoins after an eviction, or -1."""
-    client_id: int = 0  # NATS client ID of the worker's connection.
+    # NATS client ID of the worker's connection.
+    client_id: int = 0
 
 
 class WorkerDying(Event, frozen=True, tag="worker.dying"):
@@ -43,13 +44,11 @@ class WorkerDying(Event, frozen=True, tag="worker.dying"):
     incarnation: int
     node: str
     pid: int
-    expected: bool = False  # True if the exit follows a drain or stop request.
+    # True if the exit follows a drain or stop request.
+    expected: bool = False
+    # The PIDs of the other workers on the node that also received SIGKILL, by worker name. Each of
+    # them gets its own event later. Listing them here lets one membership change remove them all.
     others: dict[str, int] = {}
-    """The PIDs of the other workers on the node that also received SIGKILL, by worker name.
-
-    Each of them gets its own event later. Listing them here lets one membership change remove them
-    all.
-    """
 
 
 class WorkerExited(Event, frozen=True, tag="worker.exited"):
@@ -59,23 +58,26 @@ class WorkerExited(Event, frozen=True, tag="worker.exited"):
     incarnation: int
     node: str
     pid: int
-    code: int = 0  # Exit code, or the negative signal number.
+    # Exit code, or the negative signal number.
+    code: int = 0
     signal: str = ""
     out_of_memory: bool = False
-    stderr_tail: str = ""  # In restart mode, it is set only if it may explain a failure.
+    # In restart mode, it is set only if it may explain a failure.
+    stderr_tail: str = ""
     seconds_alive: float = 0.0
     # In restart mode, the number of steps that `reknit.State` has counted. -1 if unknown.
     last_step: int = -1
-    expected: bool = False  # True if the worker had finished, or was asked to drain or stop.
-    log: str = ""  # Path of the worker's log file on its node.
+    # True if the worker had finished, or was asked to drain or stop.
+    expected: bool = False
+    # Path of the worker's log file on its node.
+    log: str = ""
     # Restart mode: the exception that the rank raised before it was asked to stop.
     error: RankError | None = None
     # Ring mode: the worker was asked to exit, so its script may not have finished.
     asked_to_leave: bool = False
+    # Restart mode: seconds since the rank's last step or, if it hung without `reknit.State`, its
+    # last collective.
     idle_seconds: float | None = None
-    """Restart mode: seconds since the rank's last step or, if it hung without `reknit.State`, its
-    last collective.
-    """
     # Restart mode: the rank had accumulated gradients, but never applied any.
     in_first_accumulation: bool = False
     # Restart mode: the steps after `last_step` that the host had launched on the accelerator.
@@ -89,32 +91,35 @@ class WorkerExited(Event, frozen=True, tag="worker.exited"):
 class WorkerFailed(Event, frozen=True, tag="worker.failed"):
     """A worker failed, typically because the user's script raised an exception."""
 
-    worker: str  # ID of the worker that failed.
+    # ID of the worker that failed.
+    worker: str
     # Distinguishes the processes that have used this worker ID. A replacement has a higher value.
     incarnation: int
-    error: str  # One-line description of the failure.
-    traceback: str  # Python traceback or stack of the failed worker. May be empty.
-    step: int = -1  # Ring mode: the step in which the worker failed, or -1 if unknown.
+    # One-line description of the failure.
+    error: str
+    # Python traceback or stack of the failed worker. May be empty.
+    traceback: str
+    # Ring mode: the step in which the worker failed, or -1 if unknown.
+    step: int = -1
     # Ring mode: the index of the micro-batch that the worker was computing, or -1 if there was
     # none.
     slot: int = -1
     # Ring mode: dataset indices of the samples in that micro-batch, or empty if unknown.
     samples: tuple[int, ...] = ()
+    # In restart mode, the rank whose failure caused all ranks to stop. One such event is published
+    # per restart.
     rank: int = -1
-    """In restart mode, the rank whose failure caused all ranks to stop.
-
-    One such event is published per restart.
-    """
     # Restart mode: equal for repetitions of the same failure; empty if the cause was external.
     signature: str = ""
-    fatal: bool = False  # Restart mode: the failure ends the run.
+    # Restart mode: the failure ends the run.
+    fatal: bool = False
     # Ring mode: the name of the exception's class, or empty if there was no exception.
     error_type: str = ""
-    usage_error: bool = False  # Ring mode: reknit rejected the script with a `UsageError`.
+    # Ring mode: reknit rejected the script with a `UsageError`.
+    usage_error: bool = False
+    # Restart mode: the evidence identifies no node, and `worker` and `rank` are only one of the
+    # affected ranks.
     unattributed: bool = False
-    """Restart mode: the evidence identifies no node, and `worker` and `rank` are only one of the
-    affected ranks.
-    """
 
 
 class WorkerLeasing(Event, frozen=True, tag="worker.leasing"):
@@ -148,12 +153,11 @@ class WorkerLeaving(Event, frozen=True, tag="worker.leaving"):
     reason: str = ""
     # True once the worker has no micro-batches left, so the next generation can exclude it.
     idle: bool = False
-    grace: float | None = None  # Ring mode: seconds until the worker is killed.
+    # Ring mode: seconds until the worker is killed.
+    grace: float | None = None
+    # Whether the worker has steps that no checkpoint contains. If so, the job saves them before it
+    # pauses.
     unsaved: bool = False
-    """Whether the worker has steps that no checkpoint contains.
-
-    If so, the job saves them before it pauses.
-    """
 
 
 class WorkerCaughtUp(Event, frozen=True, tag="worker.caught_up"):
@@ -176,7 +180,8 @@ class WorkerFinished(Event, frozen=True, tag="worker.finished"):
     state_hash: str = ""
     # The name of the first trained parameter that contains NaN, or empty if there is none.
     nan_parameter: str = ""
-    interrupted: bool = False  # The ring ended early, because its workers were asked to leave.
+    # The ring ended early, because its workers were asked to leave.
+    interrupted: bool = False
     # Why this worker cannot confirm that the final checkpoint is durable.
     save_error: str | None = None
 
@@ -208,26 +213,24 @@ class WorkerDiverged(Event, frozen=True, tag="worker.diverged"):
     node: str
     generation: int
     step: int
+    # The kind of value in which this worker differs from the other workers.
+    # * `result`: the step's all-reduce result, according to its rolling hash.
+    # * `weights`: the weights with which the step was computed.
+    # * `state`: the state after the last step.
+    # * `data`: the samples at the same dataset indices.
+    # * `gradient`: the gradient for the same samples and weights.
     what: Literal["result", "weights", "state", "data", "gradient"]
-    """The kind of value in which this worker differs from the other workers.
-
-    * `result`: the step's all-reduce result, according to its rolling hash.
-    * `weights`: the weights with which the step was computed.
-    * `state`: the state after the last step.
-    * `data`: the samples at the same dataset indices.
-    * `gradient`: the gradient for the same samples and weights.
-    """
     digest: int
-    right: int  # The digest that the other workers have.
+    # The digest that the other workers have.
+    right: int
+    # How the divergence was attributed to this worker.
+    # * `majority`: more than half of the other workers agree with each other.
+    # * `own`: a result changed while it was in this worker's memory.
+    # * `script`: the other workers agree, and so many weights differ that the script must be the
+    #   cause.
     by: Literal["majority", "own", "script"] = "majority"
-    """How the divergence was attributed to this worker.
-
-    * `majority`: more than half of the other workers agree with each other.
-    * `own`: a result changed while it was in this worker's memory.
-    * `script`: the other workers agree, and so many weights differ that the script must be the
-      cause.
-    """
-    observer: str = ""  # The worker that reported the divergence.
+    # The worker that reported the divergence.
+    observer: str = ""
 
 
 class WorkerUnreachable(Event, frozen=True, tag="worker.unreachable"):

@@ -17,82 +17,82 @@ class WorldChanged(Event, frozen=True, tag="world.changed"):
     successor.
     """
 
-    generation: int  # Number of this membership. It increases with each membership change.
-    run: str  # ID of the run that this membership belongs to.
+    # Number of this membership. It increases with each membership change.
+    generation: int
+    # ID of the run that this membership belongs to.
+    run: str
+    # Whether the members train (`running`), wait for more workers (`paused`), or have ended the run
+    # (`finished`).
     status: Literal["running", "paused", "finished"]
-    """Whether the members train (`running`), wait for more workers (`paused`), or have ended the
-    run (`finished`).
-    """
-    members: tuple[Member, ...] = ()  # The workers of this generation, in ring order.
-    reason: str = ""  # Human-readable description of the cause of the change.
-    evidence: tuple[Evidence, ...] = ()  # The observations that caused the change.
-    decided_by: str = ""  # ID of the membership service instance that published the event.
+    # The workers of this generation, in ring order.
+    members: tuple[Member, ...] = ()
+    # Human-readable description of the cause of the change.
+    reason: str = ""
+    # The observations that caused the change.
+    evidence: tuple[Evidence, ...] = ()
+    # ID of the membership service instance that published the event.
+    decided_by: str = ""
     # IDs of the workers that were removed since the previous generation.
     removed: tuple[str, ...] = ()
-    added: tuple[str, ...] = ()  # IDs of the workers that were added since the previous generation.
-    awaiting: str = ""  # If the job is paused, a description of what it is waiting for.
+    # IDs of the workers that were added since the previous generation.
+    added: tuple[str, ...] = ()
+    # If the job is paused, a description of what it is waiting for.
+    awaiting: str = ""
+    # If the job pauses after repeated failures, the start of the next attempt, as Unix time on the
+    # broker's clock.
     retry_at: float | None = None
-    """If the job pauses after repeated failures, the start of the next attempt, as Unix time on the
-    broker's clock.
-    """
     # Members that are draining and get no micro-batches in the next assignment.
     leaving: tuple[str, ...] = ()
-    restarts: int = 0  # Total number of restarts after failures so far.
+    # Total number of restarts after failures so far.
+    restarts: int = 0
+    # Whether the membership changed gracefully, that is, without losing a worker to a failure. If
+    # true, the workers finish their current step before they switch to the new all-reduce ring. If
+    # false, the connections of the old ring may be broken.
     planned: bool = False
-    """Whether the membership changed gracefully, that is, without losing a worker to a failure.
-
-    If true, the workers finish their current step before they switch to the new all-reduce ring. If
-    false, the connections of the old ring may be broken.
-    """
+    # The workers in `removed` that are alive, but were evicted because the ring could not connect
+    # to them.
     partitioned: tuple[str, ...] = ()
-    """The workers in `removed` that are alive, but were evicted because the ring could not connect
-    to them.
-    """
+    # The recovery mode of the run. In restart mode, the status `running` starts all ranks in the
+    # order of `members`, and `paused` stops them.
     mode: Mode = "ring"
-    """The recovery mode of the run.
-
-    In restart mode, the status `running` starts all ranks in the order of `members`, and `paused`
-    stops them.
-    """
     # Restart mode: `join_timeout` has expired, so the run saves and ends.
     missing_nodes: bool = False
+    # In ring mode, the earliest generation in which this run can have committed a training step.
     first_generation: int = 1
-    """In ring mode, the earliest generation in which this run can have committed a training
-    step.
-    """
     # Restart mode: how the ranks check their state.
     numerical_checks: NumericalChecks = NumericalChecks()
     # Restart mode: what the run has learned about its sizes. It is internal.
     size_limits: SizeLimits = SizeLimits()
+    # Restart mode: the name and the address of each node that runs no ranks, but may hold parts of
+    # a snapshot.
     snapshot_spares: tuple[tuple[str, str], ...] = ()
-    """Restart mode: the name and the address of each node that runs no ranks, but may hold parts of
-    a snapshot.
-    """
     # Restart mode: the time for which the run's earlier attempts were training.
     worked_seconds: float = 0.0
     # Restart mode: the number of failures since the run last made progress.
     restarts_without_progress: int = 0
+    # Restart mode: the sequence numbers of the `node.ready` events that the previous attempt did
+    # not use.
     spare_announcements: tuple[int, ...] = ()
-    """Restart mode: the sequence numbers of the `node.ready` events that the previous attempt did
-    not use.
-    """
 
 
 class ResizePlanned(Event, frozen=True, tag="world.planned"):
     """Announces the layout after a planned resize in restart mode, while the ranks still train."""
 
     run: str
-    generation: int  # The generation of the running attempt.
+    # The generation of the running attempt.
+    generation: int
     # Empty if there is nothing to prepare, for example because the joining node has left.
     layout: Layout
-    ready: bool = False  # Whether all nodes are prepared, so that the ranks may stop.
+    # Whether all nodes are prepared, so that the ranks may stop.
+    ready: bool = False
 
 
 class GrowthDeferred(Event, frozen=True, tag="world.deferred"):
     """A job in restart mode keeps its current size, although further nodes are ready."""
 
     run: str
-    generation: int  # The generation of the running attempt.
+    # The generation of the running attempt.
+    generation: int
     nodes: tuple[str, ...]
     reason: str
     # Unix time on the broker's clock, or None until the attempt has completed a step.

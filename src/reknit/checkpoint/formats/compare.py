@@ -28,10 +28,13 @@ class StateDifference:
     # The tensor's dtype and shape, or the value's repr. Empty if the state has no such entry.
     a: str
     b: str
-    changed: int = 0  # Number of elements that differ.
+    # Number of elements that differ.
+    changed: int = 0
     elements: int = 0
-    largest: float = 0.0  # Maximum absolute difference, or NaN if a differing element is NaN.
-    relative: float = 0.0  # `norm(a - b) / norm(a)`.
+    # Maximum absolute difference, or NaN if a differing element is NaN.
+    largest: float = 0.0
+    # `norm(a - b) / norm(a)`.
+    relative: float = 0.0
 
 
 def select_comparable(
@@ -48,6 +51,7 @@ def select_comparable(
 
 
 def _weights(state: Mapping[str, Any]) -> dict[str, torch.Tensor]:
+    """Return the weights of the only model in a loaded file, without wrapper prefixes."""
     if ABOUT in state:
         group = state[find_model(state, MODEL)]
     else:
@@ -81,6 +85,7 @@ def compare(a: Mapping[str, Any], b: Mapping[str, Any]) -> tuple[list[StateDiffe
 
 
 def _leaves(value: Any, path: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield the dotted path and the value of each leaf, except for reknit's own metadata."""
     if isinstance(value, Mapping):
         parts = [(key, item) for key, item in value.items() if path or key != ABOUT]
     elif isinstance(value, list | tuple):
@@ -103,6 +108,7 @@ def _difference(name: str, a: Any, b: Any) -> StateDifference | None:
 
 
 def _tensor_difference(name: str, a: torch.Tensor, b: torch.Tensor) -> StateDifference | None:
+    """Compare two tensors by their bytes, so that equal NaNs match and signed zeros differ."""
     if a.shape != b.shape or a.dtype != b.dtype:
         return StateDifference(name, _describe(a), _describe(b))
 

@@ -40,12 +40,16 @@ _UNSUPPORTED_SUFFIXES = (".onnx", ".gguf", ".h5", ".npz", ".pkl")
 class Exported:
     """The result of exporting a checkpoint, including the output path and format."""
 
-    checkpoint: str  # ID of the exported checkpoint.
+    # ID of the exported checkpoint.
+    checkpoint: str
     step: int
-    path: Path  # The output file or directory.
+    # The output file or directory.
+    path: Path
     form: Form
-    what: str  # Name of the exported model, or `all`.
-    finite: bool  # False if any weight is NaN or Inf.
+    # Name of the exported model, or `all`.
+    what: str
+    # False if any weight is NaN or Inf.
+    finite: bool
     # Objects that were not exported, with the reason if the format cannot store them.
     left_out: tuple[str, ...]
 

@@ -46,7 +46,8 @@ _FACTORIES: dict[str, Any] = {
 }
 _MIN_INT = -(2**63)
 _MAX_INT = 2**64 - 1
-_UNSUPPORTED_KINDS = "OV"  # The NumPy dtype kinds of Python objects and of structured data.
+# The NumPy dtype kinds of Python objects and of structured data.
+_UNSUPPORTED_KINDS = "OV"
 _NATIVE_TYPES = (type(None), bool, float, bytes)
 _SEQUENCE_TAGS: dict[type, str] = {list: "l", tuple: "t"}
 _SET_TAGS: dict[type, str] = {set: "s", frozenset: "f"}
@@ -147,7 +148,7 @@ class Encoder:
         if isinstance(value, np.generic) and value.dtype.kind not in _UNSUPPORTED_KINDS:
             return ["n", value.dtype.str, value.tobytes()]
         plain = _encode_atom(value)
-        return plain if plain is not None else self._container(value, path)
+        return plain if plain is not None else self._encode_container(value, path)
 
     def _array(self, value: np.ndarray[Any, Any], path: str) -> Any:
         if type(value) is not np.ndarray or value.dtype.kind in _UNSUPPORTED_KINDS:
@@ -161,18 +162,19 @@ class Encoder:
         raw = value.reshape(-1).view(np.uint8) if value.nbytes else np.empty(0, np.uint8)
         return ["N", value.dtype.str, list(value.shape), self._take(torch.from_numpy(raw), path)]
 
-    def _container(self, value: Any, path: str) -> Any:
+    def _encode_container(self, value: Any, path: str) -> Any:
+        """Encode a container, and reject cycles and excessive nesting."""
         if id(value) in self._open:
             raise StateError(f"{path} contains itself", hint=_HINT)
         if len(self._open) >= _MAX_DEPTH:
             raise StateError(f"{path} is nested more than {_MAX_DEPTH} levels deep")
         self._open.add(id(value))
         try:
-            return self._open_container(value, path)
+            return self._encode_contents(value, path)
         finally:
             self._open.discard(id(value))
 
-    def _open_container(self, value: Any, path: str) -> Any:  # noqa: PLR0911 - one return per type
+    def _encode_contents(self, value: Any, path: str) -> Any:  # noqa: PLR0911 - one return per type
         kind = type(value)
         if kind is dict:
             return ["d", *self._pairs(value, path)]
@@ -319,6 +321,7 @@ _DECODERS: dict[str, Callable[[list[Any], Callable[[int], torch.Tensor]], Any]] 
 
 
 def _encode_atom(value: Any) -> list[Any] | None:  # noqa: PLR0911 - one return per type
+    """Encode a value that has no nested state, or return None if its type is not supported."""
     kind = type(value)
     if kind is complex:
         return ["x", value.real, value.imag]

@@ -74,7 +74,7 @@ class _MetadataUnpickler(pickle.Unpickler):
     """An unpickler that creates only the metadata classes of a distributed checkpoint (DCP)."""
 
     def find_class(self, module: str, name: str) -> Any:
-        # The path that the checkpoint was saved to is not needed.
+        # Replace paths with None, because the checkpoint's original location is not needed.
         if module.partition(".")[0] == "pathlib":
             return lambda *_: None
         # Some versions of Python, such as 3.11.2, pickle an enum member as `getattr(cls, name)`.
@@ -103,6 +103,7 @@ def _refuse_object(*_: object) -> None:
 
 
 def _read_dcp(directory: Path) -> Mapping[Any, Any]:
+    """Load the tensors of a distributed checkpoint (DCP) without unpickling arbitrary objects."""
     # DCP is slow to import.
     from torch.distributed.checkpoint.default_planner import DefaultLoadPlanner  # noqa: PLC0415
     from torch.distributed.checkpoint.filesystem import FileSystemReader  # noqa: PLC0415

@@ -149,6 +149,7 @@ def module_entries(layout: Layout) -> list[Entry]:
 
 
 def _assemble(restored: Restored, saved: SavedTensor) -> torch.Tensor:
+    """Return a view of an unsharded tensor, or copy the shards of a tensor into a new one."""
     shards = [
         (_view(restored.memory, restored.layout.entries[entry]), offset)
         for entry, offset in saved.shards

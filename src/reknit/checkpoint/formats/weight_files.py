@@ -32,7 +32,8 @@ _HINT = (
 class WeightFiles:
     """The format and files of the weights at a path."""
 
-    path: StoragePath  # A file or directory. A reknit checkpoint may be in an object store.
+    # A file or directory. A reknit checkpoint may be in an object store.
+    path: StoragePath
     form: Form
     # The weight files. Empty for a reknit checkpoint, whose manifest lists them.
     files: tuple[Path, ...] = ()

@@ -11,8 +11,10 @@ from collections.abc import Collection, Mapping
 
 from reknit._compat.torch_internals import WRAPPER_PREFIXES
 
-_MODULE_PREFIX = "module."  # Added by DistributedDataParallel, DataParallel and AveragedModel.
-COUNT = "n_averaged"  # The buffer that identifies a `torch.optim.swa_utils.AveragedModel`.
+# Added by DistributedDataParallel, DataParallel and AveragedModel.
+_MODULE_PREFIX = "module."
+# The buffer that identifies a `torch.optim.swa_utils.AveragedModel`.
+COUNT = "n_averaged"
 # Common keys for the model in a training checkpoint.
 COMMON_KEYS = ("model", "state_dict", "model_state_dict")
 
@@ -91,6 +93,11 @@ def _unchanged(names: Collection[str]) -> dict[str, str]:
 def _match(
     file_names: Mapping[str, str], model_names: Mapping[str, str], numbers: Mapping[str, int]
 ) -> Match:
+    """Match the tensors whose normalized names are equal.
+
+    `file_names` and `model_names` map original names to normalized ones. `numbers` maps the model's
+    original names to tensor IDs.
+    """
     originals = {name: original for original, name in file_names.items()}
     taken = {name: originals[item] for name, item in model_names.items() if item in originals}
 

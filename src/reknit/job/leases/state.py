@@ -3,7 +3,14 @@
 All functions are pure.
 
 A `WorkQueue` is the state of one lease. Each shard is in exactly one of the sets `again`, `todo`,
-`later`, `held`, `done` and `failed_shards`.
+`later`, `held`, `done` and `failed_shards`, and moves between them as follows::
+
+    todo, again, later -> held             A grant assigns it to a worker.
+    held               -> done             The worker completes it.
+    held               -> again            The worker returns it or exits.
+    held               -> later            It fails, and has tries left.
+    held               -> failed_shards    It fails on its last try.
+    failed_shards      -> again            A user requeues it, or a new run resumes the lease.
 
 Assignments have no timeout, because agents report the failures of their workers. The shards of a
 worker that has exited are requeued immediately. If the worker may still be alive, for example
@@ -81,13 +88,18 @@ class WorkQueue:
     unresponsive workers, and failed shards that are retried (`later`).
     """
 
-    opened: WorkerLeasing  # The event with which the run's first worker opened the lease.
-    again: Spans = ()  # Shards that were returned, or released when their worker died.
-    todo: Spans = ()  # Shards that have never been granted.
-    later: Spans = ()  # Shards that failed and will be retried.
+    # The event with which the run's first worker opened the lease.
+    opened: WorkerLeasing
+    # Shards that were returned, or released when their worker died.
+    again: Spans = ()
+    # Shards that have never been granted.
+    todo: Spans = ()
+    # Shards that failed and will be retried.
+    later: Spans = ()
     held: tuple[Assignment, ...] = ()
     done: Spans = ()
-    failed_shards: Spans = ()  # Shards that failed too often and are not retried.
+    # Shards that failed too often and are not retried.
+    failed_shards: Spans = ()
     # Pending request sizes, in request order.
     requests: Mapping[Holder, int] = dataclasses.field(default_factory=dict)
     # Workers that prefetch, and thus accept returned shards at any time.
@@ -96,8 +108,10 @@ class WorkQueue:
     refused: Mapping[Holder, str] = dataclasses.field(default_factory=dict)
     # Errors of each unfinished shard.
     failures: Mapping[int, tuple[str, ...]] = dataclasses.field(default_factory=dict)
-    late: int = 0  # Number of acknowledgments that were ignored as late or duplicate.
-    moved: bool = False  # Whether a shard has been completed in this run.
+    # Number of acknowledgments that were ignored as late or duplicate.
+    late: int = 0
+    # Whether a shard has been completed in this run.
+    moved: bool = False
 
     @property
     def total(self) -> int:
@@ -341,9 +355,11 @@ class Leases:
     """All leases of a job's latest run, including those carried over from earlier runs."""
 
     run: str = ""
-    outcome: str = ""  # The run's outcome; empty until the run ends.
+    # The run's outcome; empty until the run ends.
+    outcome: str = ""
     leases: Mapping[str, WorkQueue] = dataclasses.field(default_factory=dict)
-    token: int = 0  # Fencing token of the job's latest grant.
+    # Fencing token of the job's latest grant.
+    token: int = 0
     # The node of each worker that uses leases.
     nodes: Mapping[str, str] = dataclasses.field(default_factory=dict)
     # Highest dead incarnation of each worker.
@@ -365,7 +381,7 @@ def apply_event(state: Leases, event: Event) -> Leases:  # noqa: C901, PLR0911, 
             return _reset_for_new_run(state, event)
         case JobFinished() if lifecycle.is_run_end(event, state.run, over=bool(state.outcome)):
             return dataclasses.replace(state, outcome=event.outcome)
-        # The run is unknown after a log loss.
+        # After the loss of the event log, no run is known, so the event's run is adopted.
         case WorkerLeasing() if event.run == state.run or not state.run:
             if event.over:
                 return state
@@ -390,16 +406,21 @@ def apply_event(state: Leases, event: Event) -> Leases:  # noqa: C901, PLR0911, 
             state = _release_dead_worker(state, event.worker, event.incarnation)
             return _record_item_failure(state, event.worker, _describe_worker_failure(event))
         case WorkerStarted():
+            # A new incarnation proves that all earlier ones have exited.
             return _release_dead_worker(state, event.worker, event.incarnation - 1)
         case WorkerStuck() if event.state.startswith(("T", "R")):  # Stopped, or running again.
             is_stopped = event.state.startswith("T")
-            return _lapse(state, lambda holder: holder.worker == event.worker, lapsed=is_stopped)
+            return _mark_lapsed_in_all_leases(
+                state, lambda holder: holder.worker == event.worker, lapsed=is_stopped
+            )
         case AgentLeft() | AgentJoined(again=False):
-            return _lapse(
+            return _mark_lapsed_in_all_leases(
                 state, lambda holder: state.nodes.get(holder.worker) == event.node, lapsed=True
             )
         case WorldChanged(mode="ring") if event.removed:
-            return _lapse(state, lambda holder: holder.worker in event.removed, lapsed=True)
+            return _mark_lapsed_in_all_leases(
+                state, lambda holder: holder.worker in event.removed, lapsed=True
+            )
     return state
 
 
@@ -426,6 +447,11 @@ def _reset_for_new_run(state: Leases, event: JobSubmitted) -> Leases:
 
 
 def _on_opened(state: Leases, event: WorkerLeasing) -> Leases:
+    """Register a worker with a lease, which the first worker creates.
+
+    If the worker's items differ from those of an earlier run, the lease starts from scratch. If
+    they differ from those of the current run, the worker is refused.
+    """
     lease = state.leases.get(event.lease)
     holder = Holder(event.worker, event.incarnation)
     state = dataclasses.replace(
@@ -445,6 +471,7 @@ def _on_opened(state: Leases, event: WorkerLeasing) -> Leases:
 
 
 def _on_granted(state: Leases, event: LeaseGranted) -> Leases:
+    """Apply the grants to live workers of the current run, and advance the fencing token."""
     leases = dict(state.leases)
     grants = event.grants if event.run == state.run else ()
     for grant in grants:
@@ -454,6 +481,11 @@ def _on_granted(state: Leases, event: LeaseGranted) -> Leases:
 
 
 def _on_reported(state: Leases, event: ShardsReported) -> Leases:
+    """Apply a worker's report, and release its shards if it has left the loop.
+
+    Its current shard is remembered, because a later event may show that the worker has failed on
+    it.
+    """
     if event.incarnation <= state.gone.get(event.worker, 0):
         return state  # The worker is dead, and its shards have been released.
     holder = Holder(event.worker, event.incarnation)
@@ -490,6 +522,7 @@ def _release_dead_worker(state: Leases, worker: str, incarnation: int) -> Leases
 
 
 def _requeue_worker_shards(state: Leases, worker: str, incarnation: int) -> Leases:
+    """Release a worker's shards in all leases, and remember the one that it was processing."""
     leases = {}
     in_progress = dict(state.in_progress)
     for name, lease in state.leases.items():
@@ -525,7 +558,9 @@ def _describe_worker_failure(event: WorkerExited) -> str | None:
     return f"exit code {event.code}" if event.code > 0 else None
 
 
-def _lapse(state: Leases, matches: Callable[[Holder], bool], *, lapsed: bool) -> Leases:
+def _mark_lapsed_in_all_leases(
+    state: Leases, matches: Callable[[Holder], bool], *, lapsed: bool
+) -> Leases:
     leases = {
         name: _mark_lapsed(lease, matches, lapsed=lapsed) for name, lease in state.leases.items()
     }

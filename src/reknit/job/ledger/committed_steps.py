@@ -126,9 +126,12 @@ class StepSpan:
     first: int
     end: int
     generation: int
-    owner: int  # Index of the assignment in `StepHistory.known_owners`.
-    record: int  # Sequence number of the record with the first step.
-    last_record: int  # Sequence number of the record with the last step.
+    # Index of the assignment in `StepHistory.known_owners`.
+    owner: int
+    # Sequence number of the record with the first step.
+    record: int
+    # Sequence number of the record with the last step.
+    last_record: int
     # Rolling hashes of the last steps. Earlier ones were discarded or never reported.
     chains: array[int]
     # Number of failed members that the ring bypassed. Higher means later within a generation.
@@ -160,6 +163,11 @@ class StepHistory:
     A discarded hash may be needed later, for example when a run resumes from an old checkpoint. The
     affected steps are then added to `missed`, and the caller must rebuild the history from the
     event log, passing those steps as `keep`.
+
+    `exactly_once.Ledger` builds the history in log order. It sets `schedule` when a worker
+    registers, calls `inherit` if the run resumes an earlier one, and then calls `commit` for each
+    record and `restore` for each restore. Invalid records are added to `problems` permanently,
+    whereas a later rollback can remove an entry from `contradictions`.
     """
 
     def __init__(
@@ -174,7 +182,8 @@ class StepHistory:
         self._owner_numbers: dict[tuple[SlotOwner, ...], int] = {}
         self._recent = recent
         self._keep = tuple(keep)
-        self._full = 2 * recent  # Number of spans at which old spans are merged.
+        # Number of spans at which old spans are merged.
+        self._merge_threshold = 2 * recent
         self.restores: list[LedgerRollback] = []
         # The order that the script's sampler drew, by epoch.
         self.orders: dict[int, OrderDrawn] = {}
@@ -184,14 +193,17 @@ class StepHistory:
         self.computed_again = 0
         self.duplicates = 0
         self.compared = 0
-        self.before = 0  # Number of steps in a state that the script loaded itself.
+        # Number of steps in a state that the script loaded itself.
+        self.before = 0
         # Number of steps, from step 0 on, that a restored checkpoint records as verified.
         self.verified = 0
         self.inherited: Inherited | None = None
-        self.restart = False  # True in restart mode, which does not track samples.
+        # True in restart mode, which does not track samples.
+        self.restart = False
         # Whether the history has ever contained a step, including inherited ones.
         self.begun = False
-        self._stepped = False  # Whether this run has committed a step itself.
+        # Whether this run has committed a step itself.
+        self._has_own_steps = False
         self.problems: list[str] = []
         self.contradictions: list[Contradiction] = []
 
@@ -222,11 +234,11 @@ class StepHistory:
         end = end_after_restores(record, self.restores)
         if end <= record.first:
             return  # A rollback has discarded these steps.
-        owner = self._owner(owners_of(record.ranges))
+        owner = self._register_owners(owners_of(record.ranges))
         chains = array("Q", record.chains[: end - record.first])
         span = StepSpan(record.first, end, record.generation, owner, seq, seq, chains, record.dead)
-        if self._put(span):
-            self._stepped = True
+        if self._insert_span(span):
+            self._has_own_steps = True
             self.computed_again += record.computed_again
             self.compared += record.compared
 
@@ -239,14 +251,17 @@ class StepHistory:
                 f"different orders for epoch {event.epoch + 1}"
             )
 
-    def _put(self, new: StepSpan) -> bool:
+    def _insert_span(self, new: StepSpan) -> bool:
         """Insert a range of committed steps, and return whether the history changed."""
         self.begun = True
         if new.first >= self.end:
             self.spans.append(new)
-            if len(self.spans) >= self._full:
+            if len(self.spans) >= self._merge_threshold:
                 self.join(self._recent)
             return True
+
+        # Cut the overlap wherever a span starts, ends or starts to differ. Each piece then has
+        # either one report, which is kept, or an old and a new one, of which one is chosen.
         start = bisect.bisect_right(self.spans, new.first, key=lambda span: span.end)
         end = bisect.bisect_left(self.spans, new.end, key=lambda span: span.first)
         overlapping = self.spans[start:end]
@@ -281,7 +296,7 @@ class StepHistory:
         old_hashes = old.part(first, end).chains
         new_hashes = new.part(first, end).chains
         comparable = min(len(old_hashes), len(new_hashes))
-        # A merged span has lost the details.
+        # A merged span lacks the hashes and record numbers of its steps, so request a rebuild.
         if comparable < end - first or old.record != old.last_record:
             self.missed.add((first, end))
 
@@ -319,7 +334,8 @@ class StepHistory:
         steps = f"step {new.first} is"
         if new.end - new.first > 1:
             steps = f"steps {new.first}..{new.end - 1} are"
-        text = f"{steps} recorded twice with {difference}: {self._name(old)} and {self._name(new)}"
+        reports = f"{self._describe_span(old)} and {self._describe_span(new)}"
+        text = f"{steps} recorded twice with {difference}: {reports}"
         generation = min(new.generation, old.generation)
         self.contradictions.append(Contradiction(new.first, generation, text))
 
@@ -348,7 +364,7 @@ class StepHistory:
                 joined.append(dataclasses.replace(span, chains=span.chains[-1:]))
             after_kept = kept
         self.spans = joined + self.spans
-        self._full = len(self.spans) + self._recent
+        self._merge_threshold = len(self.spans) + self._recent
 
     def restore(self, event: CheckpointRestored, seq: int) -> None:
         """Record that training resumed from a checkpoint, and discard the steps after it."""
@@ -366,7 +382,7 @@ class StepHistory:
         self.spans = kept
         if self.inherited is not None:
             self.inherited = Inherited(self.inherited.history, min(self.inherited.step, event.step))
-        if self._stepped:
+        if self._has_own_steps:
             self.rollbacks += 1
         self.contradictions = [
             conflict
@@ -430,13 +446,14 @@ class StepHistory:
                 )
             ]
 
-    def _owner(self, owners: tuple[SlotOwner, ...]) -> int:
+    def _register_owners(self, owners: tuple[SlotOwner, ...]) -> int:
+        """Return the index of an assignment in `known_owners`, and add it if it is new."""
         number = self._owner_numbers.setdefault(owners, len(self.known_owners))
         if number == len(self.known_owners):
             self.known_owners.append(owners)
         return number
 
-    def _name(self, span: StepSpan) -> str:
+    def _describe_span(self, span: StepSpan) -> str:
         assignment = ", ".join(
             f"{worker} {first}..{end - 1}" for worker, first, end in self.known_owners[span.owner]
         )

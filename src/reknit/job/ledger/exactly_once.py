@@ -48,16 +48,16 @@ from reknit.job.sampling.sample_order import SampleSchedule, schedule_of
 from .committed_steps import StepHistory, StepSpan
 from .report import EpochProof, Proof
 
-MAX_PROBLEMS = 20  # Further problems are only counted.
+# Further problems are only counted.
+MAX_PROBLEMS = 20
+# Maximum number of sample indices, over all epochs, that a verification generates and counts, at
+# one byte each.
 MAX_COUNTED = 1 << 25
-"""Maximum number of sample indices, over all epochs, that a verification generates and counts, at
-one byte each.
-"""
-_CHUNK = 1 << 15  # Indices per batch, chosen to fit in a CPU core's cache.
+# Indices per batch, chosen to fit in a CPU core's cache.
+_CHUNK = 1 << 15
+# Number of recent `StepsCommitted` events that `read` keeps in full, to compare them with late
+# duplicates.
 RECENT = 2048
-"""Number of recent `StepsCommitted` events that `read` keeps in full, to compare them with late
-duplicates.
-"""
 # The event categories that `Ledger.add` uses.
 AREAS = ("checkpoint", "job", "shards", "worker", "world")
 
@@ -105,9 +105,9 @@ class Ledger:
                 self._history_for(run).restart = event.mode != "ring"
             case WorkerRegistered():
                 self._terms[event.worker, event.incarnation] = event.terms
-                self._adopt(self._history_for(event.run), event.terms)
+                self._set_schedule_if_missing(self._history_for(event.run), event.terms)
             case WorldChanged(mode="ring", run=run, status="running", members=members):
-                self._adopt_from_world(
+                self._set_schedule_from_members(
                     self._history_for(run),
                     [(member.worker, member.incarnation) for member in members],
                 )
@@ -125,14 +125,16 @@ class Ledger:
             self.histories[run] = StepHistory(run, self._recent, self._keep)
         return self.histories[run]
 
-    def _adopt(self, history: StepHistory, terms: Terms) -> None:
+    def _set_schedule_if_missing(self, history: StepHistory, terms: Terms) -> None:
         if history.schedule is None:
             try:
                 history.schedule = schedule_of(terms)
             except UsageError as error:
                 history.problems.append(f"the run configuration is invalid: {error}")
 
-    def _adopt_from_world(self, history: StepHistory, members: list[tuple[str, int]]) -> None:
+    def _set_schedule_from_members(
+        self, history: StepHistory, members: list[tuple[str, int]]
+    ) -> None:
         # The first worker to register may have been rejected, so use the configuration of an
         # admitted worker.
         if history.begun:
@@ -140,10 +142,11 @@ class Ledger:
         for member in members:
             if member in self._terms:
                 history.schedule = None
-                self._adopt(history, self._terms[member])
+                self._set_schedule_if_missing(history, self._terms[member])
                 return
 
     def _restore(self, event: CheckpointRestored, seq: int) -> None:
+        """Apply a restore. A run's first restore also determines the origin of earlier steps."""
         history = self._history_for(event.run)
         if event.step > 0 and not event.memory and not history.begun:
             resumed = self._find_resumed_run(history, event)
@@ -156,6 +159,11 @@ class Ledger:
     def _find_resumed_run(
         self, history: StepHistory, event: CheckpointRestored
     ) -> StepHistory | None:
+        """Return the latest run that can have written the restored checkpoint.
+
+        A run with the checkpoint's rolling hash is preferred. Otherwise, a run with a compatible
+        sample order is returned, so that the different hash is reported as a problem.
+        """
         earlier = [other for other in reversed(self.histories.values()) if other is not history]
         before = _original_step(event)
         compatible = [
@@ -249,10 +257,10 @@ def prove(history: StepHistory | None, max_counted: int = MAX_COUNTED) -> Proof:
         if not schedule.open_ended:
             total_steps = schedule.steps
         if schedule.order == "drawn":
-            epochs = _drawn_epochs(history, schedule)
+            epochs = _verify_drawn_epochs(history, schedule)
         elif schedule.order != "stream" and not schedule.endless:
             # Otherwise the sample count is unknown.
-            epochs = _epochs(schedule, spans, max_counted)
+            epochs = _verify_epochs(schedule, spans, max_counted)
             repeats = [
                 proof.epoch for proof in epochs if proof.steps == proof.of and not proof.once
             ]
@@ -349,6 +357,7 @@ def _find_gaps(history: StepHistory) -> Iterator[str]:
 
 
 def _find_stale_records(history: StepHistory) -> Iterator[str]:
+    """Describe each step that an older generation has committed after a newer one."""
     for before, span in itertools.pairwise(history.spans):
         if span.generation < before.generation:
             yield (
@@ -369,9 +378,14 @@ def _by_epoch(spans: Sequence[StepSpan], size: int) -> Iterator[tuple[int, list[
         yield epoch, [(first, end) for _, first, end in group]
 
 
-def _epochs(
+def _verify_epochs(
     schedule: SampleSchedule, spans: Sequence[StepSpan], max_counted: int
 ) -> tuple[EpochProof, ...]:
+    """Verify the epochs of a run whose sample order reknit determines.
+
+    The indices of complete epochs are regenerated and counted until `max_counted` is used up. Later
+    epochs rely on the order being a permutation.
+    """
     size = schedule.steps_per_epoch
     proofs = []
     budget = max_counted
@@ -392,7 +406,7 @@ def _epochs(
     return tuple(proofs)
 
 
-def _drawn_epochs(history: StepHistory, schedule: SampleSchedule) -> tuple[EpochProof, ...]:
+def _verify_drawn_epochs(history: StepHistory, schedule: SampleSchedule) -> tuple[EpochProof, ...]:
     """Verify the epochs of a custom sampler, using the sample counts that workers reported."""
     size = schedule.steps_per_epoch
     proofs = []

@@ -14,11 +14,16 @@ _MAX_LISTED_EPOCHS = 5  # More verified epochs are summarized in one line.
 class EpochProof:
     """The result of checking that one epoch used each sample exactly once."""
 
-    epoch: int  # Zero-based epoch number.
-    steps: int  # Number of committed steps in this epoch, after rollbacks.
-    of: int  # Total number of steps in the epoch.
-    samples: int  # Number of samples in the committed steps.
-    once: bool  # True if the epoch is complete and used each sample exactly once.
+    # Zero-based epoch number.
+    epoch: int
+    # Number of committed steps in this epoch, after rollbacks.
+    steps: int
+    # Total number of steps in the epoch.
+    of: int
+    # Number of samples in the committed steps.
+    samples: int
+    # True if the epoch is complete and used each sample exactly once.
+    once: bool
     # How the epoch was verified:
     # * `counted`: every sample index was regenerated and counted.
     # * `order`: the dataset is too large to count, but the order is a permutation by construction.
@@ -32,26 +37,38 @@ class EpochProof:
 class Proof:
     """The result of verifying that a run used each sample exactly once per epoch."""
 
-    run: str = ""  # ID of the run, or empty if the event log has no runs.
-    outcome: str = ""  # `completed`, `failed` or `stopped`, or empty if the run has not finished.
+    # ID of the run, or empty if the event log has no runs.
+    run: str = ""
+    # `completed`, `failed` or `stopped`, or empty if the run has not finished.
+    outcome: str = ""
     # One entry for each epoch with at least one committed step.
     epochs: tuple[EpochProof, ...] = ()
-    steps: int = 0  # Number of committed steps, after rollbacks.
+    # Number of committed steps, after rollbacks.
+    steps: int = 0
     # Those of the steps that a checkpoint records as verified, and the event log lacks.
     from_checkpoint: int = 0
-    steps_in_all: int = 0  # Total number of steps in the run's schedule, or 0 if unknown.
-    samples: int = 0  # Number of samples in the committed steps.
-    rollbacks: int = 0  # Number of restores after the run had committed steps.
+    # Total number of steps in the run's schedule, or 0 if unknown.
+    steps_in_all: int = 0
+    # Number of samples in the committed steps.
+    samples: int = 0
+    # Number of restores after the run had committed steps.
+    rollbacks: int = 0
     # Recorded steps that rollbacks discarded. Steps lost before being recorded are not counted.
     lost_steps: int = 0
-    generations: int = 0  # Number of generations that contributed committed steps.
-    computed_again: int = 0  # Micro-batches that were recomputed because their worker failed.
+    # Number of generations that contributed committed steps.
+    generations: int = 0
+    # Micro-batches that were recomputed because their worker failed.
+    computed_again: int = 0
     # Micro-batches that two workers computed redundantly, and that passed the comparison.
     compared: int = 0
-    duplicates: int = 0  # Steps that were recorded twice with identical contents.
-    problems: tuple[str, ...] = ()  # One sentence for each violation that was found.
-    missing: str = ""  # Description of the steps that have not run, if any.
-    claim: str = "every sample"  # Phrase for the data that was used exactly once per epoch.
+    # Steps that were recorded twice with identical contents.
+    duplicates: int = 0
+    # One sentence for each violation that was found.
+    problems: tuple[str, ...] = ()
+    # Description of the steps that have not run, if any.
+    missing: str = ""
+    # Phrase for the data that was used exactly once per epoch.
+    claim: str = "every sample"
 
     @property
     def ok(self) -> bool:
@@ -119,7 +136,7 @@ class Proof:
         return f"{self.claim} so far was used in exactly one committed step {method}"
 
 
-_HOW = {
+_METHOD_DESCRIPTIONS = {
     "counted": "each sample exactly once",
     "order": "each sample exactly once (by construction)",
     "drawn": "each sample exactly once (counted by the workers)",
@@ -141,7 +158,7 @@ def _epoch_lines(epochs: tuple[EpochProof, ...]) -> list[str]:
         epochs = tuple(epoch for epoch in epochs if not epoch.once)
     for epoch in epochs:
         is_complete = epoch.once or epoch.steps == epoch.of
-        state = _HOW[epoch.how] if is_complete else "not complete"
+        state = _METHOD_DESCRIPTIONS[epoch.how] if is_complete else "not complete"
         lines.append(
             f"epoch {epoch.epoch + 1}: {epoch.steps} of {epoch.of} steps, {epoch.samples} "
             f"samples, {state}"

@@ -11,7 +11,7 @@ from reknit.job.sampling.sample_order import SampleSchedule
 
 from .committed_steps import StepHistory
 
-_UNKNOWN = {
+_UNKNOWN_ORDER_REASONS = {
     "drawn": "the script uses its own sampler, and the event log records only micro-batch indices",
     "stream": "the dataset is a stream, whose samples have no indices",
     "draws": "the script generates its batches itself",
@@ -23,13 +23,15 @@ class SampleUse:
     """The training step, micro-batch and worker that used a given sample in one epoch."""
 
     epoch: int
-    step: int | None = None  # In the step numbering of the run that committed it.
+    # In the step numbering of the run that committed it.
+    step: int | None = None
     slot: int | None = None
     worker: str = ""
     generation: int | None = None
     # The run that committed the step, which may be an earlier run that this run resumed.
     run: str = ""
-    missing: str = ""  # The reason if no worker used the sample.
+    # The reason if no worker used the sample.
+    missing: str = ""
 
 
 def find_uses(history: StepHistory, sample: int) -> Iterator[SampleUse]:
@@ -62,10 +64,10 @@ def known_order(history: StepHistory) -> SampleSchedule:
             "no worker has reported the size of the dataset yet",
             hint="try again after training has started",
         )
-    if schedule.order in _UNKNOWN:
+    if schedule.order in _UNKNOWN_ORDER_REASONS:
         raise UsageError(
             "cannot determine from the event log where a sample was used: "
-            f"{_UNKNOWN[schedule.order]}",
+            f"{_UNKNOWN_ORDER_REASONS[schedule.order]}",
             hint=(
                 "omit --sample to list which workers computed which steps, or log the indices in "
                 "your script"
@@ -75,6 +77,7 @@ def known_order(history: StepHistory) -> SampleSchedule:
 
 
 def _find_use(history: StepHistory, epoch: int, position: int) -> SampleUse:
+    """Look up a position of an epoch's order, in this run or in the run that it resumed."""
     assert history.schedule is not None
     location = history.schedule.place_of(epoch, position)
     if location is None:

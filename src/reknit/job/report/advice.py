@@ -9,9 +9,10 @@ from reknit._utils.formatting import format_count, format_duration
 
 from .incident import FAILURES
 
+# The share of the wall time that a cause must have cost to be worth a suggestion.
 MIN_SHARE = 0.02
-"""The share of the wall time that a cause must have cost to be worth a suggestion."""
-MIN_SAVING_SHARE = 0.05  # Snapshots take about 1.5 % of the time on purpose.
+# Snapshots take about 1.5 % of the time on purpose.
+MIN_SAVING_SHARE = 0.05
 MIN_NODE_FAILURES = 3
 
 

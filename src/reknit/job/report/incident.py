@@ -63,24 +63,42 @@ class PhaseSpan(NamedTuple):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Incident:
-    """The time from the last step before a disruption to the start of the first new step."""
+    """The time from the last step before a disruption to the start of the first new step.
+
+    An incident is filled in as events arrive. Its kind is `end` while no cause is known, and
+    remains so if the job has simply completed. `enter` appends a mark for each phase of the
+    recovery. The first step afterward sets `first_step_at`, and `recovered_at` is set once any lost
+    steps have been repeated. A script that reports no steps has recovered when it is launched.
+
+    The startup of a job is represented as an incident of the kind `start`.
+    """
 
     kind: Kind
-    start: float  # The end of the last step. Later events may correct it.
-    noticed: float  # The time of the first event about the disruption.
+    # The end of the last step. Later events may correct it.
+    start: float
+    # The time of the first event about the disruption.
+    noticed: float
     cause: str = ""
-    node: str = ""  # The node that caused it, if there is one.
-    generation: int = 0  # Ring mode: the first generation after the disruption.
+    # The node that caused it, if there is one.
+    node: str = ""
+    # Ring mode: the first generation after the disruption.
+    generation: int = 0
     marks: tuple[Mark, ...] = ()
-    last_step: int | None = None  # The number of steps that were complete at `start`.
+    # The number of steps that were complete at `start`.
+    last_step: int | None = None
     # Seconds for which saving blocked training since the previous incident.
     saving_before: float = 0.0
-    saving_after: float = 0.0  # Seconds for which it blocked the ranks after `start`.
-    first_step_at: float | None = None  # The end of the first step after the disruption.
-    step_seconds: float | None = None  # The duration of a normal step.
+    # Seconds for which saving blocked the ranks after `start`.
+    saving_after: float = 0.0
+    # The end of the first step after the disruption.
+    first_step_at: float | None = None
+    # The duration of a normal step.
+    step_seconds: float | None = None
     repeated_steps: int | None = None
-    recovered_at: float | None = None  # Set by the last event of the recovery.
-    verdict: str | None = None  # The result of comparing the repeated steps with the original ones.
+    # Set by the last event of the recovery.
+    recovered_at: float | None = None
+    # The result of comparing the repeated steps with the original ones.
+    verdict: str | None = None
     compared_steps: int = 0
     # Restart mode: the number of steps that are complete when the incident ends.
     reached_step: int | None = None
@@ -155,6 +173,8 @@ def abandoned_seconds(
 
     The speed is assumed to be constant between two incidents.
     """
+    # The periods between incidents are visited latest first. `kept_step` is the lowest target of
+    # any later rollback, so the steps of a period beyond it were abandoned.
     seconds = 0.0
     kept_step = math.inf
     last_step = 0

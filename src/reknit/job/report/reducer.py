@@ -1,5 +1,9 @@
 """Builds the timeline of a job from its events, across the runs that resume each other.
 
+This module handles the start and the end of each run. `restart_mode` and `ring_mode` handle the
+events in between. The end of one run and the start of the run that resumes it form one incident,
+whose kind is corrected as later events explain it.
+
 Example::
 
     status = Status(job)
@@ -18,8 +22,17 @@ from reknit.events import AgentLeft, Alert, AlertSilenced, Event, JobFinished, J
 from reknit.job.status.status import Status
 
 from . import restart_mode, ring_mode
-from .incident import FAILURES, Incident
+from .incident import FAILURES, Incident, Kind
 from .timeline import Timeline
+
+# These kinds already explain why the job is not training, so a subsequent stop keeps them.
+_KINDS_KEPT_ON_STOP: frozenset[Kind] = frozenset({"start", "rollback", *FAILURES})
+# If a job is submitted again after any other kind of incident, it is assumed to be preempted.
+_KINDS_KEPT_ON_RESUBMISSION: frozenset[Kind] = frozenset(
+    {"stop", "preemption", *_KINDS_KEPT_ON_STOP}
+)
+# These kinds name no cause, so the reason for the failure of the run has yet to be recorded.
+_KINDS_WITHOUT_CAUSE: frozenset[Kind] = frozenset({"start", "end"})
 
 
 def apply_event(timeline: Timeline, event: Event, status: Status, at: float) -> Timeline:
@@ -28,15 +41,17 @@ def apply_event(timeline: Timeline, event: Event, status: Status, at: float) -> 
     Args:
         timeline: The timeline before the event.
         event: The next event of the job.
-        status: The status of the job after the event.
+        status: The result of passing this same event object to the status reducer, which decides
+            whether the event is a duplicate or belongs to another run.
         at: The Unix time at which the broker stored the event.
     """
-    if isinstance(event, JobSubmitted) and status.spec is event:
-        timeline = _submitted(timeline, event, at)
-    elif not timeline.incidents or timeline.ended is not None:
+    has_open_run = bool(timeline.incidents) and timeline.ended is None
+    if isinstance(event, JobSubmitted) and status.has_accepted(event):
+        timeline = _apply_submission(timeline, event, at)
+    elif not has_open_run:
         return timeline
-    elif isinstance(event, JobFinished) and status.finished is event:
-        timeline = _finished(timeline, event, status, at)
+    elif isinstance(event, JobFinished) and status.has_accepted(event):
+        timeline = _apply_run_end(timeline, event, status, at)
     elif status.mode == "ring":
         timeline = ring_mode.apply_event(timeline, event, status, at)
     else:
@@ -44,18 +59,29 @@ def apply_event(timeline: Timeline, event: Event, status: Status, at: float) -> 
 
     if isinstance(event, JobSubmitted) and event.continuation is not None:
         timeline = dataclasses.replace(timeline, has_lost_events=True)
-    # Services and users also publish events about a job that has no nodes.
-    is_reported_loss = isinstance(event, AgentLeft) and event.arrival > 0
+    # `latest` estimates when the nodes were last alive. Services and users can publish the
+    # following events long after that, so these must not advance it.
+    is_reported_loss = isinstance(event, AgentLeft) and event.is_third_party_report
     if is_reported_loss or isinstance(event, Alert | AlertSilenced):
         return timeline
     return dataclasses.replace(timeline, latest=at)
 
 
-def _submitted(timeline: Timeline, spec: JobSubmitted, at: float) -> Timeline:
+def _apply_submission(timeline: Timeline, spec: JobSubmitted, at: float) -> Timeline:
+    """Start a new timeline, or extend the existing one if the run resumes its training.
+
+    For a resumed run, the time since the previous run counts as waiting for nodes.
+    """
     first_run = spec.first_run or spec.run
     is_ring = spec.mode == "ring"
     if first_run != timeline.first_run:
-        return Timeline((spec.run,), first_run, (Incident("start", at, at),), counts_steps=is_ring)
+        start = Incident("start", start=at, noticed=at)
+        return Timeline(
+            runs=(spec.run,), first_run=first_run, incidents=(start,), counts_steps=is_ring
+        )
+
+    # Ensure that an incident is open for the gap between the runs, whichever mode the previous
+    # run had. The functions of restart mode open one only if an attempt was still running.
     left_at = timeline.ended or timeline.latest
     timeline = restart_mode.forget_attempt(restart_mode.disrupt(timeline, left_at))
     if timeline.incident.recovered_at is not None:
@@ -63,21 +89,27 @@ def _submitted(timeline: Timeline, spec: JobSubmitted, at: float) -> Timeline:
 
     incident = timeline.incident.enter("waiting_for_nodes", left_at, has_nodes=False)
     incident = incident.enter("startup", at)
-    if incident.kind not in {"start", "stop", "preemption", "rollback", *FAILURES}:
+    if incident.kind not in _KINDS_KEPT_ON_RESUBMISSION:
         incident = dataclasses.replace(
             incident, kind="preemption", cause="the job was submitted again", node=""
         )
+    # Resetting the generation lets any ring of the new run end the incident.
     timeline = timeline.with_incident(dataclasses.replace(incident, generation=0))
     return dataclasses.replace(timeline, runs=(*timeline.runs, spec.run), ended=None)
 
 
-def _finished(timeline: Timeline, event: JobFinished, status: Status, at: float) -> Timeline:
+def _apply_run_end(timeline: Timeline, event: JobFinished, status: Status, at: float) -> Timeline:
+    """End the timeline, and label its last incident with the reason for the end of the run.
+
+    A stopped run counts as a `stop` if that was requested, and as a `preemption` otherwise.
+    """
     attempt = timeline.attempt
     has_nodes = any(node.up for node in status.nodes.values())
     has_open_attempt = attempt is not None and not attempt.disrupted
     is_abandoned = not has_nodes or has_open_attempt
-    # The nodes disappeared, possibly days before an operator stopped the run.
     if is_abandoned and event.outcome == "stopped":
+        # The nodes may have disappeared days before the run was stopped. The timeline ends at
+        # their last event, so that those days do not count as time that the run has used.
         at = timeline.latest
     if status.mode != "ring":
         timeline = restart_mode.disrupt(timeline, at)
@@ -85,7 +117,7 @@ def _finished(timeline: Timeline, event: JobFinished, status: Status, at: float)
         timeline = ring_mode.disrupt(timeline, at)
 
     kind = timeline.incident.kind
-    if event.outcome == "stopped" and kind not in {"start", "rollback", *FAILURES}:
+    if event.outcome == "stopped" and kind not in _KINDS_KEPT_ON_STOP:
         if status.stopping:
             timeline = timeline.amend(kind="stop", cause=event.reason, node="")
         else:
@@ -93,12 +125,13 @@ def _finished(timeline: Timeline, event: JobFinished, status: Status, at: float)
             cause = timeline.incident.cause or event.reason
             timeline = timeline.amend(kind="preemption", cause=cause, node="")
     elif event.numerical_fault is not None:
-        # The data may be the cause.
+        # No node is blamed, because a fault that recurs may be caused by the training data.
         timeline = timeline.amend(kind="failure", cause=event.reason, node="")
-    elif event.outcome == "failed" and kind in ("start", "end"):
+    elif event.outcome == "failed" and kind in _KINDS_WITHOUT_CAUSE:
         worker = status.workers.get(event.root_worker)
         node = worker.node if worker else ""
         if kind == "start":
+            # Add an incident instead of relabeling the first, which accounts for the startup.
             timeline = timeline.begin("failure", at, at)
         timeline = timeline.amend(kind="failure", cause=event.reason, node=node)
     return dataclasses.replace(timeline, ended=at)

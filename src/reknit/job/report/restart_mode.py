@@ -1,4 +1,14 @@
-"""Derives the incidents of a job in restart mode from its events."""
+"""Derives the incidents of a job in restart mode from its events.
+
+Each attempt lies between two incidents:
+
+1. A running `world.changed` starts the attempt. Its milestones (`setup`, `restore`, `first_step`
+   and `repeated_steps`) complete the incident from which it recovers.
+2. The first sign that the attempt is ending calls `disrupt`, which opens the next incident with the
+   provisional kind `end`. Later events correct its kind, its cause and its start.
+
+The events of these stages can overlap, so a late milestone amends the previous incident.
+"""
 
 from __future__ import annotations
 
@@ -32,10 +42,10 @@ def apply_event(timeline: Timeline, event: Event, status: Status, at: float) -> 
 
     ``status`` includes the event.
     """
-    if isinstance(event, WorldChanged) and status.world is event:
+    if isinstance(event, WorldChanged) and status.has_accepted(event):
         if event.status == "running":
-            return _started(timeline, event, at)
-        return _paused(timeline, event, at)
+            return _start_attempt(timeline, event, at)
+        return _apply_pause(timeline, event, at)
     if timeline.attempt is None:
         return timeline
     return _apply_to_attempt(timeline, timeline.attempt, event, status, at)
@@ -44,27 +54,29 @@ def apply_event(timeline: Timeline, event: Event, status: Status, at: float) -> 
 def _apply_to_attempt(
     timeline: Timeline, attempt: TimelineAttempt, event: Event, status: Status, at: float
 ) -> Timeline:
+    """Apply an event of the latest attempt. Events of earlier attempts are ignored."""
     match event:
         case WorkerLeaving() if (event.worker, event.incarnation) in attempt.running:
             node = status.workers[event.worker].node if event.worker in status.workers else ""
-            timeline = _planned(disrupt(timeline, at), event.reason, node)
+            timeline = _label_as_planned(disrupt(timeline, at), event.reason, node)
         case WorkerExited() if (event.worker, event.incarnation) in attempt.running:
-            timeline = _exited(disrupt(timeline, at), event, at)
+            timeline = _apply_rank_exit(disrupt(timeline, at), event, at)
         case LastStepReported(run=status.run, generation=attempt.generation):
-            timeline = _last_step(disrupt(timeline, at), attempt, event, at)
+            timeline = _apply_last_step(disrupt(timeline, at), attempt, event, at)
         case WorkerFailed() if 0 <= event.rank < len(attempt.nodes):
-            timeline = _failed(disrupt(timeline, at), event, attempt, at)
+            timeline = _apply_root_cause(disrupt(timeline, at), event, attempt, at)
         case MilestoneReached(run=status.run, generation=attempt.generation):
-            timeline = _milestone(timeline, attempt, event, at)
+            timeline = _apply_milestone(timeline, attempt, event, at)
         case ResumeChecked(run=status.run, generation=attempt.generation):
             timeline = timeline.amend(
-                _recovery(attempt), verdict=event.verdict, compared_steps=event.compared_steps
+                _recovery_index(attempt), verdict=event.verdict, compared_steps=event.compared_steps
             )
         case NumericalFaultReported(run=status.run, generation=attempt.generation):
-            timeline = _numerical_fault(timeline, attempt, event, at)
+            timeline = _apply_numerical_fault(timeline, attempt, event, at)
         case HistoryChanged(run=status.run, generation=attempt.generation):
-            timeline = _history_changed(timeline, attempt, event, at)
+            timeline = _apply_history_change(timeline, attempt, event, at)
         case CheckpointCommitted() if attempt.saving_in_recovery is not None:
+            # The attempt has recovered, and was still training when this checkpoint started.
             timeline = dataclasses.replace(timeline, progress_at=at - event.seconds)
     return timeline
 
@@ -72,7 +84,7 @@ def _apply_to_attempt(
 def disrupt(timeline: Timeline, at: float) -> Timeline:
     """Start the incident that ends the running attempt, unless it has started.
 
-    Later events tell its kind.
+    Its kind is `end` until a later event identifies the cause.
     """
     if timeline.attempt is None or timeline.attempt.disrupted:
         return timeline
@@ -94,12 +106,17 @@ def forget_attempt(timeline: Timeline) -> Timeline:
     return dataclasses.replace(timeline, attempt=None, progress_at=None)
 
 
-def _recovery(attempt: TimelineAttempt) -> int:
+def _recovery_index(attempt: TimelineAttempt) -> int:
     """Return the index of the incident from which an attempt recovers."""
     return _PREVIOUS if attempt.disrupted else _LATEST
 
 
-def _started(timeline: Timeline, world: WorldChanged, at: float) -> Timeline:
+def _start_attempt(timeline: Timeline, world: WorldChanged, at: float) -> Timeline:
+    """Replace the previous attempt, and move the open incident to the script's setup.
+
+    A planned restart turns out to be a resize if the ranks have changed. The known step time is
+    discarded if their number has changed.
+    """
     previous = timeline.attempt
     timeline = forget_attempt(disrupt(timeline, at))
     nodes = tuple(member.node for member in world.members)
@@ -110,30 +127,33 @@ def _started(timeline: Timeline, world: WorldChanged, at: float) -> Timeline:
             timeline = timeline.amend(kind="resize")
 
     timeline = timeline.with_incident(timeline.incident.enter("setup", at))
-    if not timeline.counts_steps:  # No milestone may follow.
+    if not timeline.counts_steps:
+        # A script without `State` reports no milestones, so its recovery ends with its launch.
         timeline = timeline.amend(recovered_at=at)
     running = frozenset((member.worker, member.incarnation) for member in world.members)
     return dataclasses.replace(timeline, attempt=TimelineAttempt(world.generation, nodes, running))
 
 
-def _paused(timeline: Timeline, world: WorldChanged, at: float) -> Timeline:
+def _apply_pause(timeline: Timeline, world: WorldChanged, at: float) -> Timeline:
+    """End the running attempt, and record what the job waits for or why it has paused."""
     timeline = disrupt(timeline, at)
     if world.retry_at is not None:
         return timeline.with_incident(timeline.incident.enter("waiting_to_retry", at))
     if world.awaiting:
         return timeline.with_incident(timeline.incident.enter("waiting_for_nodes", at))
     if world.planned:
-        return _planned(timeline, world.reason, "")
+        return _label_as_planned(timeline, world.reason, "")
     return timeline
 
 
-def _planned(timeline: Timeline, cause: str, node: str) -> Timeline:
+def _label_as_planned(timeline: Timeline, cause: str, node: str) -> Timeline:
     if timeline.incident.kind != "end":  # An earlier event has explained the incident.
         return timeline
     return timeline.amend(kind="planned restart", cause=cause, node=node)
 
 
-def _exited(timeline: Timeline, event: WorkerExited, at: float) -> Timeline:
+def _apply_rank_exit(timeline: Timeline, event: WorkerExited, at: float) -> Timeline:
+    """Record the exit of a rank. The last exit ends the phase `stopping` of a restart."""
     assert timeline.attempt is not None
     attempt = dataclasses.replace(
         timeline.attempt, running=timeline.attempt.running - {(event.worker, event.incarnation)}
@@ -150,7 +170,7 @@ def _exited(timeline: Timeline, event: WorkerExited, at: float) -> Timeline:
     return timeline
 
 
-def _last_step(
+def _apply_last_step(
     timeline: Timeline, attempt: TimelineAttempt, event: LastStepReported, reported_at: float
 ) -> Timeline:
     """Record when training stopped, and derive the normal step time from the ended attempt."""
@@ -180,20 +200,21 @@ def _last_step(
     return dataclasses.replace(timeline, step_seconds=step_seconds)
 
 
-def _failed(
+def _apply_root_cause(
     timeline: Timeline, event: WorkerFailed, attempt: TimelineAttempt, at: float
 ) -> Timeline:
+    """Label the open incident as a hang, a lost node or a failure, and name its node."""
     node = "" if event.unattributed else attempt.nodes[event.rank]
     if event.signature.startswith("hang "):
         return timeline.amend(kind="hang", cause=event.error, node=node)
     # The root cause of any other failure is published when no rank is left. A lost node reports no
-    # exits.
+    # exits, so a rank that still appears to be running was lost with its node.
     kind: Kind = "node lost" if (event.worker, event.incarnation) in attempt.running else "failure"
     timeline = timeline.amend(kind=kind, cause=event.error, node=node)
     return timeline.with_incident(timeline.incident.enter("waiting_for_nodes", at))
 
 
-def _numerical_fault(
+def _apply_numerical_fault(
     timeline: Timeline, attempt: TimelineAttempt, report: NumericalFaultReported, at: float
 ) -> Timeline:
     """Start the incident of a rollback, or add the result of its replay."""
@@ -204,13 +225,13 @@ def _numerical_fault(
             return timeline
         return timeline.amend(_LATEST, kind="rollback", **details)
 
-    index = _recovery(attempt)
+    index = _recovery_index(attempt)
     if report.outcome != "ignored" and timeline.incidents[index].kind == "rollback":
         return timeline.amend(index, **details)
     return timeline
 
 
-def _history_changed(
+def _apply_history_change(
     timeline: Timeline, attempt: TimelineAttempt, event: HistoryChanged, at: float
 ) -> Timeline:
     """Show an operator's rollback, without hiding a failure or a stop that has preceded it."""
@@ -220,17 +241,27 @@ def _history_changed(
     abandoned = range(step, event.previous_step)
     if attempt.disrupted or timeline.incident.kind in {"planned restart", "preemption"}:
         return timeline.amend(
-            _recovery(attempt), kind="rollback", cause=cause, node="", abandoned_steps=abandoned
+            _recovery_index(attempt),
+            kind="rollback",
+            cause=cause,
+            node="",
+            abandoned_steps=abandoned,
         )
     timeline = timeline.begin("rollback", at, at, cause=cause, abandoned_steps=abandoned)
     return timeline.with_incident(timeline.incident.enter("restoring", at))
 
 
-def _milestone(
+def _apply_milestone(
     timeline: Timeline, attempt: TimelineAttempt, event: MilestoneReached, at: float
 ) -> Timeline:
+    """Advance the recovery of an attempt.
+
+    A milestone names the part that has just ended, so `setup` starts the phase `restoring`, and
+    `restore` returns to the rest of the script's setup. The recovery ends after the repeated steps,
+    or with the first step if there are none.
+    """
     # Rank 0 may reach a milestone after another rank has failed.
-    incident = timeline.incidents[_recovery(attempt)]
+    incident = timeline.incidents[_recovery_index(attempt)]
     match event.milestone:
         case "setup":
             incident = dataclasses.replace(incident.enter("restoring", at), recovered_at=None)
@@ -257,5 +288,5 @@ def _milestone(
     if event.milestone == "repeated_steps" or is_first_new_step:
         incident = dataclasses.replace(incident, recovered_at=at)
         attempt = dataclasses.replace(attempt, saving_in_recovery=event.saving_seconds)
-    timeline = timeline.with_incident(incident, _recovery(attempt))
+    timeline = timeline.with_incident(incident, _recovery_index(attempt))
     return dataclasses.replace(timeline, attempt=attempt, counts_steps=True, progress_at=at)

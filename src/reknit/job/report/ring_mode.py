@@ -25,6 +25,9 @@ from reknit.job.status.status import Status
 from .incident import FAILURES, Incident, Kind, Phase
 from .timeline import Timeline
 
+# The generation of an incident from which no ring of the current run recovers.
+_NO_RECOVERY = sys.maxsize
+
 
 def apply_event(timeline: Timeline, event: Event, status: Status, at: float) -> Timeline:
     """Return the timeline after an event that the broker stored at a given time.
@@ -33,22 +36,22 @@ def apply_event(timeline: Timeline, event: Event, status: Status, at: float) -> 
     """
     match event:
         case StepsCommitted() if event.run == status.run:
-            return _committed(timeline, event, at - event.age)
+            return _apply_committed_steps(timeline, event, at - event.age)
         case CheckpointCommitted() if _is_training(timeline):
             return dataclasses.replace(
                 timeline, saving_seconds=timeline.saving_seconds + event.cost
             )
-        case WorldChanged() if status.world is event and event.status != "finished":
-            return _update_phase(_changed(timeline, event, status, at), status, at)
+        case WorldChanged() if status.has_accepted(event) and event.status != "finished":
+            return _update_phase(_apply_membership_change(timeline, event, status, at), status, at)
         case AgentLeft() if status.interrupted:
-            return _interrupted(timeline, event, status, at)
+            return _apply_last_departure(timeline, event, status, at)
         case AgentJoined() | WorkerStarted() | WorkerRegistered() | WorkerExited():
-            if not _has_ring(timeline, status):
+            if is_paused(timeline) and not status.interrupted:
                 return _update_phase(timeline, status, at)
     return timeline
 
 
-def disrupt(timeline: Timeline, at: float, generation: int = sys.maxsize) -> Timeline:
+def disrupt(timeline: Timeline, at: float, generation: int = _NO_RECOVERY) -> Timeline:
     """Start an incident that lasts until the given generation, or a later one, commits a step."""
     start = at if timeline.progress_at is None else timeline.progress_at
     return timeline.begin("end", start, at, generation=generation, last_step=timeline.reached)
@@ -66,11 +69,10 @@ def _is_training(timeline: Timeline) -> bool:
     return timeline.incident.recovered_at is not None
 
 
-def _has_ring(timeline: Timeline, status: Status) -> bool:
-    return not is_paused(timeline) or status.interrupted
-
-
-def _changed(timeline: Timeline, world: WorldChanged, status: Status, at: float) -> Timeline:
+def _apply_membership_change(
+    timeline: Timeline, world: WorldChanged, status: Status, at: float
+) -> Timeline:
+    """Start an incident, unless the change belongs to one that still waits for a ring."""
     if is_paused(timeline):
         return timeline
     affected = (*world.removed, *world.added)
@@ -94,7 +96,10 @@ def _kind_of_change(world: WorldChanged, status: Status, node: str) -> Kind:
     return "failure"
 
 
-def _interrupted(timeline: Timeline, event: AgentLeft, status: Status, at: float) -> Timeline:
+def _apply_last_departure(
+    timeline: Timeline, event: AgentLeft, status: Status, at: float
+) -> Timeline:
+    """Record that the last node has left, which is a preemption after normal training."""
     if not is_paused(timeline):
         generation = status.world.generation + 1 if status.world is not None else 0
         timeline = disrupt(timeline, at, generation)
@@ -103,12 +108,14 @@ def _interrupted(timeline: Timeline, event: AgentLeft, status: Status, at: float
         incident = dataclasses.replace(
             incident, kind="preemption", cause=f"all nodes left: {event.reason}", node=""
         )
-    # Nodes that were killed are reported only when the job is submitted again.
+    # Nodes that were killed are reported only when the job is submitted again, so the last step
+    # is a better estimate of when they left.
     left_at = incident.start if event.arrival else at
     return timeline.with_incident(incident.enter("waiting_for_nodes", left_at, has_nodes=False))
 
 
 def _update_phase(timeline: Timeline, status: Status, at: float) -> Timeline:
+    """Derive the phase of the open incident from the membership and the workers' states."""
     incident = timeline.incident
     world = status.world
     if status.interrupted:
@@ -124,7 +131,7 @@ def _update_phase(timeline: Timeline, status: Status, at: float) -> Timeline:
     return timeline.with_incident(incident)
 
 
-def _committed(timeline: Timeline, event: StepsCommitted, at: float) -> Timeline:
+def _apply_committed_steps(timeline: Timeline, event: StepsCommitted, at: float) -> Timeline:
     """Apply the record of some steps, the last of which was committed at a given time."""
     timed = sum(event.times.values())
     step_seconds = event.seconds / timed if timed else timeline.step_seconds
@@ -135,15 +142,21 @@ def _committed(timeline: Timeline, event: StepsCommitted, at: float) -> Timeline
     incident = timeline.incidents[index]
     if incident.recovered_at is None or incident.step_seconds is None:
         timeline = timeline.with_incident(
-            _recover(incident, event, at, timeline.reached, step_seconds), index
+            _advance_recovery(incident, event, at, timeline.reached, step_seconds), index
         )
     reached = max(timeline.reached, event.last + 1)
     return dataclasses.replace(timeline, reached=reached, progress_at=at, step_seconds=step_seconds)
 
 
-def _recover(
+def _advance_recovery(
     incident: Incident, event: StepsCommitted, at: float, reached: int, seconds: float | None
 ) -> Incident:
+    """Update an incident with steps that were committed after it.
+
+    `reached` is the highest step count before this record, and `seconds` is the duration of a
+    normal step. The recovery ends when the job is back at `reached`. If the record extends beyond
+    that, the duration of its new steps is subtracted from `at`.
+    """
     if incident.first_step_at is None:
         repeated = max(0, reached - event.first)
         incident = dataclasses.replace(

@@ -51,7 +51,7 @@ def summarize(timeline: Timeline, status: Status, now: float | None = None) -> d
     ended = None if is_running else until
     wall = 0.0 if started is None else until - started
 
-    heartbeat = _first_rank(timeline, status)
+    heartbeat = _rank_zero_heartbeat(timeline, status)
     step_seconds = heartbeat.step_seconds if heartbeat is not None else None
     divided = list(
         zip(timeline.incidents, divide(timeline.incidents, until, step_seconds), strict=True)
@@ -72,7 +72,7 @@ def summarize(timeline: Timeline, status: Status, now: float | None = None) -> d
     for number, (incident, spans) in enumerate(divided):
         if incident.kind not in ("start", "end"):
             ongoing = is_running and incident is timeline.incident
-            incidents.append(_describe(timeline, status, number, spans, ongoing=ongoing))
+            incidents.append(_describe_incident(timeline, status, number, spans, ongoing=ongoing))
 
     report = {
         "job": status.job,
@@ -115,6 +115,7 @@ def _seconds_by_phase(
 
 
 def _phase_total(timeline: Timeline, phase: str, seconds: float, wall: float) -> dict[str, Any]:
+    """Return an entry of `phases`. Its values are None if the phase cannot be measured."""
     total: dict[str, Any] = {"phase": phase, "label": LABELS[phase], "seconds": None, "share": None}
     is_measured = timeline.counts_steps or phase not in _KNOWN_ONLY_WITH_STEPS
     if is_measured or seconds:
@@ -124,7 +125,7 @@ def _phase_total(timeline: Timeline, phase: str, seconds: float, wall: float) ->
     return total
 
 
-def _first_rank(timeline: Timeline, status: Status) -> WorkerHeartbeat | None:
+def _rank_zero_heartbeat(timeline: Timeline, status: Status) -> WorkerHeartbeat | None:
     """Return the latest heartbeat of rank 0, if the ranks of a job in restart mode are running."""
     if timeline.attempt is None or timeline.attempt.disrupted:
         return None
@@ -133,6 +134,11 @@ def _first_rank(timeline: Timeline, status: Status) -> WorkerHeartbeat | None:
 
 
 def _saving_between_incidents(timeline: Timeline, heartbeat: WorkerHeartbeat | None) -> float:
+    """Return the seconds for which saving has blocked training outside incidents.
+
+    Events cover ring mode and the attempts that have ended. For a running attempt, the time is
+    known only from the heartbeat of rank 0.
+    """
     seconds = timeline.saving_seconds + sum(
         incident.saving_before for incident in timeline.incidents
     )
@@ -141,9 +147,10 @@ def _saving_between_incidents(timeline: Timeline, heartbeat: WorkerHeartbeat | N
     return seconds + max(0.0, heartbeat.saving_seconds - timeline.attempt.saving_in_recovery)
 
 
-def _describe(
+def _describe_incident(
     timeline: Timeline, status: Status, number: int, spans: list[PhaseSpan], *, ongoing: bool
 ) -> dict[str, Any]:
+    """Return an entry of `incidents`. Only an ended incident in restart mode has a trace ID."""
     incident: Incident = timeline.incidents[number]
     is_latest = incident is timeline.incident
     has_ended = incident.recovered_at is not None or not is_latest
@@ -180,6 +187,7 @@ def _describe(
 
 
 def _failing_nodes(incidents: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Return the failures and the lost time of each node, with the most failures first."""
     failures: Counter[str] = Counter()
     seconds: defaultdict[str, float] = defaultdict(float)
     for incident in incidents:

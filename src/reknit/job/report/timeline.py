@@ -16,33 +16,48 @@ class TimelineAttempt:
     """One launch of all ranks in restart mode."""
 
     generation: int
-    nodes: tuple[str, ...]  # The node of each rank.
+    # The node of each rank.
+    nodes: tuple[str, ...]
     # The worker ID and incarnation of each rank that has not exited.
     running: frozenset[tuple[str, int]]
     # Whether the latest incident is the end of this attempt, rather than its start.
     disrupted: bool = False
+    # The number of completed steps at the `first_step` milestone, or None until then.
     first_step: int | None = None
-    # Seconds of saving before the first new step, once that has started.
+    # Seconds for which saving blocked the recovery, or None until the attempt has recovered.
     saving_in_recovery: float | None = None
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Timeline:
-    """What the event log says about the use of a job's time. `reducer.apply_event` builds it."""
+    """How a job has used its time, according to the event log. `reducer.apply_event` builds it.
 
+    A timeline is empty until the first submission, and has at least one incident from then on.
+    The job trains between the incidents.
+    """
+
+    # The IDs of the runs, oldest first.
     runs: tuple[str, ...] = ()
     # The run with which training started, even if the event log no longer has it.
     first_run: str = ""
-    incidents: tuple[Incident, ...] = ()  # The first one is the start of the job.
-    latest: float = 0.0  # The time of the latest event from the job's own processes.
+    # The first one is the start of the job.
+    incidents: tuple[Incident, ...] = ()
+    # The time of the latest event from the job's own processes.
+    latest: float = 0.0
+    # The time at which the latest run ended, or None while it is open.
     ended: float | None = None
-    counts_steps: bool = False  # False until a script in restart mode uses `State`.
+    # False until a script in restart mode uses `State`.
+    counts_steps: bool = False
     # Whether the event log was lost, so that the start of the run is missing.
     has_lost_events: bool = False
+    # Restart mode: the latest attempt of the current run, if any.
     attempt: TimelineAttempt | None = None
-    reached: int = 0  # Ring mode: the highest number of committed steps.
-    progress_at: float | None = None  # The end of the latest step that an event has reported.
-    step_seconds: float | None = None  # The mean duration of the latest steps.
+    # Ring mode: the highest number of committed steps.
+    reached: int = 0
+    # The end of the latest step that an event has reported.
+    progress_at: float | None = None
+    # The mean duration of the latest steps.
+    step_seconds: float | None = None
     # Ring mode: the cost of the checkpoints that were written during training.
     saving_seconds: float = 0.0
 

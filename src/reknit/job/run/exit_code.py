@@ -17,10 +17,13 @@ _SIGNAL_OFFSET = 128  # A shell reports a process that signal N has killed as 12
 class NodeEnd:
     """What a launcher has observed when its agent has exited."""
 
-    outcome: str  # That of the run, or `drained` if the run continues without this node.
+    # That of the run, or `drained` if the run continues without this node.
+    outcome: str
     agent_code: int = 0
-    stop_signal: int | None = None  # The first one that the launcher has received.
-    has_timed_out: bool = False  # Whether the wait for nodes or for the broker has expired.
+    # The first one that the launcher has received.
+    stop_signal: int | None = None
+    # Whether the wait for nodes or for the broker has expired.
+    has_timed_out: bool = False
     # Whether an operator has removed the node, or its scripts have finished.
     is_dismissed: bool = False
 

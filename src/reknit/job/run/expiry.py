@@ -19,7 +19,8 @@ class JobAge:
     """What the requests, starts and ends of its runs imply for the expiry of one job."""
 
     run_state: lifecycle.RunState = dataclasses.field(default_factory=lifecycle.RunState)
-    changed_at: float | None = None  # The time of the latest event on the broker's clock.
+    # The time of the latest event on the broker's clock.
+    changed_at: float | None = None
     # The sequence number up to which the job's events can be deleted.
     obsolete_through: int | None = None
 

@@ -1,24 +1,32 @@
 """Divides the grace period of a stop among the checkpoints that compete for it.
 
+Up to three checkpoints compete: a periodic one that is in progress, the final one of the ranks, and
+that of the *saver*, a process with which the agent saves the latest in-memory snapshot in case the
+ranks do not finish their step in time.
+
 All times are in seconds.
 """
 
 from __future__ import annotations
 
-_SAFETY_FACTOR = 1.25  # A checkpoint may take this much longer than the previous one.
+# A checkpoint may take this much longer than the previous one.
+_SAFETY_FACTOR = 1.25
+# The time that the saver needs before it starts to write.
 _SAVER_STARTUP = 2.0
-_SAVER_DELAY = 5.0  # The ranks notice a request to stop within about one second plus one step.
-_MAX_SAVER_DELAY = 1 / 6  # The fraction of a short grace period that replaces that delay.
+# The saver's normal delay. It lets the ranks notice the stop, which takes a second plus one step.
+_SAVER_DELAY = 5.0
+# The normal delay is limited to this fraction of the grace period.
+_MAX_SAVER_DELAY_FRACTION = 1 / 6
 # The fraction of the spare time that is spent on a checkpoint of unknown duration.
-_BLIND_WAIT = 0.1
+_UNKNOWN_DURATION_FRACTION = 0.1
 # The fraction of the spare time that is spent on completing a gradient accumulation.
-_ACCUMULATION_WAIT = 1 / 3
+_ACCUMULATION_FRACTION = 1 / 3
 
 
 def accumulation_timeout(remaining: float, checkpoint_seconds: float | None) -> float:
     """Return how much of the remaining time the ranks may use to reach an optimizer step."""
     spare = remaining - _SAFETY_FACTOR * (checkpoint_seconds or 0.0) - _SAVER_STARTUP
-    return _ACCUMULATION_WAIT * max(0.0, spare)
+    return _ACCUMULATION_FRACTION * max(0.0, spare)
 
 
 def saver_delay(grace: float, checkpoint_seconds: float | None) -> float:
@@ -28,13 +36,14 @@ def saver_delay(grace: float, checkpoint_seconds: float | None) -> float:
     ``grace``. If only one fits, it starts as late as is safe, so that it includes the current step
     if possible.
     """
-    early = min(_SAVER_DELAY, _MAX_SAVER_DELAY * grace)
+    early = min(_SAVER_DELAY, _MAX_SAVER_DELAY_FRACTION * grace)
     if checkpoint_seconds is None or checkpoint_seconds > grace:
         return early
     needed = _SAFETY_FACTOR * checkpoint_seconds + _SAVER_STARTUP
     if early + 2 * needed <= grace:
         return early
-    return max(early / 2, grace - needed)  # The ranks get their chance even if the time is short.
+    # Even if time is short, wait for half the normal delay, so that the ranks can save first.
+    return max(early / 2, grace - needed)
 
 
 def pending_checkpoint_timeout(
@@ -54,6 +63,6 @@ def pending_checkpoint_timeout(
         return None  # Only the periodic checkpoint can still be completed.
     spare = max(0.0, remaining - _SAFETY_FACTOR * expected)
     if checkpoint_seconds is None:
-        return _BLIND_WAIT * spare
+        return _UNKNOWN_DURATION_FRACTION * spare
     both_fit = expected - elapsed <= spare
     return spare if both_fit else 0.0

@@ -14,10 +14,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from reknit._utils.formatting import format_names
 from reknit.events import Stall
 
-# The first step of a loop can include compilation, or skipping the batches before a resume.
+# Multiplies the timeout for the first step of a loop, which can include compilation, or skipping
+# the batches before a resume.
 FIRST_STEP_FACTOR = 5.0
 NO_NODE = "no node was identified as the cause"
-# Their input shapes may differ between ranks.
+# The input shapes of these collectives may differ between healthy ranks, so they are not compared.
 _UNEVEN_COLLECTIVES = ("all_to_all", "gather", "scatter")
 
 
@@ -41,7 +42,7 @@ def find_hang(stalls: Sequence[Stall | None], nodes: Sequence[str], timeout: flo
     """
     waiting = {rank: stall for rank, stall in _waiting(stalls).items() if not stall.open_ended}
     if not waiting:
-        return _idle_ranks(stalls, nodes, timeout)
+        return _find_idle_hang(stalls, nodes, timeout)
     # Creating a communicator is slow in a large job, and also waits for the ranks that still import
     # their packages.
     has_absent_rank = any(_is_absent(stall, timeout) for stall in stalls)
@@ -81,6 +82,7 @@ def _is_absent(stall: Stall | None, timeout: float) -> bool:
 def _verdict(
     suspects: Sequence[int], description: str, stalls: Sequence[Stall | None], nodes: Sequence[str]
 ) -> Hang:
+    """Blame the first suspect, unless the suspects span several nodes or are all ranks."""
     first = stalls[suspects[0]]
     stack = first.stack if first is not None else ""
     is_every_rank = 1 < len(suspects) == len(nodes)
@@ -110,8 +112,8 @@ def _describe_absence(absent: Sequence[int], waiting: Mapping[int, Stall]) -> st
     longest = max(direct, key=lambda stall: stall.seconds)
     entered = [rank for rank, stall in waiting.items() if stall.collective == longest.collective]
     return (
-        f"{_ranks(absent)} did not reach {longest.collective}, "
-        f"which {_ranks(entered)} entered {longest.seconds:.0f} s ago"
+        f"{_format_ranks(absent)} did not reach {longest.collective}, "
+        f"which {_format_ranks(entered)} entered {longest.seconds:.0f} s ago"
     )
 
 
@@ -126,7 +128,7 @@ def _blocking_ranks(waiting: dict[int, Stall], size: int) -> dict[int, Stall]:
     return blocking or waiting
 
 
-def _idle_ranks(
+def _find_idle_hang(
     stalls: Sequence[Stall | None], nodes: Sequence[str], timeout: float
 ) -> Hang | None:
     """Return a hang if every rank is in its loop, but runs neither a step nor a collective."""
@@ -157,7 +159,7 @@ def _compare_calls(waiting: dict[int, Stall], size: int) -> tuple[list[int], str
     common = max(frequencies, key=lambda call: frequencies[call])
     count = frequencies.pop(common)
     if not frequencies:
-        subject = "all ranks" if len(calls) == size else _ranks(list(calls))
+        subject = "all ranks" if len(calls) == size else _format_ranks(list(calls))
         text = (
             f"{subject} waited in {common} for {seconds:.0f} s, so a device or the network may "
             "have failed"
@@ -177,14 +179,14 @@ def _compare_calls(waiting: dict[int, Stall], size: int) -> tuple[list[int], str
         return list(calls), text
 
     text = (
-        f"{_ranks(minority)} called {calls[minority[0]]} instead of {common}, "
-        f"which {_ranks(majority)} entered {seconds:.0f} s ago"
+        f"{_format_ranks(minority)} called {calls[minority[0]]} instead of {common}, "
+        f"which {_format_ranks(majority)} entered {seconds:.0f} s ago"
     )
     suspects = minority if is_comparable else minority + majority
     return suspects, text
 
 
-def _ranks(ranks: Sequence[int]) -> str:
+def _format_ranks(ranks: Sequence[int]) -> str:
     if len(ranks) == 1:
         return f"rank {ranks[0]}"
     return f"ranks {format_names([str(rank) for rank in ranks], 8)}"

@@ -49,11 +49,11 @@ def with_event(history: History, run: str, event: Event) -> History:
         case JobSubmitted() if event.run == run:
             return replace(event.history, may_be_stale=event.continuation is not None)
         case JobRestartRequested(request=HistoryRequest() as request) if event.run == run:
-            return replace(history, pending=(*_without(history, request).pending, request))
+            return replace(history, pending=(*_without_request(history, request).pending, request))
         case HistoryChanged() if event.run == run:
             return _with_change(history, run, event)
         case HistoryChangeRefused() if event.run == run:
-            return _without(history, event.request)
+            return _without_request(history, event.request)
     return history
 
 
@@ -73,7 +73,11 @@ def of_lineage(changes: Sequence[RecordedChange], runs: Collection[str]) -> list
 
 
 def _with_change(history: History, run: str, event: HistoryChanged) -> History:
-    history = replace(_without(history, event.request), skipped_steps=event.skipped_steps)
+    """Mark a request as applied, and record its skips and its rollback.
+
+    Only a rollback of `run` itself sets `rollback`, which refers to that run's generations.
+    """
+    history = replace(_without_request(history, event.request), skipped_steps=event.skipped_steps)
     if event.request.rollback_to is None:
         return history
     history = replace(
@@ -86,7 +90,7 @@ def _with_change(history: History, run: str, event: HistoryChanged) -> History:
     )
 
 
-def _without(history: History, request: HistoryRequest) -> History:
+def _without_request(history: History, request: HistoryRequest) -> History:
     return replace(
         history, pending=tuple(other for other in history.pending if other.id != request.id)
     )

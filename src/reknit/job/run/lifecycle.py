@@ -96,7 +96,7 @@ def is_stale_leave(event: AgentLeft, seq: int, *, has_live_process: bool = False
     """
     if 0 < event.joined < seq:
         return True
-    if event.arrival <= 0:  # The agent itself has published the event.
+    if not event.is_third_party_report:
         return False
     if has_live_process and not event.swept:
         return True
@@ -116,16 +116,20 @@ class Participation:
 class RunState:
     """The state of a job's latest run, derived from the event log."""
 
-    spec: JobSubmitted | None = None  # The run's submission; None if the job has never run.
+    # The run's submission; None if the job has never run.
+    spec: JobSubmitted | None = None
     # Stream sequence of the latest submission, for compare-and-set; 0 if there is none.
     seq: int = 0
-    end: JobFinished | None = None  # The event that ended the run, if any.
+    # The event that ended the run, if any.
+    end: JobFinished | None = None
     # Participation by node name.
     parts: Mapping[str, Participation] = dataclasses.field(default_factory=dict)
     # The scheduler-assigned run IDs of the participating nodes.
     identities: frozenset[str] = frozenset()
-    pauses: int = 0  # Number of times that the run resumed after all nodes were gone.
-    scaled: int | None = None  # Number of workers last requested with `reknit scale`.
+    # Number of times that the run resumed after all nodes were gone.
+    pauses: int = 0
+    # Number of workers last requested with `reknit scale`.
+    scaled: int | None = None
     mode: Mode = "ring"
 
     @property
@@ -212,14 +216,17 @@ def run_state_of(log: Iterable[Logged]) -> RunState:
 class JoiningNode:
     """A node that is about to start or join a run, with the settings of its command."""
 
-    spec: JobSubmitted  # The submission that the node would publish.
-    node: str  # The node's name.
+    # The submission that the node would publish.
+    spec: JobSubmitted
+    # The node's name.
+    node: str
     # Whether the user chose the name. Otherwise a suffix is added if the name is taken.
     node_asked: bool = False
     # The scheduler-assigned run ID, or empty. If it equals a run's own ID, the node never starts a
     # later run.
     identity: str = ""
-    rendezvous: bool = False  # The node found the broker through torchrun's rendezvous flags.
+    # The node found the broker through torchrun's rendezvous flags.
+    rendezvous: bool = False
     hosts_broker: bool = False
 
 
@@ -235,7 +242,8 @@ class StartDecision:
     expect_last: int
     # The platform repeats a command whose `--resume never` has already been applied.
     has_started_fresh: bool = False
-    canceled_run: str | None = None  # ID of the open run that the new run cancels.
+    # ID of the open run that the new run cancels.
+    canceled_run: str | None = None
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -285,10 +293,11 @@ def decide_join(
         return _decide_after_end(run_state, run_state.end, joining)
 
     has_other_secret = bool(spec.secret_check) and spec.secret_check != submitted.secret_check
-    # A batch script may generate a new secret each time that it is requeued.
     can_be_rejoined = run_state.mode == "ring" and bool(run_state.parts)
     is_abandoned = not has_launcher
     if can_be_rejoined:
+        # A batch script may generate a new secret each time that it is requeued. Such a node
+        # cannot rejoin the interrupted run, so it replaces that run.
         is_abandoned = has_other_secret and not alive
     if is_abandoned:
         has_started_fresh = submitted.fresh and _is_repeated(run_state, joining)
@@ -328,6 +337,12 @@ def _has_new_resume_option(run_state: RunState, joining: JoiningNode) -> bool:
 def _decide_after_end(
     run_state: RunState, end: JobFinished, joining: JoiningNode
 ) -> StartDecision | ExitDecision:
+    """Decide whether a node that finds an ended run starts a new one.
+
+    The node exits if it was started for exactly that run. It also exits if the run has completed
+    and the node only repeats its command or has missed the end, because it would otherwise repeat
+    the whole training.
+    """
     if joining.identity == run_state.run:
         return ExitDecision(end)
 
@@ -343,6 +358,12 @@ def _decide_after_end(
 def _join_open_run(
     job: str, run_state: RunState, joining: JoiningNode, alive: Collection[str]
 ) -> JoinDecision:
+    """Check that a node may join the open run, and choose its name.
+
+    As with torchrun, nodes that use the rendezvous flags in restart mode may have different
+    commands and exceed the maximum number. A node that resumes an interrupted single-node ring may
+    change its number of workers.
+    """
     spec = run_state.spec
     assert spec is not None
     submitted = joining.spec
@@ -374,7 +395,7 @@ def _join_open_run(
 def _replaces_host_of_other_job(spec: JobSubmitted, joining: JoiningNode) -> bool:
     """Return whether a run's survivors have found the broker of a node with a different script."""
     is_replacement = joining.hosts_broker and spec.continuation is not None
-    return is_replacement and _base(spec.script) != _base(joining.spec.script)
+    return is_replacement and _base_name(spec.script) != _base_name(joining.spec.script)
 
 
 def _was_cut_off(run_state: RunState, joining: JoiningNode) -> bool:
@@ -446,10 +467,10 @@ def _command_difference(existing: JobSubmitted, submitted: JobSubmitted) -> str:
 
 def first_difference(existing: JobSubmitted, submitted: JobSubmitted) -> str:
     """Describe how a new command differs from that of the existing job; empty if they match."""
-    if _base(existing.script) != _base(submitted.script):
+    if _base_name(existing.script) != _base_name(submitted.script):
         return (
-            f"script: {_base(existing.script)} in the job, {_base(submitted.script)} in this "
-            "command"
+            f"script: {_base_name(existing.script)} in the job, "
+            f"{_base_name(submitted.script)} in this command"
         )
     arguments = itertools.zip_longest(
         map(repr, existing.args), map(repr, submitted.args), fillvalue="nothing"
@@ -462,14 +483,14 @@ def first_difference(existing: JobSubmitted, submitted: JobSubmitted) -> str:
     # If `--init-from` is a job's directory, the stored submission names a checkpoint inside that
     # directory.
     both_load_weights = bool(existing.init_from and submitted.init_from)
-    if both_load_weights and _base(submitted.init_from) not in existing.init_from.split("/"):
+    if both_load_weights and _base_name(submitted.init_from) not in existing.init_from.split("/"):
         return (
             f"--init-from: {existing.init_from} in the job, {submitted.init_from} in this command"
         )
     return ""
 
 
-def _base(script: str) -> str:
+def _base_name(script: str) -> str:
     # The same script may have a different path on another machine.
     return script.rpartition("/")[2]
 

@@ -30,7 +30,13 @@ from .sizes import limits_after
 
 
 def remember(memory: RunRemembered, event: Event) -> RunRemembered:
-    """Apply the run's `job.submitted`, or an event that follows it."""
+    """Return the memory after the run's `job.submitted`, or after an event that follows it.
+
+    The memory holds the submission and only the latest membership, checkpoint and request of each
+    type. Other events are folded into these, so that a new event log need not replay them:
+    numerical checks and size limits into the membership, and rollbacks and skips into the
+    submission.
+    """
     match event:
         case JobSubmitted(run=memory.spec.run):
             inherited = None if event.continuation is None else event.continuation.checkpoint
@@ -52,6 +58,7 @@ def remember(memory: RunRemembered, event: Event) -> RunRemembered:
             spec = replace(
                 memory.spec, history=history.with_event(memory.spec.history, memory.spec.run, event)
             )
+            # A rollback abandons the later checkpoints, so its target becomes the latest one.
             target = event.target if isinstance(event, HistoryChanged) else None
             return replace(memory, spec=spec, checkpoint=target or memory.checkpoint)
         case JobScaled() | HostsListed() | JobStopRequested():

@@ -9,8 +9,11 @@ from collections.abc import Iterable
 
 import msgspec
 
-_EARLY_STEPS = 13  # It is prime, so that a periodic schedule is not at its start.
-_STEPS_INTO_EPOCH = 3  # The resume must skip some batches of the epoch.
+# The steps from the start of a run to its first test. The number is prime, so that a periodic
+# schedule in the script is unlikely to be in its initial state, which would hide a missing restore.
+_EARLY_STEPS = 13
+# The offset of the test in a later epoch, which forces the resume to skip some of its batches.
+_STEPS_INTO_EPOCH = 3
 
 
 class ResumeTestPlan(msgspec.Struct, frozen=True):
@@ -61,6 +64,7 @@ def most_advanced(plans: Iterable[ResumeTestPlan | None]) -> ResumeTestPlan | No
     A node that has joined later has an older one, or none.
     """
     held_plans = [plan for plan in plans if plan is not None]
+    # A plan gains a step only when it stops waiting for a later epoch. Otherwise it loses steps.
     return min(
         held_plans, key=lambda plan: (plan.awaits_later_epoch, len(plan.steps)), default=None
     )

@@ -11,11 +11,16 @@ from __future__ import annotations
 
 import math
 
+# The longest time in seconds for which a repeated failure is retried.
 MAX_RETRY_PERIOD = 600.0
+# The seconds of work after which a run gets that whole period.
 _WORK_FOR_MAX_PERIOD = 3600.0
-MIN_WORK = 0.5  # Seconds. A script that fails sooner has not shown that it can work.
+# A script that fails within this many seconds has not shown that it can work, and gets no period.
+MIN_WORK = 0.5
+# The bounds in seconds of the first pause that is not zero.
 _SHORTEST_FIRST_PAUSE = 1.0
 _LONGEST_FIRST_PAUSE = 10.0
+# The successive pauses as multiples of that pause. The last factor repeats.
 _PAUSE_FACTORS = (0, 1, 2, 4, 6)
 
 

@@ -9,7 +9,7 @@ import dataclasses
 
 from reknit.events import AnyHeartbeat, NodeHeartbeat, WorkerHeartbeat
 
-STORAGE_TIMEOUT = 300.0
+STORAGE_TIMEOUT = 300.0  # Seconds without a sign of training after which the job gives up.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -20,9 +20,10 @@ class StorageWait:
     committed: int | None = None  # The latest step of a ring.
 
     def after(self, heartbeat: AnyHeartbeat, now: float) -> StorageWait:
-        """Apply a heartbeat.
+        """Return the state after a heartbeat, which restarts the timeout if it shows training.
 
-        Ranks exit when they need a restart, whereas ring workers only stop to commit steps.
+        In restart mode, any running rank counts, because ranks exit when they need a restart. Ring
+        workers stay alive while they wait, so only a newly committed step counts for them.
         """
         match heartbeat:
             case NodeHeartbeat() if heartbeat.ranks:

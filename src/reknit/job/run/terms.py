@@ -84,7 +84,8 @@ class LauncherLease(msgspec.Struct, frozen=True, kw_only=True):
     node: str
     renewals: int
     state: LeaseState
-    broker: str  # A hash of the address at which the launcher expects its broker.
+    # A hash of the address at which the launcher expects its broker.
+    broker: str
     # The remaining fields let a process on the same machine prove that the launcher has died.
     machine: str | None = None
     pid: int = 0
@@ -95,16 +96,22 @@ class LauncherLease(msgspec.Struct, frozen=True, kw_only=True):
 class LeaseWatch:
     """What a new submission has observed of the leases.
 
-    All times are on the observer's own clock.
+    The launcher reads the leases repeatedly, passes each reading to `after`, and continues for as
+    long as `verdict` returns `wait`. A renewal proves that the term is alive, and `EXPIRY_SECONDS`
+    without a change make it free. All times are on the observer's own clock, so the clocks of the
+    nodes need not agree.
     """
 
-    # None if a file is incomplete.
+    # The latest reading, by file name. A lease is None if its file is incomplete.
     leases: Mapping[str, LauncherLease | None] = dataclasses.field(default_factory=dict)
+    # The time for which no lease has changed. Each reading adds at most `RENEW_SECONDS`.
     unchanged_seconds: float = 0.0
+    # The time of the latest reading, or None before the first.
     read_at: float | None = None
     # A lease that was renewed since the previous reading, and is not stopping.
     alive: LauncherLease | None = None
-    was_slow: bool = False  # Whether any reading of these same leases was delayed.
+    # Whether any reading of these same leases was delayed.
+    was_slow: bool = False
 
     def after(self, leases: Mapping[str, LauncherLease | None], now: float) -> LeaseWatch:
         """Apply one successful reading of all leases of the latest term."""
@@ -115,8 +122,8 @@ class LeaseWatch:
         }
         gap = 0.0 if self.read_at is None else now - self.read_at
         is_slow = gap > RENEW_SECONDS
-        # An outage may have prevented the renewals too. If every reading is slow, the leases must
-        # still expire.
+        # A storage outage that delayed this reading may have prevented the renewals too, so the
+        # expiry restarts. It does so only once, or leases on slow storage would never expire.
         may_follow_outage = is_slow and not self.was_slow
         if changed or may_follow_outage:
             renewed = (
@@ -142,8 +149,8 @@ class LeaseWatch:
         if self.alive is None:
             return "wait"
         readable = [lease for lease in self.leases.values() if lease is not None]
-        # This node may replace the one that ran their broker. They then continue their run here,
-        # and it joins them.
+        # This node may replace the one that ran the broker of the lease holders. They will then
+        # continue their run on this node's broker, so it waits to join them instead of refusing.
         may_arrive = any(
             lease.broker == broker or lease.state == "disconnected" for lease in readable
         )

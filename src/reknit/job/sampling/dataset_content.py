@@ -14,11 +14,11 @@ import xxhash
 
 from reknit.events import Content
 
-FEW = 8  # Number of samples whose digests are reported individually.
+# Number of samples whose digests are reported individually.
+FEW = 8
+# The numbers of samples after which a worker reports dataset checksums, as far as its time budget
+# allows.
 TIERS = (64, 1024, 16_384, 262_144, 4_194_304)
-"""The numbers of samples after which a worker reports dataset checksums, as far as its time budget
-allows.
-"""
 
 
 def combine(digests: Iterable[tuple[int, int]], samples: int) -> tuple[int, ...]:

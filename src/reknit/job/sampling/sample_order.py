@@ -37,16 +37,22 @@ UNBOUNDED_EPOCHS = 1_000_000
 class SampleSchedule:
     """Maps the steps and micro-batches of a run to positions in its dataset."""
 
-    samples: int  # Length of the dataset, at least 1.
-    micro_batch: int  # Samples per micro-batch.
-    slots: int  # Micro-batches per step.
+    # Length of the dataset, at least 1.
+    samples: int
+    # Samples per micro-batch.
+    micro_batch: int
+    # Micro-batches per step.
+    slots: int
     epochs: int
-    seed: int  # Root seed of the sample order and of each micro-batch's random numbers.
+    # Root seed of the sample order and of each micro-batch's random numbers.
+    seed: int
     order: Order = "shuffled"
-    left_out: int = 0  # Samples dropped from each epoch by `drop_last`.
+    # Samples dropped from each epoch by `drop_last`.
+    left_out: int = 0
     # Micro-batches per epoch drawn by the script's sampler, or 0 without a sampler.
     batches: int = 0
-    most: int = 0  # Maximum number of steps in the run, or 0 for no limit.
+    # Maximum number of steps in the run, or 0 for no limit.
+    most: int = 0
 
     def __post_init__(self) -> None:
         for name in ("samples", "micro_batch", "slots", "epochs"):

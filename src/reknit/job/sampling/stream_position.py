@@ -29,9 +29,12 @@ class LaneNote:
     It is omitted if the micro-batch is full and there is nothing else to report.
     """
 
-    size: int  # Number of samples in the micro-batch.
-    ended: bool = False  # Whether the partition is exhausted.
-    last: bool = False  # Whether this is the run's last epoch.
+    # Number of samples in the micro-batch.
+    size: int
+    # Whether the partition is exhausted.
+    ended: bool = False
+    # Whether this is the run's last epoch.
+    last: bool = False
     # The stream's state before this micro-batch, with data to verify it. May be empty.
     state: bytes = b""
 
@@ -87,12 +90,13 @@ class StreamPosition:
     """The read position in a stream between two steps, which is the same on all workers."""
 
     epoch: int = 0
-    first: int = 0  # The step at which the epoch started.
+    # The step at which the epoch started.
+    first: int = 0
+    # The latest saved state of each partition of a streaming dataset, as `(step within the epoch,
+    # state)`.
     states: Mapping[int, tuple[int, bytes]] = dataclasses.field(default_factory=dict)
-    """The latest saved state of each partition of a streaming dataset, as
-    `(step within the epoch, state)`.
-    """
-    over: bool = False  # Whether the last epoch has ended.
+    # Whether the last epoch has ended.
+    over: bool = False
 
     def after(
         self, step: int, notes: Sequence[tuple[int, LaneNote]], layout: StreamLayout

@@ -7,6 +7,8 @@ import signal
 from reknit._utils.formatting import exception_line
 from reknit.events import WorkerExited, WorkerFailed
 
+_SIGNAL_OFFSET = 128  # A shell reports a process that signal N has killed as 128 + N.
+
 
 def signal_name(code: int) -> str:
     """Return the signal of a negative exit code, such as `SIGKILL` for -9; empty otherwise."""
@@ -20,8 +22,8 @@ def signal_name(code: int) -> str:
 
 def _signal_of(code: int) -> str:
     """Return the known signal of an exit code, also in the shell's convention (137 is SIGKILL)."""
-    if code > 128:
-        code = 128 - code
+    if code > _SIGNAL_OFFSET:
+        code = _SIGNAL_OFFSET - code
     name = signal_name(code)
     return name if name.startswith("SIG") else ""
 

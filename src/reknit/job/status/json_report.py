@@ -252,10 +252,12 @@ def _failure(status: Status) -> dict[str, Any] | None:
 
 
 def _fields(source: object, names: str) -> dict[str, Any]:
+    """Return the attributes of `source` that the space-separated `names` list."""
     return {name: getattr(source, name) for name in names.split()}
 
 
 def _reason(status: Status) -> str:
+    """Return the most important explanation of the job's state, or an empty string."""
     if status.finished is not None:
         return status.finished.reason
     if status.interrupted:
@@ -319,6 +321,7 @@ def _is_overdue(last_heartbeat: float | None, now: float | None) -> bool:
 
 
 def _server_state(server: ServerStatus, now: float | None) -> str:
+    """Return a server's state. Missing heartbeats are expected only after a drain."""
     reports_draining = server.heartbeat is not None and server.heartbeat.draining
     draining = server.left or reports_draining
     if server.last_heartbeat is None or _is_overdue(server.last_heartbeat, now):
@@ -376,6 +379,10 @@ def _restart_progress(status: Status, now: float | None) -> dict[str, Any]:
 
 
 def _ring_progress(status: Status, now: float | None) -> dict[str, Any]:
+    """Combine the event log with the heartbeat of the most advanced worker.
+
+    Steps are logged in batches, so the heartbeat is usually more recent.
+    """
     heartbeats = []
     if now is not None:
         heartbeats = [worker.heartbeat for worker in status.members if worker.heartbeat is not None]

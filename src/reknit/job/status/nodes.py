@@ -52,7 +52,7 @@ def with_node(
             )
             # A repeated announcement comes from the same agent, whose workers are still running.
             if not event.again:
-                status = _without_workers(status, event.node, "its agent was restarted")
+                status = _mark_workers_dead(status, event.node, "its agent was restarted")
         case AgentLeft():
             live = _live_workers(status, event.node)
             if event.lost:
@@ -68,10 +68,10 @@ def with_node(
                 heartbeat=None,
                 last_heartbeat=None,
             )
-            status = _without_workers(status, event.node, f"its node left: {event.reason}")
+            status = _mark_workers_dead(status, event.node, f"its node left: {event.reason}")
         case NodeQuarantined():
             node = frozen.replace(node, held={**node.held, event.cause: event})
-    return _put(status, node)
+    return _with_node_status(status, node)
 
 
 def with_dead_agent(status: Status, address: str, wall: float) -> Status:
@@ -96,7 +96,7 @@ def with_health(status: Status, event: NodeUnhealthy | NodeReady) -> Status:
     unhealthy = event if isinstance(event, NodeUnhealthy) else None
     if node is None or node.unhealthy is unhealthy:
         return status
-    return _put(status, frozen.replace(node, unhealthy=unhealthy))
+    return _with_node_status(status, frozen.replace(node, unhealthy=unhealthy))
 
 
 def _live_workers(status: Status, node: str) -> list[WorkerStatus]:
@@ -117,10 +117,12 @@ def mark_node_found(status: Status, name: str) -> Status:
     node = status.nodes.get(name)
     if node is None or not node.lost:
         return status
-    return _put(status, frozen.replace(node, up=True, lost=False, left="", left_at=0.0))
+    return _with_node_status(
+        status, frozen.replace(node, up=True, lost=False, left="", left_at=0.0)
+    )
 
 
-def _without_workers(status: Status, node: str, reason: str) -> Status:
+def _mark_workers_dead(status: Status, node: str, reason: str) -> Status:
     """Mark a node's workers as dead, except those that a membership change has yet to remove."""
     members = status.member_names
     workers = dict(status.workers)
@@ -138,11 +140,11 @@ def record_last_seen(status: Status, event: Event, wall: float) -> Status:
     Events that other processes publish about the node are ignored.
     """
     node = status.nodes.get(getattr(event, "node", ""))
-    is_reported_loss = isinstance(event, AgentLeft) and event.arrival > 0
+    is_reported_loss = isinstance(event, AgentLeft) and event.is_third_party_report
     from_other_process = is_reported_loss or isinstance(event, NodeQuarantined)
     if node is None or from_other_process:
         return status
-    return _put(status, frozen.replace(node, seen=max(node.seen, wall)))
+    return _with_node_status(status, frozen.replace(node, seen=max(node.seen, wall)))
 
 
 def count_exit(status: Status, worker: WorkerStatus, event: WorkerExited) -> Status:
@@ -157,10 +159,10 @@ def count_exit(status: Status, worker: WorkerStatus, event: WorkerExited) -> Sta
         return status
     if event.code == 0 and worker.state == "starting":
         return status
-    return _put(status, frozen.replace(node, restarts=node.restarts + 1))
+    return _with_node_status(status, frozen.replace(node, restarts=node.restarts + 1))
 
 
-def _put(status: Status, node: NodeStatus) -> Status:
+def _with_node_status(status: Status, node: NodeStatus) -> Status:
     return frozen.replace(status, nodes={**status.nodes, node.node: node})
 
 
@@ -198,7 +200,10 @@ def nodes(
         - `gone_at`: The Unix time at which the node left or was last seen, or 0 if it is not
           `gone`.
     """
-    return [_node(status, node, now, wall, live=live) for _, node in sorted(status.nodes.items())]
+    return [
+        _describe_node(status, node, now, wall, live=live)
+        for _, node in sorted(status.nodes.items())
+    ]
 
 
 def deferred_growth(status: Status) -> dict[str, Any] | None:
@@ -231,6 +236,7 @@ def _condition_without_heartbeats(
 
 
 def _condition_while_up(status: Status, node: NodeStatus, wall: float | None) -> _NodeCondition:
+    """Return whether a responsive node is quarantined, waits for a resize, or is simply up."""
     if node.unhealthy is not None:
         return _NodeCondition("quarantined", f"its health check {node.unhealthy.error}")
     if node.held and wall is not None:
@@ -243,9 +249,10 @@ def _condition_while_up(status: Status, node: NodeStatus, wall: float | None) ->
     return _NodeCondition("up")
 
 
-def _node(
+def _describe_node(
     status: Status, node: NodeStatus, now: float | None, wall: float | None, *, live: bool
 ) -> dict[str, Any]:
+    """Return one entry of the result of `nodes`, which documents the arguments and keys."""
     silent = None
     if now is not None and node.last_heartbeat is not None:
         silent = max(now - node.last_heartbeat, 0.0)

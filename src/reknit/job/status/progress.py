@@ -36,7 +36,8 @@ def with_event(status: Status, event: Event) -> Status:
             changes = {"step": event.step}  # Only a restore can decrease the step.
         case CheckpointCommitted(step=step) | LastStepReported(step=int(step)) if step >= 0:
             changes = {"step": max(previous.step or 0, step)}
-        case WorldChanged() if event is status.world:
+        case WorldChanged() if status.has_accepted(event):
+            # The speed of the previous attempt no longer applies.
             changes = {"step_seconds": None, "collective_rate": None}
         case _:
             return status
@@ -110,7 +111,7 @@ def format_metric(name: str, value: float | None) -> str:
 
 def format_step_time(seconds: float) -> str:
     """Format the duration of a step."""
-    if seconds < 0.9995:
+    if seconds < 0.9995:  # A longer time would be rounded to "1e+03 ms".
         return f"{seconds * 1000:.3g} ms per step"
     return f"{seconds:.2f} s per step"
 

@@ -2,6 +2,14 @@
 
 `apply_event` applies one event from the event log, and `apply_heartbeat` applies one heartbeat. The
 updates of nodes and alerts are in `reknit.job.status.nodes` and `reknit.job.status.alerts`.
+
+In ring mode, a worker normally passes through these states::
+
+    starting -> ready or syncing -> active or spare -> (leaving) -> finished
+
+In restart mode, `node.ready` makes a process `ready`, or `spare` during an attempt, and the start
+of an attempt makes its ranks `active`. In both modes, a worker that is evicted or unreachable
+becomes `lost`, and one that exits unexpectedly becomes `dead`.
 """
 
 from __future__ import annotations
@@ -114,11 +122,14 @@ def apply_event(
         seq: The event's stream sequence. If it is 0, stale events about a node's previous agent
             cannot be ignored.
     """
+    # The leases can outlast a run, so they are derived before a submission resets the status.
     leases = state.apply_event(status.leases, event)
     status = record_last_seen(_dispatch(status, event, now, wall, seq), event, wall)
     status = progress.with_event(status, event)
     status = _with_history(status, event, now)
     status = _with_size_limits(status, event)
+
+    # These two reducers return their input for an irrelevant event, which saves a copy.
     if (faults := status.numerical_faults.after(event, status.run)) is not status.numerical_faults:
         status = frozen.replace(status, numerical_faults=faults)
     if status.leases is leases:
@@ -127,8 +138,12 @@ def apply_event(
 
 
 def _with_size_limits(status: Status, event: Event) -> Status:
+    """Update the usable world sizes, and the reason why the job does not use all nodes.
+
+    Each membership change provides the current failed sizes and clears that reason.
+    """
     limits = sizes.limits_after(status.size_limits, event, status.run)
-    if isinstance(event, WorldChanged) and event is status.world and event.mode == "restart":
+    if isinstance(event, WorldChanged) and status.has_accepted(event) and event.mode == "restart":
         limits = msgspec.structs.replace(
             limits, failed=event.size_limits.failed, retry_at=event.size_limits.retry_at
         )
@@ -142,32 +157,36 @@ def _with_size_limits(status: Status, event: Event) -> Status:
 
 
 def _with_history(status: Status, event: Event, now: float) -> Status:
+    """Update the rollbacks and skips. The target of a rollback becomes the latest checkpoint."""
     if (changed := history.with_event(status.history, status.run, event)) is status.history:
         return status
     if isinstance(event, HistoryChanged) and event.target is not None:
-        status = frozen.replace(status, saving=_saving(SavingStatus(), event.target, now))
+        status = frozen.replace(
+            status, saving=_apply_checkpoint_event(SavingStatus(), event.target, now)
+        )
     return frozen.replace(status, history=changed)
 
 
 def _dispatch(  # noqa: C901, PLR0911, PLR0912 - One case per event type.
     status: Status, event: Event, now: float, wall: float, seq: int
 ) -> Status:
+    """Apply the main effect of an event. Specific cases must precede general ones."""
     over = status.finished is not None
     match event:
         case NodeReady() | WorldChanged(mode="restart"):
             return _apply_restart_mode_event(status, event, now, wall)
         case WorkerFailed(unattributed=True):
             return frozen.replace(status, failure=event, restarted_in=None)
-        case WorkerFailed() if event.rank >= 0:
+        case WorkerFailed() if event.rank >= 0:  # Only restart mode reports a rank.
             return frozen.replace(
                 _apply_worker_event(status, event, now), failure=event, restarted_in=None
             )
         case ResumeChecked() if event.run == status.run:
-            return _resume_checked(status, event)
+            return _apply_resume_check(status, event)
         case WorldChanged():
             return _apply_membership_change(status, event, now, wall)
         case JobSubmitted() if lifecycle.is_run_start(event, status.run, over=over):
-            return _submitted(status, event, now)
+            return _start_run(status, event, now)
         case JobScaled():
             return frozen.replace(status, wanted=event.workers, lost={}, partitioned=frozenset())
         case GrowthDeferred() if event.run == status.run:
@@ -195,7 +214,7 @@ def _dispatch(  # noqa: C901, PLR0911, PLR0912 - One case per event type.
         case ShardsPlanned():
             return frozen.replace(status, plan=event)
         case StepsCommitted() if event.run == status.run:
-            return _committed(status, event, now)
+            return _apply_committed_steps(status, event, now)
         case CheckpointRestored() if event.run == status.run:
             return _apply_restore(status, event)
         case MilestoneReached(milestone="restore") if event.run == status.run:
@@ -214,7 +233,7 @@ def _dispatch(  # noqa: C901, PLR0911, PLR0912 - One case per event type.
         case RingRecovered():
             return _apply_recovery(status, event)
         case CheckpointRequested() | CheckpointCommitted() | CheckpointFailed():
-            return frozen.replace(status, saving=_saving(status.saving, event, now))
+            return frozen.replace(status, saving=_apply_checkpoint_event(status.saving, event, now))
         case Alert():
             return with_alert(status, event, wall)
         case AlertSilenced():
@@ -283,10 +302,11 @@ def _apply_progress(status: Status, heartbeat: WorkerHeartbeat, now: float) -> S
     return status
 
 
-def _submitted(status: Status, event: JobSubmitted, now: float) -> Status:
+def _start_run(status: Status, event: JobSubmitted, now: float) -> Status:
+    """Return the initial status of a run, which keeps the alerts and the nodes that are up."""
     saving = SavingStatus()
     if event.continuation is not None and event.continuation.checkpoint is not None:
-        saving = _saving(saving, event.continuation.checkpoint, now)
+        saving = _apply_checkpoint_event(saving, event.continuation.checkpoint, now)
     return Status(
         status.job,
         saving=saving,
@@ -311,7 +331,8 @@ def _submitted(status: Status, event: JobSubmitted, now: float) -> Status:
     )
 
 
-def _resume_checked(status: Status, event: ResumeChecked) -> Status:
+def _apply_resume_check(status: Status, event: ResumeChecked) -> Status:
+    """Record the first mismatch, each test's verdict, and the latest unverified resume."""
     if event.verdict == "differs" and status.resume_mismatch is None:
         status = frozen.replace(status, resume_mismatch=event)
     if event.test:
@@ -376,7 +397,8 @@ def _apply_restore(status: Status, event: CheckpointRestored) -> Status:
     )
 
 
-def _committed(status: Status, event: StepsCommitted, now: float) -> Status:
+def _apply_committed_steps(status: Status, event: StepsCommitted, now: float) -> Status:
+    """Advance the step count and the loss curve, unless the record is stale."""
     count = event.last + 1
     if event.generation < status.committed_in or count <= status.committed:
         return status
@@ -401,7 +423,7 @@ def _committed(status: Status, event: StepsCommitted, now: float) -> Status:
     return frozen.replace(status, loss=event.loss, losses=losses, non_finite_since=None)
 
 
-def _saving(
+def _apply_checkpoint_event(
     saving: SavingStatus,
     event: CheckpointRequested | CheckpointCommitted | CheckpointFailed,
     now: float,
@@ -466,6 +488,7 @@ def _with_member_role(status: Status, worker: WorkerStatus) -> WorkerStatus:
 
 
 def _update_worker(worker: WorkerStatus, event: WorkerEvent) -> WorkerStatus:  # noqa: C901, PLR0911 - One case per event type.
+    """Apply the effects of an event that do not depend on the rest of the job."""
     match event:
         case WorkerStarted():
             return frozen.replace(worker, node=event.node, pid=event.pid)
@@ -506,7 +529,8 @@ def _update_worker(worker: WorkerStatus, event: WorkerEvent) -> WorkerStatus:  #
                 return worker
             return frozen.replace(worker, state="lost", note=note, current=False)
         case WorkerStuck():
-            stuck = "" if event.state.startswith(("R", "S")) else event.state
+            is_running_or_sleeping = event.state.startswith(("R", "S"))
+            stuck = "" if is_running_or_sleeping else event.state
             return frozen.replace(worker, stuck=stuck)
 
 
@@ -580,7 +604,9 @@ def _update_members(workers: dict[str, WorkerStatus], world: WorldChanged, now: 
 
     If no worker has the training state yet, all start together and none needs to sync.
     """
-    members = [_member(workers.get(member.worker), member, now) for member in world.members]
+    members = [
+        _status_of_member(workers.get(member.worker), member, now) for member in world.members
+    ]
     any_current = any(worker.current for worker in members)
     start_together = not any_current and world.status == "running"
     for member, worker in zip(world.members, members, strict=True):
@@ -591,7 +617,7 @@ def _update_members(workers: dict[str, WorkerStatus], world: WorldChanged, now: 
             state = "syncing" if must_sync else member.role
         note = "" if state in (member.role, "syncing") else worker.note
         workers[member.worker] = worker
-        # A copy is slow.
+        # Most members are unchanged, and copying all of them would be slow in a large job.
         before = (worker.node, worker.pid, worker.state, worker.current, worker.note)
         if before != (member.node, member.pid, state, current, note):
             workers[member.worker] = frozen.replace(
@@ -599,7 +625,7 @@ def _update_members(workers: dict[str, WorkerStatus], world: WorldChanged, now: 
             )
 
 
-def _member(worker: WorkerStatus | None, member: Member, now: float) -> WorkerStatus:
+def _status_of_member(worker: WorkerStatus | None, member: Member, now: float) -> WorkerStatus:
     if worker is None or worker.incarnation != member.incarnation:
         return WorkerStatus(member.worker, member.incarnation, since=now)
     return worker
@@ -645,6 +671,11 @@ def _with_processes(status: Status, members: Iterable[Member], now: float) -> St
 def _apply_restart_membership_change(
     status: Status, world: WorldChanged, now: float, wall: float
 ) -> Status:
+    """Apply the start or the end of an attempt.
+
+    The workers of the nodes that the evidence names are lost. When an attempt starts, its ranks
+    become active, and all other ready processes become spares.
+    """
     if status.world is not None and world.generation <= status.world.generation:
         return status
     lost_nodes = {evidence.about for evidence in world.evidence}

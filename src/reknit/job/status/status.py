@@ -70,14 +70,17 @@ class WorkerStatus:
     # training state), `active`, `spare`, `leaving`, `finished`, `lost` (evicted), `dead` (exited)
     # or `refused`.
     state: str = "starting"
-    note: str = ""  # A readable explanation of the state.
+    # A readable explanation of the state.
+    note: str = ""
     # The kernel's process state while the process is stopped or blocked, otherwise empty.
     stuck: str = ""
-    current: bool = False  # Whether the worker has the current training state.
+    # Whether the worker has the current training state.
+    current: bool = False
     heartbeat: WorkerHeartbeat | None = None
     # Monotonic time of the latest heartbeat, or None if none was received.
     last_heartbeat: float | None = None
-    since: float = 0.0  # Monotonic time at which this incarnation was first observed.
+    # Monotonic time at which this incarnation was first observed.
+    since: float = 0.0
     exit: WorkerExited | None = None
 
 
@@ -91,17 +94,24 @@ class NodeStatus:
     labels: Mapping[str, str] = dataclasses.field(default_factory=dict)
     heartbeat: NodeHeartbeat | None = None
     last_heartbeat: float | None = None
-    left: str = ""  # Why the node left. Empty while it is up.
-    left_at: float = 0.0  # Unix time at which the node left, or 0 while it is up.
+    # Why the node left. Empty while it is up.
+    left: str = ""
+    # Unix time at which the node left, or 0 while it is up.
+    left_at: float = 0.0
     # Whether the node was declared lost. Such a node can return without joining again.
     lost: bool = False
     # The address that accepts connections for as long as the node's agent exists.
     liveness: str | None = None
-    capacity: int = 0  # Number of workers that the node's CPUs or accelerators can run.
-    arrival: int = 0  # Stream sequence of the node's latest `node.joined` event, or 0 if unknown.
-    seen: float = 0.0  # Unix time of the node's latest event.
-    join_count: int = 0  # Number of times that the node has joined this run.
-    restarts: int = 0  # Number of unexpected worker exits on the node in this run.
+    # Number of workers that the node's CPUs or accelerators can run.
+    capacity: int = 0
+    # Stream sequence of the node's latest `node.joined` event, or 0 if unknown.
+    arrival: int = 0
+    # Unix time of the node's latest event.
+    seen: float = 0.0
+    # Number of times that the node has joined this run.
+    join_count: int = 0
+    # Number of unexpected worker exits on the node in this run.
+    restarts: int = 0
     # The latest quarantine for each cause: frequent rejoining or repeated worker failures.
     held: Mapping[str, NodeQuarantined] = dataclasses.field(default_factory=dict)
     # The result of the node's latest health check, if it has failed.
@@ -146,15 +156,20 @@ class SavingStatus:
     step: int | None = None
     checkpoint: str = ""
     path: str = ""
-    at: float | None = None  # Monotonic time at which the latest checkpoint was committed.
+    # Monotonic time at which the latest checkpoint was committed.
+    at: float | None = None
     # Whether a user has requested a checkpoint since the latest commit or failure.
     requested: bool = False
-    failed: str = ""  # Reason for the latest failure. It is cleared by the next commit.
-    failed_id: str = ""  # ID of the latest failed checkpoint.
-    failures: int = 0  # Number of failed checkpoints since the latest commit.
+    # Reason for the latest failure. It is cleared by the next commit.
+    failed: str = ""
+    # ID of the latest failed checkpoint.
+    failed_id: str = ""
+    # Number of failed checkpoints since the latest commit.
+    failures: int = 0
     # Step from which the run resumed. It is reset when the run commits a checkpoint.
     restored: int | None = None
-    finite: bool = True  # False if the weights in the latest checkpoint contain NaN or Inf.
+    # False if the weights in the latest checkpoint contain NaN or Inf.
+    finite: bool = True
     # If `finite` is False, the step and path of the run's latest checkpoint with finite weights, if
     # there is one.
     last_good: tuple[int, str] | None = None
@@ -197,7 +212,16 @@ class SavingStatus:
 
 @dataclasses.dataclass(frozen=True)  # With slots, `frozen.replace` would be slow.
 class Status:
-    """The status of one job: its current run, workers, nodes, progress, checkpoints and alerts."""
+    """The status of one job: its current run, workers, nodes, progress, checkpoints and alerts.
+
+    The functions in `reducer` derive each status from the previous one. Three fields mark the
+    stages of a run: `spec` is set by its submission, `world` by each membership change, and
+    `finished` by its end. The next submission resets the status, except for the alerts, the nodes
+    that are up, and any leases that the new run resumes.
+
+    Ring mode counts its steps in `committed`, and restart mode in `reported`. Use
+    `completed_steps` for either mode.
+    """
 
     job: str
     run: str = ""
@@ -222,25 +246,37 @@ class Status:
     # Why the running attempt is smaller than its nodes would allow.
     size_limit_reason: str | None = None
     numerical_faults: NumericalFaults = dataclasses.field(default_factory=NumericalFaults)
+    # Ring mode: the run configuration of the first worker that has registered.
     terms: Terms | None = None
+    # The current membership.
     world: WorldChanged | None = None
-    changed: float = 0.0  # Monotonic time of the latest membership change.
+    # Monotonic time of the latest membership change.
+    changed: float = 0.0
     # Monotonic time at which training last started or resumed after a pause.
     running_since: float = 0.0
+    # The recent memberships, oldest first.
     worlds: tuple[MembershipRecord, ...] = ()
     workers: Mapping[str, WorkerStatus] = dataclasses.field(default_factory=dict)
     nodes: Mapping[str, NodeStatus] = dataclasses.field(default_factory=dict)
     servers: Mapping[str, ServerStatus] = dataclasses.field(default_factory=dict)
-    reduction: ReductionSelected | None = None  # The workers' latest choice of reduction servers.
-    hosts: tuple[ListedHost, ...] = ()  # The hosts that a discovery script or host file lists.
-    wanted: int = 0  # The requested number of active workers.
+    # The workers' latest choice of reduction servers.
+    reduction: ReductionSelected | None = None
+    # The hosts that a discovery script or host file lists.
+    hosts: tuple[ListedHost, ...] = ()
+    # The requested number of active workers.
+    wanted: int = 0
     # Restart mode: the latest reason for which nodes had to wait.
     deferred_growth: GrowthDeferred | None = None
+    # Ring mode: the latest assignment of micro-batches to workers.
     plan: ShardsPlanned | None = None
-    leases: Leases = dataclasses.field(default_factory=Leases)  # The state of leased work items.
-    committed: int = 0  # Number of committed steps, which is also the index of the next step.
-    committed_in: int = 0  # Generation in which the latest step was committed.
-    ahead: tuple[int, int] = (0, 0)  # The highest (generation, committed steps) in any heartbeat.
+    # The state of leased work items.
+    leases: Leases = dataclasses.field(default_factory=Leases)
+    # Number of committed steps, which is also the index of the next step.
+    committed: int = 0
+    # Generation in which the latest step was committed.
+    committed_in: int = 0
+    # The highest (generation, committed steps) in any heartbeat.
+    ahead: tuple[int, int] = (0, 0)
     # Monotonic time at which a committed step was last observed, or None.
     progressed_at: float | None = None
     loss: float | None = None
@@ -248,21 +284,27 @@ class Status:
     reported: NodeProgress = dataclasses.field(default_factory=NodeProgress)
     # Restart mode: the spikes for which a checkpoint is retained.
     loss_spikes: tuple[LossSpike, ...] = ()
-    losses: tuple[tuple[int, float], ...] = ()  # Pairs of a step and its loss.
+    # Pairs of a step and its loss.
+    losses: tuple[tuple[int, float], ...] = ()
     # How the numerics differ, for each worker that was admitted despite a difference.
     inexact: Mapping[str, str] = dataclasses.field(default_factory=dict)
-    non_finite_since: int | None = None  # While the loss is not finite, the first such step.
-    finite_at: int = 0  # Number of committed steps in the latest heartbeat with a finite loss.
-    computed_again: int = 0  # Micro-batches that were recomputed after failures.
+    # While the loss is not finite, the first such step.
+    non_finite_since: int | None = None
+    # Number of committed steps in the latest heartbeat with a finite loss.
+    finite_at: int = 0
+    # Micro-batches that were recomputed after failures.
+    computed_again: int = 0
     saving: SavingStatus = dataclasses.field(default_factory=SavingStatus)
     # The reason for the removal of each worker that was lost and has not been replaced.
     lost: Mapping[str, str] = dataclasses.field(default_factory=dict)
     # The lost workers that are still running, but were evicted because of a network partition.
     partitioned: frozenset[str] = frozenset()
-    stopping: str = ""  # The reason for a requested stop, if any.
+    # The reason for a requested stop, if any.
+    stopping: str = ""
     finished: JobFinished | None = None
-    # The active alerts. `numbers` counts how often each alert has been raised.
+    # The active alerts.
     alerts: Mapping[Key, Alert] = dataclasses.field(default_factory=dict)
+    # The latest `Alert.number` of each alert, by which events of earlier incidents are ignored.
     numbers: Mapping[Key, int] = dataclasses.field(default_factory=dict)
     # Unix time at which each active alert was raised.
     raised_at: Mapping[Key, float] = dataclasses.field(default_factory=dict)
@@ -283,6 +325,14 @@ class Status:
         if self.world is None:
             return set()
         return {member.worker for member in self.world.members}
+
+    def has_accepted(self, event: JobSubmitted | WorldChanged | JobFinished) -> bool:
+        """Return whether the event that was just applied took effect, instead of being ignored.
+
+        The reducer stores an accepted event itself. This method compares identities, because an
+        ignored duplicate is equal to the stored event.
+        """
+        return event is self.spec or event is self.world or event is self.finished
 
     def find_member(self, worker: str) -> Member | None:
         """Return a worker's entry in the current membership, if it has one."""
