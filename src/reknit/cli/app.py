@@ -100,6 +100,8 @@ def main() -> None:
     import_nats_without_websockets()
     cli = application(*sys.argv[1:2])
     pass_through_bytes(sys.stdout, sys.stderr)
+    # The imports are done, so replace the handler of `reknit.cli.main`, which exits immediately,
+    # with the one that raises `KeyboardInterrupt`.
     if signal.getsignal(signal.SIGINT) not in (signal.SIG_IGN, signal.SIG_DFL):
         signal.signal(signal.SIGINT, signal.default_int_handler)
     # Use this program name even when started as `python -m reknit.cli`.

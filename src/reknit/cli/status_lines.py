@@ -1,4 +1,8 @@
-"""Formats a job's status report for `reknit status`. All functions are pure."""
+"""Formats a job's status report for `reknit status`. All functions are pure.
+
+Each `report` argument is the document that `reknit status --json` prints. Its keys are defined in
+`reknit.job.status.json_report`. The `*_lines` functions return pairs of a label and a text.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,8 @@ def summary_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
     lines = _state_lines(report)
     if report["mode"] != "ring":
         lines += [("mode", "restart"), ("restarts", _restarts(report))]
-    if report["world"]["generation"] or not report["leases"]:
+    only_processes_leases = report["leases"] and not report["world"]["generation"]
+    if not only_processes_leases:
         lines += _progress_lines(report)
     lines += [("resume", line.removeprefix("resume ")) for line in report["resume"]["summary"]]
     lines += [("numerics", line) for line in report["numerical_faults"]["summary"]]
@@ -74,7 +79,8 @@ def _membership_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
 def _checkpoint_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
     checkpoint = report["checkpoint"]
     lines = []
-    if checkpoint["step"] >= 0:
+    has_checkpoint = checkpoint["step"] >= 0
+    if has_checkpoint:
         lines.append(("saved", f"step {checkpoint['step']}: {checkpoint['path']}"))
     if checkpoint["warning"]:
         lines.append(("warning", checkpoint["warning"]))

@@ -146,6 +146,8 @@ def store_directory(home: Home, job: JobDirectory) -> ControlDirectory | None:
     if endpoint is None:
         return job if _store_id(job, "password") else None
 
+    # Find the store that belongs to the job's endpoint. A secured endpoint has no password, and
+    # all stores of a rendezvous have the same one, so these are matched by the server's name.
     has_server_name = bool(endpoint.key or endpoint.store)
     field = "server_name" if has_server_name else "password"
     expected = endpoint.store or endpoint.password
@@ -226,12 +228,15 @@ def reading(home: Home, job: JobDirectory) -> Iterator[tuple[Endpoint, bool]]:
         yield endpoint, True
         return
 
+    # The process that runs a broker holds this lock, so a free lock means that none is running.
     with directory.control(READ, wait=0.3) as acquired:
         if acquired:
             with _temporary_broker(directory) as endpoint:
                 yield endpoint, False
             return
 
+    # Another read-only command may stop its temporary broker at any time, so wait for its lock
+    # instead of connecting. Any other holder runs a lasting broker, which can be shared.
     with contextlib.ExitStack() as stack:
         deadline = time.monotonic() + READER_TIMEOUT
         while directory.holder().startswith(READ):

@@ -25,16 +25,31 @@ from reknit.config.home import lock
 from ._nats_server_compat import has_known_layout, log_files
 
 SERVER_LOG = "nats.log"
-RESERVE_BYTES = 8 << 20  # Enough for the events of three restarts of 512 ranks.
-_RESERVE_INTERVAL = 300.0  # Seconds between two attempts to replace a reserve that was used.
-_MIN_FREE_BYTES = 1 << 20  # The space with which a restart of nats-server is worthwhile.
+# The size of the reserve file, which is enough for the events of three restarts of 512 ranks.
+RESERVE_BYTES = 8 << 20
+# Seconds between two attempts to replace a reserve that was used.
+_RESERVE_INTERVAL = 300.0
+# The free space with which a restart of nats-server is worthwhile.
+_MIN_FREE_BYTES = 1 << 20
 # The free space that TMPDIR needs in addition to the existing event log.
 _MIN_LOCAL_BYTES = 256 << 20
+# Seconds for which `close` waits for the last copy.
 _FINAL_COPY_TIMEOUT = 15.0
 
 
 class BrokerStorage:
     """The directory in which nats-server works, and the lasting copy of its event log in `store`.
+
+    Call `open` before nats-server starts, `maintain` periodically while it runs, and `close` after
+    it has exited. The sequence can be repeated.
+
+    If TMPDIR is a separate file system with enough space, the server works there, and a background
+    thread copies new events back to `store`. A pointer file in `store` names the working directory,
+    so that the next broker finds any events that were not copied. Otherwise, the server works in
+    `store`, and nothing is copied.
+
+    In both cases, `store` has a reserve: a filler file that is deleted when the disk is full, to
+    free space for further events.
 
     Attributes:
         directory: A working directory in TMPDIR, or `store` itself.
@@ -45,13 +60,14 @@ class BrokerStorage:
         self.directory = store
         self.copy_error: str | None = None
         self._store = store
-        self._record = store / "working-directory"
-        self._is_recorded = False
+        self._pointer_file = store / "working-directory"
+        self._has_written_pointer = False
         self._reserve = store / "reserve"
         self._reserve_due = time.monotonic()
-        # A copy of the state directory has the same record, but must not use the same working
-        # directory.
+        # A copy of the state directory has the same pointer file. The hash of the store's path
+        # keeps that copy from using the same working directory.
         self._prefix = f"reknit-broker-{xxhash.xxh32_hexdigest(os.fsencode(store.resolve()))}-"
+        # None unless the server works in TMPDIR.
         self._copy: LogCopy | None = None
         self._writer = BackgroundWriter("event-log-copy")
         self._resources = contextlib.ExitStack()
@@ -65,12 +81,13 @@ class BrokerStorage:
             return
 
         self._release()
-        working = self._leftover()
-        self._is_recorded = working is not None
+        working = self._find_previous_directory()
+        self._has_written_pointer = working is not None
         if working is None:
-            # The directory that it names is about to become outdated.
-            self._record.unlink(missing_ok=True)
-            working = self._create()
+            # The new server will store events that the old working directory lacks, so no later
+            # broker may return to that directory.
+            self._pointer_file.unlink(missing_ok=True)
+            working = self._create_working_directory()
         if working is None:
             return
 
@@ -127,10 +144,10 @@ class BrokerStorage:
         self._copy = None
         self.directory = self._store
 
-    def _leftover(self) -> Path | None:
+    def _find_previous_directory(self) -> Path | None:
         """Return the working directory of the store's previous broker, if it still exists."""
         with contextlib.suppress(OSError):
-            working = Path(os.fsdecode(self._record.read_bytes()))
+            working = Path(os.fsdecode(self._pointer_file.read_bytes()))
             if working.name.startswith(self._prefix) and self._is_complete(working):
                 return own_directory(working)
         return None
@@ -139,7 +156,7 @@ class BrokerStorage:
         """Return False if a cleanup of TMPDIR has deleted a part of the working directory."""
         return working.is_dir() and set(log_files(self._store)) <= set(log_files(working))
 
-    def _create(self) -> Path | None:
+    def _create_working_directory(self) -> Path | None:
         """Copy the event log to a new directory in TMPDIR.
 
         Return None if TMPDIR is no better than the store.
@@ -158,14 +175,15 @@ class BrokerStorage:
 
     def _claim_store(self, working: Path) -> None:
         """Record the working directory. Raise `OSError` if another broker has taken over."""
-        if not self._is_recorded:
-            with DurableFile(self._record, 0o600) as file:
+        if not self._has_written_pointer:
+            with DurableFile(self._pointer_file, 0o600) as file:
                 file.write(os.fsencode(working))
-            self._is_recorded = True
-        elif self._record.read_bytes() != os.fsencode(working):
+            self._has_written_pointer = True
+        elif self._pointer_file.read_bytes() != os.fsencode(working):
             raise OSError(errno.EBUSY, "another broker has taken over the directory")
 
     def _copy_events(self) -> None:
+        """Copy new events to the store and update `copy_error`. Runs on the background thread."""
         copy = self._copy
         if copy is None:
             return
@@ -206,6 +224,8 @@ def _has_space(directory: Path) -> bool:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _Contents:
+    """The size and hash of a copied file, which show whether its source was only appended to."""
+
     size: int
     digest: int
 
@@ -214,7 +234,7 @@ class _Contents:
         return cls(len(data), xxhash.xxh3_128_intdigest(data))
 
 
-def _role(metadata_file: Path) -> tuple[bool, str]:
+def _metadata_key(metadata_file: Path) -> tuple[bool, str]:
     """Return a key that also matches the file's counterpart in a new incarnation of its stream."""
     return metadata_file.parent.name.startswith(LEDGER.prefix), metadata_file.name
 
@@ -242,8 +262,10 @@ class LogCopy:
         """Copy what has changed since the last update. Raise `OSError` at the first failure."""
         versions = self._current_versions()
         removed = self._versions.keys() - versions.keys()
-        remaining = {_role(name) for name in versions}
-        if any(name.stem == "meta" and _role(name) not in remaining for name in removed):
+        # A replaced stream has new metadata files. Metadata that disappears without a replacement
+        # indicates a cleanup of TMPDIR, which must not be propagated to the lasting copy.
+        remaining = {_metadata_key(name) for name in versions}
+        if any(name.stem == "meta" and _metadata_key(name) not in remaining for name in removed):
             raise OSError(errno.ENOENT, f"another program has deleted files in {self.source}")
 
         for name in removed:
@@ -264,6 +286,7 @@ class LogCopy:
         return versions
 
     def _copy_file(self, name: Path) -> None:
+        """Append to the copy if it is a prefix of the source, and replace it atomically if not."""
         data = (self.source / name).read_bytes()
         target = self._destination / name
         present = self._contents.pop(name, None)  # After a failed write, the contents are unknown.

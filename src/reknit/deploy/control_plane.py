@@ -44,30 +44,35 @@ from .process_supervisor import ProcessSupervisor, module
 
 SERVICES = ("membership", "shards", "checkpoint", "monitor")
 DASHBOARD_PORT_FILE = "monitor.port"
-MAX_MISSED_PINGS = 10
-"""Consecutive pings without a reply after which a service is restarted, or reported if it is
-external.
 
-A duration would also count the time for which the launcher itself was blocked or suspended.
-"""
-# Seconds for stopping the broker, copying its last events and releasing its lock.
-_STOP_TIMEOUT = 30.0
+# Consecutive pings without a reply after which a service is restarted, or reported if it is
+# external. A duration would also count the time for which the launcher itself was suspended.
+MAX_MISSED_PINGS = 10
+# Seconds between checks of the broker, and between pings while a service is not replying.
 PING_INTERVAL = 1.0
-# Replaces `PING_INTERVAL` while all services have replied to the last ping.
+# Seconds between pings while all services have replied to the last one.
 _HEALTHY_PING_INTERVAL = 3.0
+# Seconds that a service has to reply to a ping.
 _PING_TIMEOUT = 0.8
+# Seconds between checks of the broker while the connection to it is down.
 _DISCONNECTED_CHECK_INTERVAL = 0.25
-_LOCK_TIMEOUT = 0.3
+# Seconds between the broker's own pings of its clients. Only ring mode needs frequent pings,
+# because it uses the disconnect of an unresponsive client as evidence of a failure.
+_RESTART_MODE_BROKER_PING_INTERVAL = 5
+
+# The bounds of the backoff after a failed restart of the broker, in seconds.
 _MIN_RETRY_PAUSE = 0.1
 _MAX_RETRY_PAUSE = 5.0
-_RESTART_MODE_BROKER_PING_INTERVAL = 5
-"""Seconds between the broker's pings.
 
-Only ring mode needs the disconnect of an unresponsive client as evidence.
-"""
-_JOIN_TIMEOUT = 10.0  # Seconds to wait for a broker that another process runs.
+# Seconds to wait for the lock on the broker's directory.
+_LOCK_TIMEOUT = 0.3
+# Seconds for stopping the broker, copying its last events and releasing its lock.
+_STOP_TIMEOUT = 30.0
+# Seconds to wait for a broker that another process runs.
+_JOIN_TIMEOUT = 10.0
 # Seconds of waiting for an external membership service after which a warning is printed.
 _NOTICE_DELAY = 5.0
+
 _START_SERVICES_HINT = (
     f"use the broker of `reknit up`, or run `reknit service NAME` for each of {', '.join(SERVICES)}"
 )
@@ -84,6 +89,8 @@ class DashboardMessage(NamedTuple):
 
 @dataclasses.dataclass(slots=True)
 class _ServiceHealth:
+    """The ping history of a service, which counts as starting until its first reply."""
+
     has_replied: bool = False
     missed_pings: int = 0
 
@@ -98,6 +105,17 @@ class _ServiceHealth:
 
 class ControlPlane:
     """The broker and the services of a job, supervised for the lifetime of the launcher.
+
+    First select the broker, which gives this process one of three roles:
+
+    * Host: `try_start_broker` or `start_or_join` has started the broker. This process runs the
+      services, and restarts them and the broker when they fail.
+    * Client of another launcher: `start_or_join` has found a running broker, or `configure` has
+      named one that this process did not start. This process supervises nothing.
+    * Client of an external broker, after `use`: This process only warns of unresponsive services.
+
+    Then, in any role, call `serve`, run `watch` as a task, and finally call `stop`. Call all
+    methods on the main thread.
 
     Args:
         directory: The directory with the broker's store, or None for an external broker.
@@ -127,16 +145,19 @@ class ControlPlane:
         self._supervisor = supervisor
         self._notify = notify
         self._endpoint: Endpoint | None = None
-        self._is_external = False  # Whether the broker is independent of the job's launchers.
+        # Whether the broker is independent of the job's launchers.
+        self._is_external = False
 
         # The broker that this process may start.
         self._broker: Broker | None = None
-        self._lock = contextlib.ExitStack()  # Holds the lock on `directory` while the broker runs.
+        # Holds the lock on `directory` while the broker runs.
+        self._lock = contextlib.ExitStack()
         self._host = loopback()
         self._port = 0
         self._credentials: BrokerCredentials | None = None
         self._broker_ping_interval = _RESTART_MODE_BROKER_PING_INTERVAL if restart_mode_only else 1
-        self._copy_error: str | None = None  # The reported failure to copy events to the store.
+        # The failure to copy events that was already reported, which is not printed again.
+        self._copy_error: str | None = None
         self._storage_checker = BackgroundWriter("broker-storage")
 
         self._services = {name: _ServiceHealth() for name in SERVICES}
@@ -221,7 +242,7 @@ class ControlPlane:
             raise
 
         self.hosts_broker = True
-        if self._credentials is None:
+        if self._credentials is None:  # Otherwise, `configure` has set the nodes' common endpoint.
             self._endpoint = self._broker.endpoint
         self.directory.save_endpoint(self.endpoint)
         return True
@@ -292,8 +313,8 @@ class ControlPlane:
     def _remove_dashboard_files(self) -> None:
         self._dashboard_port_file.unlink(missing_ok=True)
         if isinstance(self.directory, JobDirectory):
-            # A page that stayed open has sent the previous token to any process that took over the
-            # port.
+            # Force a new token. A browser tab that stayed open may have sent the previous one to
+            # another process that took over the port.
             (self._logs.path / TOKEN_FILE).unlink(missing_ok=True)
 
     async def _ping_services(self, bus: Bus) -> set[str]:
@@ -335,11 +356,13 @@ class ControlPlane:
                 await asyncio.sleep(_MAX_RETRY_PAUSE)
 
     async def _supervise(self, bus: Bus, on_broker_restart: Callable[[], None]) -> None:
+        """Check the broker's storage, its process and the services until the supervisor stops."""
         pinged_at = time.monotonic()
         known_pid = self._broker_pid
         checked_at = pinged_at
         pause = _MIN_RETRY_PAUSE
-        disconnected = asyncio.Event()  # The exit of the broker breaks the connection.
+        # A broker that exits breaks the connection, so a disconnect triggers an immediate check.
+        disconnected = asyncio.Event()
         bus.on_disconnect.append(disconnected.set)
         while True:
             timeout = PING_INTERVAL if bus.connected else _DISCONNECTED_CHECK_INTERVAL
@@ -413,11 +436,12 @@ class ControlPlane:
             )
 
     async def _watch_services(self, bus: Bus) -> None:
+        """Ping the services once. Kill a hung local service, so that the supervisor restarts it."""
         responding = await self._ping_services(bus)
         for name, state in self._services.items():
             if name in responding:
                 state.has_replied = True
-            # A service cannot reply without the broker.
+            # A ping that is missed while the broker is unreachable is not the service's fault.
             if name in responding or not bus.connected:
                 state.missed_pings = 0
                 continue

@@ -33,16 +33,23 @@ USER_SIGNALS = (signal.SIGUSR1, signal.SIGUSR2)
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Program:
-    """The description of a child process to supervise."""
+    """The description of a child process to supervise.
 
-    name: str  # Display name; unique within a supervisor.
-    argv: tuple[str, ...]  # The command line. The first item is an absolute path.
-    # Added to the inherited environment.
+    Attributes:
+        name: The display name, which is unique within a supervisor.
+        argv: The command line. The first item is an absolute path.
+        env: Variables that are added to the inherited environment.
+        log: The file for stdout and stderr. With None, output goes to the `on_output` callback.
+        pass_fds: File descriptors that the program inherits.
+        unset: Environment variables that the program does not inherit.
+    """
+
+    name: str
+    argv: tuple[str, ...]
     env: Mapping[str, str] = dataclasses.field(default_factory=dict)
-    # File for stdout and stderr. With None, output goes to the `on_output` callback.
     log: Path | None = None
-    pass_fds: tuple[int, ...] = ()  # File descriptors that the program inherits.
-    unset: tuple[str, ...] = ()  # Environment variables that the program does not inherit.
+    pass_fds: tuple[int, ...] = ()
+    unset: tuple[str, ...] = ()
 
 
 def module(name: str, module_name: str, env: Mapping[str, str], log: Path | None = None) -> Program:
@@ -61,8 +68,7 @@ class Backoff:
     initial: float = 0.1  # Seconds before the first restart; doubles after each failure.
     maximum: float = 5.0  # Maximum delay in seconds.
     healthy: float = 10.0  # Uptime in seconds that resets the failure count.
-    # Number of consecutive failures after which the program is not restarted.
-    max_failures: int = 6
+    max_failures: int = 6  # Consecutive failures after which the program is not restarted.
 
     def pause(self, failures: int) -> float | None:
         """Return the seconds to wait after consecutive failures, or None to stop restarting."""
@@ -101,16 +107,24 @@ class BrokerFailureCounter:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Notice:
-    """A notification that a supervised program has started or exited."""
+    """A notification that a supervised program has started or exited.
+
+    Attributes:
+        name: The name of the program.
+        kind: `ended` is an expected exit. `died` is a failure that is followed by a restart, and
+            `given up` is a failure that is not.
+        pid: The process that has started or exited.
+        code: The exit code, or the negated signal number.
+        pause: Seconds until the restart of a program that has `died`.
+        tail: The last line that a failed program wrote to its log file.
+    """
 
     name: str
-    # `ended` is an expected exit. After `died`, the program restarts in `pause` seconds; after
-    # `given up` it does not.
     kind: Literal["started", "ended", "died", "given up"]
     pid: int = 0
-    code: int = 0  # The exit code, or the negated signal number.
+    code: int = 0
     pause: float = 0.0
-    tail: str = ""  # The last line of the program's log file.
+    tail: str = ""
 
     def __str__(self) -> str:
         name = signal_name(self.code)
@@ -146,7 +160,12 @@ def become_supervisor(on_signal: Callable[[int], None]) -> None:
 
 
 class ProcessSupervisor:
-    """Starts child processes and restarts them when they exit, until the supervisor is stopped."""
+    """Starts child processes and restarts them when they exit, until the supervisor is stopped.
+
+    Each program has one task, which spans all of its restarts and remains in `_tasks` with the last
+    exit code. The program is in `_processes` only while it runs, and not during a backoff. `stop`
+    and `kill` are permanent: a later `start` does nothing. All callbacks run on the event loop.
+    """
 
     def __init__(
         self,
@@ -221,7 +240,7 @@ class ProcessSupervisor:
         self._stopping = True
         for name, task in self._tasks.items():
             if not self.signal(name, signal.SIGTERM):
-                task.cancel()
+                task.cancel()  # The program is not running, so cancel any pending restart.
             # A process that is suspended by SIGSTOP cannot handle SIGTERM until it resumes.
             self.signal(name, signal.SIGCONT)
         if not self._tasks:
@@ -278,6 +297,7 @@ class ProcessSupervisor:
         return process
 
     async def _watch(self, program: Program, process: asyncio.subprocess.Process) -> int:
+        """Restart a program until an exit is final or it fails too often. Return the last code."""
         name = program.name
         failures = 0
         code = 0
@@ -331,7 +351,8 @@ class ProcessSupervisor:
         if program.log is None:
             await self._read_lines(program.name, stream, is_stderr)
             return
-        # If the program wrote to the file itself, it would depend on the state directory.
+        # The output passes through a pipe, so that a full or hanging state directory cannot block
+        # the program.
         with contextlib.closing(LogFile(program.log)) as log:
             log.write(b"")  # Hints name the file, so it exists even if the program prints nothing.
             while data := await stream.read(_READ_BYTES):
@@ -378,6 +399,7 @@ def sweep(timeout: float = 3.0) -> list[int]:
 
 
 def _reap(process: psutil.Process) -> bool:
+    """Return whether a process has exited, and reap it if it is a child of this process."""
     try:
         if process.status() != psutil.STATUS_ZOMBIE:
             return False

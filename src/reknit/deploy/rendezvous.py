@@ -42,6 +42,8 @@ from .local_addresses import external_address, is_local, is_loopback, node_name,
 _RETRY_INTERVAL = 0.2
 _GREETING_TIMEOUT = 3.0
 _LOCAL_TIMEOUT = 30.0  # Seconds for another launcher on this host to start the broker.
+
+# Matches the name that `derive_credentials` builds. The groups are the fields of `_Greeting`.
 _SERVER_NAME = re.compile(
     rb'"server_name":"(rendezvous-[0-9a-f]+-([0-9a-f]+)-([01])-([A-Za-z0-9_-]+))"'
 )
@@ -49,17 +51,27 @@ _SERVER_NAME = re.compile(
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class RendezvousRole:
-    """This node's role in a rendezvous, and the values that it needs to connect."""
+    """This node's role in a rendezvous, and the values that it needs to connect.
+
+    Attributes:
+        rendezvous: The address at which the nodes meet.
+        job: The name of the job, which the host has chosen.
+        secret: The shared secret from which the broker's passwords are derived.
+        may_host: Whether this node starts the broker, unless another local launcher has done so.
+        address: The address at which other nodes reach this node.
+        node: The default name of this node.
+        job_id: The value of `--job` or `--rdzv-id`, or an empty string.
+        resumes: Whether the job resumes its unfinished run. Every node needs the host's choice,
+            because any node may be the first to request the run.
+    """
 
     rendezvous: Rendezvous
     job: str
     secret: str = dataclasses.field(repr=False)
-    # This node starts the broker, unless another launcher on this host has started it.
     may_host: bool
-    address: str  # The address at which other nodes reach this node.
-    node: str  # The default name of this node.
-    job_id: str  # The value of `--job` or `--rdzv-id`, if any.
-    # Whether the job resumes its unfinished run. Any node may be the first to submit it.
+    address: str
+    node: str
+    job_id: str
     resumes: bool
 
 
@@ -131,7 +143,8 @@ def locate(
         resumes = greeting.resumes
 
     address = host or _own_address(rendezvous)
-    # Launchers with different state directories or network namespaces can share a host name.
+    # Launchers with different state directories or network namespaces can share a host name, so a
+    # tag keeps their node names distinct.
     tag = hashlib.sha256(os.fsencode(f"{address} {home.root}")).hexdigest()[:4]
     return RendezvousRole(
         rendezvous=rendezvous,

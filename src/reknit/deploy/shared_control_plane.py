@@ -71,6 +71,7 @@ def start(settings: Settings, *, foreground: bool) -> int:
 def _start_in_background(
     directory: ControlDirectory, host: str, control_settings: ControlSettings
 ) -> int:
+    """Run `reknit up --foreground` in a new session, and wait until it has written up.json."""
     command = [sys.executable, "-P", "-m", "reknit.cli", "up", "--foreground"]
     if host:
         command += ["--host", host]
@@ -126,7 +127,12 @@ def _announce_start(directory: ControlDirectory) -> None:
 
 
 class _Supervisor:
-    """Runs the broker and the services of `reknit up` until SIGINT or SIGTERM."""
+    """Runs the broker and the services of `reknit up` until SIGINT or SIGTERM.
+
+    up.json is first written after the wait for the services, because `_start_in_background` takes
+    it as the sign of a successful start. It is rewritten whenever a process restarts. The first
+    signal stops the processes gracefully, and a second one kills them.
+    """
 
     def __init__(
         self, directory: ControlDirectory, host: str, control_settings: ControlSettings
@@ -136,8 +142,8 @@ class _Supervisor:
         self._port = control_settings.port
         self._supervisor = process_supervisor.ProcessSupervisor(self._on_process_change)
         self._plane = ControlPlane(directory, directory, self._supervisor, self._note)
-        self._code = 0
-        self._up = False
+        self._exit_code = 0
+        self._has_started = False
         self._stop = asyncio.Event()
 
     async def run(self) -> int:
@@ -151,14 +157,14 @@ class _Supervisor:
                 )
             bus = await Bus.connect(self._plane.endpoint, source="up")
             await self._plane.serve()
-            missing = await self._ready(bus)
+            missing = await self._wait_for_services(bus)
             if missing and not self._stop.is_set():
                 raise ControlPlaneUnreachable(
                     f"these services did not respond: {', '.join(missing)}",
                     hint=f"logs: {self._directory.logs}",
                 )
 
-            self._up = True
+            self._has_started = True
             self._record_processes()
             watch = asyncio.create_task(self._plane.watch(bus, self._record_processes))
             await self._stop.wait()
@@ -172,9 +178,11 @@ class _Supervisor:
             state_files.writer.flush(state_files.FLUSH_TIMEOUT)
             _remove_runtime_files(self._directory)
             process_supervisor.sweep()
-        return self._code
+        return self._exit_code
 
-    async def _ready(self, bus: Bus) -> list[str]:
+    async def _wait_for_services(self, bus: Bus) -> list[str]:
+        """Return the services that do not reply in time, or an empty list after a stop signal."""
+        # Time out before `_start_in_background` does, so that it can report the missing services.
         replies = asyncio.create_task(self._plane.wait_for_services(bus, _STARTUP_TIMEOUT - 5.0))
         stopped = asyncio.create_task(self._stop.wait())
         await asyncio.wait({replies, stopped}, return_when=asyncio.FIRST_COMPLETED)
@@ -188,13 +196,13 @@ class _Supervisor:
         if self._stop.is_set():
             self._supervisor.kill()
             self._plane.kill()
-        self._code = 0 if number == signal.SIGTERM else 128 + number
+        self._exit_code = 0 if number == signal.SIGTERM else 128 + number
         self._stop.set()
 
     def _on_process_change(self, notice: process_supervisor.Notice) -> None:
         if notice.kind != "started":
             self._note(str(notice))
-        elif self._up:
+        elif self._has_started:
             self._record_processes()
 
     def _record_processes(self) -> None:

@@ -24,7 +24,11 @@ def repeat_command(launch: LaunchSpec, flags: Mapping[str, str]) -> str:
 
 
 def format_command(options: Sequence[str], flags: Mapping[str, str], script: Sequence[str]) -> str:
-    """Return a `reknit run` command with new `flags` and the `options` that still apply."""
+    """Return a `reknit run` command with new `flags` and the `options` that still apply.
+
+    Options that `flags` or `_REPLACED_FLAGS` name are dropped with their values, in both the
+    `--flag value` and `--flag=value` forms. Credentials in `--nats` are masked for printing.
+    """
     words = ["reknit", "run"]
     for flag, value in flags.items():
         words += [flag, value]

@@ -8,7 +8,7 @@ import dataclasses
 import signal
 import time
 
-from reknit._utils.errors import MISSING_NODES_EXIT_CODE, ControlPlaneUnreachable
+from reknit._utils.errors import MISSING_NODES_EXIT_CODE, ControlPlaneUnreachable, RunFailed
 from reknit.bus.bus import Bus
 from reknit.deploy.job_reader import responding_nodes, run_service
 from reknit.deploy.notify import Notify
@@ -18,10 +18,13 @@ from .outcome import local_outcome, nodes_that_may_continue
 
 # Seconds to wait for `job.finished` after the agent has exited.
 FINISH_EVENT_TIMEOUT = 5.0
-_FINISH_TIMEOUT_WITH_PEERS = 1.0  # The run may continue on the other nodes.
-_FINISH_TIMEOUT_AFTER_SIGNAL = 0.3  # A user or a scheduler is waiting for the exit.
+# A shorter wait if other nodes respond, because the run may continue there without finishing.
+_FINISH_TIMEOUT_WITH_PEERS = 1.0
+# A shorter wait after a stop signal, because a user or a scheduler is waiting for the exit.
+_FINISH_TIMEOUT_AFTER_SIGNAL = 0.3
+# Seconds for which the broker stays up after the job, so that other nodes can exit.
+_LINGER_SECONDS = 10.0
 
-_LINGER_SECONDS = 10.0  # How long the broker stays up after the job, for other nodes to exit.
 _POLL_INTERVAL = 0.25
 
 
@@ -34,14 +37,14 @@ class StopCauses:
         signals: The stop signals in order of arrival. A preemption notice counts as SIGTERM.
         notice: The text of the preemption notice.
         is_preemption: Whether the notice arrived before any stop signal.
-        fatal: The description of a fatal error in the launcher.
+        fatal_error: The description of a fatal error in the launcher.
     """
 
     requested: asyncio.Event = dataclasses.field(default_factory=asyncio.Event)
     signals: list[int] = dataclasses.field(default_factory=list)
     notice: str | None = None
     is_preemption: bool = False
-    fatal: str | None = None
+    fatal_error: str | None = None
 
     @property
     def first_signal(self) -> int | None:
@@ -69,12 +72,16 @@ class StopCauses:
 
     def fail(self, error: str) -> None:
         """Request a stop because of a fatal error."""
-        self.fatal = error
+        self.fatal_error = error
         self.requested.set()
 
 
 class Departure:
-    """The steps of leaving a run that depend on whether other nodes continue it."""
+    """The steps of leaving a run that depend on whether other nodes continue it.
+
+    The launcher calls `announce` after the first stop signal, `determine_outcome` after the agent
+    has exited, and then `wait_for_peers` if it runs the broker. No state is kept between the calls.
+    """
 
     def __init__(
         self, bus: Bus, observer: RunObserver, stop: StopCauses, *, grace: float, hosts_broker: bool
@@ -123,19 +130,24 @@ class Departure:
         notify(f"{self._stop.reason}: {action} ({limit})")
 
     async def determine_outcome(self, code: int, *, has_run_agent: bool) -> tuple[str, str]:
-        """Return this node's outcome and the reason for it, given the agent's exit code."""
+        """Return this node's outcome and the reason for it, given the agent's exit code.
+
+        The run's `job.finished` event has precedence. Without it, the outcome is inferred from the
+        exit code and the other nodes: `drained` means that this node has left a run that may
+        continue, and `stopped` means that no node continues it.
+        """
         peers = await self._responding_peers()
-        if has_run_agent and not self._stop.fatal:
+        if has_run_agent and not self._stop.fatal_error:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._observer.over.wait(), self._finish_timeout(peers))
 
         finished = self._observer.status.finished
         if finished is not None:
-            if code == 1:
+            if code == RunFailed.exit_code:  # The summary needs the workers' failure reports.
                 await self._wait_for_agent_left()
             return finished.outcome, finished.reason
         if code == MISSING_NODES_EXIT_CODE:  # The other nodes give up too, but may still be saving.
-            return "failed", self._stop.fatal or self._observer.status.stopping
+            return "failed", self._stop.fatal_error or self._observer.status.stopping
         if peers:
             return await self._outcome_with_peers(code, peers)
         return self._outcome_of_last_node(code)
@@ -156,9 +168,11 @@ class Departure:
             await asyncio.sleep(_POLL_INTERVAL)
 
     async def _responding_peers(self) -> set[str]:
+        """Ping the launchers of the job's other nodes, and return the nodes that reply."""
         nodes = self._observer.status.nodes.values()
         names = {node.node for node in nodes if node.up}
-        # Only `worker.started` shows that a lost node has returned.
+        # Only `worker.started` shows that a lost node has returned, so a launcher that does not
+        # receive that event must ping the lost nodes too.
         receives_worker_events = self._hosts_broker or self._observer.spec.mode == "ring"
         if not receives_worker_events:
             names |= {node.node for node in nodes if node.lost}
@@ -173,9 +187,10 @@ class Departure:
         return FINISH_EVENT_TIMEOUT
 
     async def _outcome_with_peers(self, code: int, peers: set[str]) -> tuple[str, str]:
+        """Return the outcome of an unfinished run in which other nodes still respond."""
         names = ", ".join(sorted(peers))
-        if self._stop.fatal:
-            return "failed", f"{self._stop.fatal}; the job may continue on {names}"
+        if self._stop.fatal_error:
+            return "failed", f"{self._stop.fatal_error}; the job may continue on {names}"
         if code != 0:
             return "failed", f"the job continues on {names}"
         if not await self._are_all_stopping(peers):
@@ -185,6 +200,7 @@ class Departure:
         return "stopped", self._observer.status.stopping or "all nodes have left"
 
     def _outcome_of_last_node(self, code: int) -> tuple[str, str]:
+        """Return the outcome of an unfinished run in which no other node responds."""
         observer = self._observer
         end = local_outcome(
             observer.status,
@@ -192,7 +208,7 @@ class Departure:
             node=observer.node,
             code=code,
             stop_reason=self._stop.reason,
-            fatal=self._stop.fatal,
+            fatal_error=self._stop.fatal_error,
             agent_left=observer.agent_left,
         )
         unresponsive = nodes_that_may_continue(observer.status, end, observer.node)
@@ -215,6 +231,7 @@ class Departure:
         return not any(staying)
 
     async def _is_staying(self, node: str) -> bool:
+        """Return whether a node continues the run. A leaving launcher sends an empty reply."""
         try:
             active_run = await self._bus.request(run_service(self._job), node, timeout=1.0)
         except ControlPlaneUnreachable:

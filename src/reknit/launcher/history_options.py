@@ -1,4 +1,11 @@
-"""Applies `--rollback-to`, `--skip-steps` and the job's recorded history to a new run."""
+"""Applies `--rollback-to`, `--skip-steps` and the job's recorded history to a new run.
+
+A scheduler repeats a command with the same options after a requeue. Rolling back again would
+discard the progress since the first rollback, so the options are compared with the changes that
+earlier runs have recorded in the checkpoint directory.
+
+`starting_point` calls `select_run` before it chooses a checkpoint, and `with_history` afterwards.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +30,7 @@ def create_request(
 ) -> HistoryRequest | None:
     """Return the request for the options of a command, or None if it has neither.
 
-    Only `reknit run` has `resume`.
+    `resume` is the value of `--resume` for `reknit run`, and None for `reknit restart`.
     """
     if rollback_to is None and not skip_steps:
         return None
@@ -46,11 +53,16 @@ def select_run(
         job: The name of the job.
         last: The job's previous run.
         saved: The runs that have checkpoints.
+
+    Returns:
+        `spec` with the request to apply, and for a rollback, with the run to resume.
     """
     request = spec.history_request
     if request is None:
         return spec
 
+    # This is the run that `--resume` names. If it is empty or is cleared below, the rollback
+    # applies to the previous run, or to a predecessor if that run has no checkpoint.
     run = spec.resume_run
     if last is not None and _repeats_request(last, request):
         spec = replace(spec, history_request=last.history_request)
@@ -98,6 +110,7 @@ def with_history(
         )
         notice += f"; {repetition}"
 
+    # Validate the pending requests now, so that an invalid one fails before any rank starts.
     for request in run_history.pending:
         usable = candidates(listed, after=spec.resume_run)
         if request.rollback_to is not None:
@@ -123,6 +136,7 @@ def _pending_history(request: HistoryRequest | None) -> History:
 
 
 def _latest_finite_step(checkpoints: Sequence[Listed]) -> int:
+    """Return the step of the first checkpoint without NaN or Inf in a latest-first list, or 0."""
     for checkpoint in checkpoints:
         if checkpoint.manifest is not None and checkpoint.manifest.finite:
             return checkpoint.manifest.step
@@ -132,6 +146,7 @@ def _latest_finite_step(checkpoints: Sequence[Listed]) -> int:
 def _read_changes(
     spec: JobSubmitted, job: str, runs: Collection[str]
 ) -> list[history.RecordedChange]:
+    """Read the rollbacks and skips that were recorded for the lineage of `runs`."""
     changes = call_with_retries(
         lambda: read_changes(storage_path(spec.checkpoint_dir) / job), spec.checkpoint_dir
     )

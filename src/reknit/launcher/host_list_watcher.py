@@ -166,10 +166,14 @@ class HostListWatcher:
         self.hosts: tuple[ListedHost, ...] = ()
         # This machine's external address, added for listed hosts that resolve to loopback.
         self._own_address = own_address
+        # All addresses to which each listed host has resolved so far.
         self._addresses: dict[str, tuple[str, ...]] = {}
+        # The reported text of each ongoing problem, by host name or `_WHOLE_LIST`.
         self._problems: dict[str, str] = {}
+        # The messages that `take_messages` has not returned yet.
         self._messages: list[str] = []
-        self._turn = 0
+        # The position among the resolved hosts at which the latest refresh started.
+        self._refresh_offset = 0
 
     async def poll(self) -> tuple[ListedHost, ...] | None:
         """Read the host list once. Return it if it has changed, and None otherwise."""
@@ -210,12 +214,13 @@ class HostListWatcher:
         hosts = list(listed)
         unresolved = [host for host in hosts if host not in self._addresses]
         resolved = [host for host in hosts if host in self._addresses]
-        self._turn += _REFRESH_PER_POLL
-        first = self._turn % max(1, len(resolved))
+        self._refresh_offset += _REFRESH_PER_POLL
+        first = self._refresh_offset % max(1, len(resolved))
         rotated = resolved[first:] + resolved[:first]
         return unresolved + rotated[:_REFRESH_PER_POLL]
 
     async def _look_up(self, host: str, semaphore: asyncio.Semaphore) -> None:
+        """Add a host's current addresses to `_addresses`, or report that the lookup failed."""
         previous = self._addresses.get(host, ())
         try:
             async with semaphore:

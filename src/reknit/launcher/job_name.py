@@ -60,6 +60,14 @@ def rendezvous_name(rdzv_id: str, rendezvous: Rendezvous) -> str:
 class JobNamer:
     """Names the job of a command, and leaves records by which a repeated command finds that job.
 
+    Call `choose`, `apply_to`, `record_start` and `record_exit` in this order. A node that receives
+    the name from a rendezvous host skips `choose`. There are two kinds of records:
+
+    * A marker file in the job's directory exists until the command succeeds. It lets a later
+      identical command suggest resuming that job.
+    * Under Slurm, a claim file assigns this invocation to a job, so that the command resumes
+      automatically after a requeue. `requeue.choose_claim` has the rules.
+
     Attributes:
         resumes: Whether the command resumes the unfinished run of its job.
         created_directory: The directory of a job, if it was created to reserve its name.
@@ -83,6 +91,7 @@ class JobNamer:
         self._locks = locks
         self._command = _encode_command(settings, script)
         self._marker = f"unfinished-{hashlib.sha256(self._command).hexdigest()[:16]}"
+        # The claim that this launcher wrote. It stays None if the launcher shares another's claim.
         self._stored_claim: tuple[StoragePath, Claim] | None = None
 
     def choose(self) -> str:
@@ -92,7 +101,7 @@ class JobNamer:
         """
         name = self._settings.job.job
         if not name:
-            name = self._name_in_allocation() or self._default_name()
+            name = self._claim_name_in_allocation() or self._choose_default_name()
 
         if not self.resumes and self._settings.checkpoint.resume == "auto":
             # The notice must not keep a job from starting.
@@ -104,8 +113,8 @@ class JobNamer:
 
     def apply_to(self, launch: LaunchSpec) -> LaunchSpec:
         """Return the command's configuration with the resume behavior that its name implies."""
-        # With Slurm's ID as its identity, a command would be skipped if an identical one has
-        # completed.
+        # A claim replaces Slurm's ID as the run's identity. With that ID, a command would be
+        # skipped if an identical one has completed.
         identity = self._settings.job.run_id if self._has_claim else launch.identity
         return dataclasses.replace(launch, named=self.resumes, identity=identity)
 
@@ -126,11 +135,15 @@ class JobNamer:
                     marker.unlink(missing_ok=True)
 
         if code in (0, RunFailed.exit_code):
-            # The storage must not change the exit code.
+            # A failure to write the records must not change the run's exit code.
             with contextlib.suppress(ReknitError, OSError):
                 call_within(record, directory.path)
 
-    def _default_name(self) -> str:
+    def _choose_default_name(self) -> str:
+        """Return the name of a job without `--job` or a Slurm claim.
+
+        A single-node job that is named after its `--rdzv-id` creates and locks its directory here.
+        """
         rdzv_id = self._flags.job
         if self._flags.rendezvous is not None:
             return rendezvous_name(rdzv_id, self._flags.rendezvous)
@@ -147,8 +160,11 @@ class JobNamer:
                 return random_name(rdzv_id)
         return rdzv_id
 
-    def _name_in_allocation(self) -> str | None:
-        """Return a name that the command receives again after a requeue, or None outside Slurm."""
+    def _claim_name_in_allocation(self) -> str | None:
+        """Claim a name that the command receives again after a requeue, and update `resumes`.
+
+        Return None outside Slurm, if `--resume` selects a run, or if the claim cannot be stored.
+        """
         at_terminal = sys.stdin is not None and sys.stdin.isatty()
         allocation = find_allocation(os.environ, at_terminal=at_terminal)
         checkpointing = self._settings.checkpoint
@@ -202,7 +218,9 @@ class JobNamer:
     def _claim(self, directory: StoragePath, invocation: Invocation) -> Claim:
         """Append a claim to the numbered files in `directory`.
 
-        If another launcher is faster, decide again.
+        The loop reads the existing claims in order, and tries to create the first missing file. If
+        another launcher creates it first, that claim is taken into account for the next file. A
+        launcher that is another node of a running job returns that job's claim and writes nothing.
         """
         claims: list[Claim] = []
         while True:

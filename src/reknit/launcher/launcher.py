@@ -89,20 +89,41 @@ from .summary import (
 from .term_lease import RunView, TermLease, broker_key, read_own_record
 
 LAUNCHER = "launcher"
-_POLL_INTERVAL = 0.25  # Seconds between status checks.
-# Replaces it in restart mode, which has no progress bar, until a stop is requested.
+# Seconds between status checks.
+_POLL_INTERVAL = 0.25
+# Seconds between status checks in restart mode, which has no progress bar to update.
 _QUIET_POLL_INTERVAL = 2.0
+# Seconds between checks of whether the local broker can store events.
 _STORAGE_CHECK_INTERVAL = 5.0
 # Seconds for which the status checks stay frequent, to show the dashboard's URL promptly.
 _STARTUP_SECONDS = 10.0
-_AGENT_EXIT_MARGIN = 10.0  # Seconds that the agent may take to exit, beyond its grace period.
-_SERVICE_GRACE = 5.0  # Seconds that the remaining processes may take to exit after the agent.
+# Seconds that the agent may take to exit, beyond its grace period.
+_AGENT_EXIT_MARGIN = 10.0
+# Seconds to wait for an event that explains a nonzero exit code of the agent.
+_EXIT_EVENT_TIMEOUT = 1.0
+# Seconds that the remaining processes may take to exit after the agent.
+_SERVICE_GRACE = 5.0
+# The event categories needed for the summary of a run. They exclude the per-step events.
 _SUMMARY_AREAS = ("job", "node", "worker", "world", "checkpoint")
-"""The event categories needed for the summary of a run. They exclude the per-step events."""
 
 
 class Launcher:
-    """The lifecycle of one `reknit run` command."""
+    """The lifecycle of one `reknit run` command.
+
+    `run` is called once, on the main thread, and passes through these phases:
+
+    1. `_connect` starts or finds the broker.
+    2. `_enter` requests or joins a run, which determines `_spec` and `_node`.
+    3. `_join_run` claims the run's term (its right to write checkpoints; see docs/design/runs.md),
+       and supervises the agent until its final exit. If a competing run displaces this one before
+       it has started, the launcher returns to phase 2 with a new run ID.
+    4. `_conclude` determines this node's outcome and prints the summary.
+    5. `_shut_down` stops the remaining processes. It also runs after an error in any other phase.
+
+    Signal handlers and background tasks request a stop by updating `_stop`, and `_supervise_agent`
+    then stops the agent. A signal before phase 3, or a second signal, cancels the main task
+    instead. Only the event loop changes the launcher's fields.
+    """
 
     def __init__(
         self,
@@ -142,10 +163,13 @@ class Launcher:
         # This node's place in the run. Joining an existing run replaces the name and the spec.
         self._node = launch.node
         self._spec = launch.spec
-        self.has_joined_run = False  # Whether this launcher has submitted or joined a run.
+        # Whether this launcher has submitted or joined a run.
+        self.has_joined_run = False
         self._lease: TermLease | None = None
-        self._claims = contextlib.ExitStack()  # Holds the file lock that reserves the node's name.
-        self._log_has_run = asyncio.Event()  # Set when the current event log has opened any run.
+        # Holds the file lock that reserves the node's name.
+        self._node_name_lock = contextlib.ExitStack()
+        # Set when the current event log has opened any run.
+        self._log_has_run = asyncio.Event()
 
         # Why and how this node exits.
         self._stop = StopCauses()
@@ -153,8 +177,10 @@ class Launcher:
         # The agent's exit code if the job or the broker has rejected it permanently.
         self._rejection_code: int | None = None
         self._broker_failures = process_supervisor.BrokerFailureCounter()
-        self._has_lost_broker = False  # Whether this node gave up waiting for the broker.
-        self._ended = ""  # The outcome as `reknit status --all` shows it.
+        # Whether this node gave up waiting for the broker.
+        self._has_lost_broker = False
+        # The outcome as `reknit status --all` shows it.
+        self._outcome_text = ""
 
     async def run(self) -> int:
         """Take part in the job until this node's processes exit, and return the exit code."""
@@ -164,7 +190,7 @@ class Launcher:
             signal.SIGHUP,
             signal.SIGQUIT,
         }
-        # The launcher was started with nohup.
+        # nohup starts a command with SIGHUP ignored, and a handler would undo that.
         if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:
             handled.remove(signal.SIGHUP)
         process_supervisor.become_supervisor(self._on_signal)
@@ -181,6 +207,7 @@ class Launcher:
         return self._exit_code(outcome)
 
     async def _participate(self) -> str:
+        """Run all phases before the shutdown, and return this node's outcome."""
         self._preemption.check()
         if self._host_reporter is not None:
             await self._host_reporter.check()
@@ -190,7 +217,8 @@ class Launcher:
         self._bus = bus
         if self._location.endpoint is not None:
             await self._plane.require_membership_service(bus, self._spec.join_timeout or None)
-        # The other services would compete with its startup.
+        # Opening a run needs only this service. The other services start later, so that they do
+        # not compete with it for the CPU.
         await self._plane.serve(("membership",))
         self._background.start(self._plane.watch(bus, self._record_processes))
 
@@ -226,7 +254,7 @@ class Launcher:
             bus,
             self._launch,
             self._directory,
-            self._claims,
+            self._node_name_lock,
             self._screen,
             broker=self._broker_key,
             hosts_broker=self._plane.hosts_broker,
@@ -235,8 +263,8 @@ class Launcher:
             entering = tasks.start(submission.enter())
             stopping = tasks.start(self._stop.requested.wait())
             await asyncio.wait({entering, stopping}, return_when=asyncio.FIRST_COMPLETED)
-            if self._stop.fatal:
-                raise RunFailed(self._stop.fatal)
+            if self._stop.fatal_error:
+                raise RunFailed(self._stop.fatal_error)
         entry: JoinedRun = entering.result()  # After a stop signal, this raises `CancelledError`.
         self._spec = entry.spec
         self._node = entry.node
@@ -263,6 +291,7 @@ class Launcher:
         bus.on_new_log.append(register)
         bus.on_disconnect.append(lease.renew_now)
         if bus.event_log_id != entry.event_log:
+            # The event log was replaced before the callback above was installed.
             register()
 
         # The launcher that runs the broker must know whether the workers of other nodes are still
@@ -348,6 +377,7 @@ class Launcher:
         return "disconnected"
 
     def _on_new_log(self, bus: Bus) -> None:
+        """Start the recovery after the broker has replaced a lost event log with an empty one."""
         bus.discard_unsent()
         self._log_has_run.clear()
         self._background.start(self._register_run(bus, self._observer.memory, bus.event_log_id))
@@ -355,7 +385,9 @@ class Launcher:
     async def _register_run(self, bus: Bus, memory: RunRemembered, event_log: str) -> None:
         """Register this node's run with a new event log.
 
-        A node that is leaving gives way to a resubmission.
+        The membership service continues the run from the `memory` that is registered first, so a
+        node with outdated knowledge lets other nodes go first. A node that is leaving does not
+        register, so that a resubmitted command can open a new run.
         """
         spec = memory.spec
         decision = registration(await read_own_record(spec, self._launch.job), spec)
@@ -433,6 +465,7 @@ class Launcher:
             self._screen.note(text, color)
 
     async def _reply_with_run(self, _request: bytes) -> bytes:
+        """Reply to a ping with the run's ID, or with no data if this node will not continue it."""
         is_abandoning = bool(self._stop.signals) and self._observer.status.mode != "ring"
         if is_abandoning or self._observer.status.finished is not None:
             return b""
@@ -460,12 +493,12 @@ class Launcher:
         await self._supervisor.start(agent, self._is_final_agent_exit)
         self._record_processes()
         await self._supervise_agent(bus)
-        if error := self._rejection():
+        if error := self._rejection_error():
             raise error  # The job belongs to other nodes, so do not publish its end.
 
     async def _is_final_agent_exit(self, code: int) -> bool:
         """Return whether the agent's exit is final. Otherwise, the supervisor restarts it."""
-        if code == 0 or self._stop.signals or self._stop.fatal:
+        if code == 0 or self._stop.signals or self._stop.fatal_error:
             return True
         if code in (UsageError.exit_code, Unauthorized.exit_code):
             self._rejection_code = code  # The node name is taken, or the credentials are wrong.
@@ -479,14 +512,16 @@ class Launcher:
                 self._give_up_on_broker(self._spec.join_timeout)
             return True
 
-        deadline = time.monotonic() + 1.0
+        # A positive code can mean a crash or a deliberate exit. Only a deliberate exit has an
+        # event, which may arrive after the process has exited.
+        deadline = time.monotonic() + _EXIT_EVENT_TIMEOUT
         while code > 0 and time.monotonic() < deadline:
             if self._observer.agent_left is not None or self._observer.status.finished is not None:
                 return True  # The agent has left the job, or the job has finished.
             await asyncio.sleep(0.02)
         return False
 
-    def _rejection(self) -> ReknitError | None:
+    def _rejection_error(self) -> ReknitError | None:
         """Return the error that kept this node from joining the job, if any."""
         if self._rejection_code == Unauthorized.exit_code:
             return Unauthorized(
@@ -506,6 +541,12 @@ class Launcher:
         return None
 
     async def _supervise_agent(self, bus: Bus) -> None:
+        """Display the progress and act on stop requests until the agent's final exit.
+
+        A stop signal or a fatal error makes the launcher signal the agent. If the agent is still
+        running at `kill_at`, all supervised processes are killed. A `join_timeout` of 0 allows the
+        broker to stay unreachable indefinitely.
+        """
         agent_exit = asyncio.create_task(self._supervisor.wait(AGENT))
         stopping = self._background.start(self._stop.requested.wait())
         exit_timeout = 2 * self._launch.node_settings.grace + _AGENT_EXIT_MARGIN
@@ -533,7 +574,7 @@ class Launcher:
             if self._needs_broker() and 0 < timeout < time.monotonic() - connected_at:
                 self._give_up_on_broker(timeout)
 
-            if self._stop.fatal and not self._supervisor.stopping():
+            if self._stop.fatal_error and not self._supervisor.stopping():
                 self._supervisor.signal(AGENT, signal.SIGTERM)
                 if kill_at is None:
                     kill_at = time.monotonic() + exit_timeout
@@ -564,7 +605,7 @@ class Launcher:
     def _give_up_on_broker(self, timeout: float) -> None:
         meeting = self._location.meeting
         address = self._plane.endpoint.url if meeting is None else meeting.rendezvous
-        self._stop.fatal = f"the broker at {address} was unreachable for {timeout:g} s"
+        self._stop.fatal_error = f"the broker at {address} was unreachable for {timeout:g} s"
         self._has_lost_broker = True
 
     async def _end_run_without_storage(self, bus: Bus) -> None:
@@ -632,10 +673,12 @@ class Launcher:
             await self._lease.record_completion()
         await self._observer.find_unannounced_checkpoint()
         status = self._observer.status
-        if outcome == "failed" and self._stop.fatal and status.finished is None:
-            self._ended = summarize_outcome(status, "stopped")  # The run is only interrupted.
+        if outcome == "failed" and self._stop.fatal_error and status.finished is None:
+            self._outcome_text = summarize_outcome(
+                status, "stopped"
+            )  # The run is only interrupted.
         else:
-            self._ended = summarize_outcome(status, outcome)
+            self._outcome_text = summarize_outcome(status, outcome)
 
         if self._plane.hosts_broker:
             await departure.wait_for_peers(outcome)
@@ -658,7 +701,7 @@ class Launcher:
             failures=self._observer.failures,
             proof=proof,
             code=self._agent_code,
-            fatal=self._stop.fatal,
+            fatal_error=self._stop.fatal_error,
         )
         command = functools.partial(repeat_command, self._launch)
         summary = final_summary(ending)
@@ -674,6 +717,7 @@ class Launcher:
             self._screen.note(text, color)
 
     async def _shut_down(self) -> None:
+        """Stop all processes and release the locks. Any earlier phase may have been skipped."""
         await self._background.stop()
         bus = self._bus
         if bus is not None:
@@ -685,9 +729,9 @@ class Launcher:
             await self._lease.release()
         self._plane.stop()
 
-        state_files.writer.submit(self._claims.close)
+        state_files.writer.submit(self._node_name_lock.close)
         if self.has_joined_run:
-            state_files.writer.submit(lambda: self._write_run_file(None, ended=self._ended))
+            state_files.writer.submit(lambda: self._write_run_file(None, ended=self._outcome_text))
         state_files.writer.flush(state_files.FLUSH_TIMEOUT)
         for pid in process_supervisor.sweep():
             self._notify(f"failed to kill process {pid}: it is blocked in the kernel", warning=True)
@@ -707,6 +751,7 @@ class Launcher:
         return exit_code(end)
 
     def _on_signal(self, number: int) -> None:
+        """Forward a signal, or request or force a stop, as the module's docstring describes."""
         if number == signal.SIGHUP and self._spec.mode == "ring":
             return
         if number not in self._launch.ranks.stop_signals:

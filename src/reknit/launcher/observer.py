@@ -52,18 +52,33 @@ from .progress import (
     restart_mode_line,
 )
 
-_LOG_INTERVAL = 30.0  # Seconds between progress lines when there is no progress bar.
-# The same in restart mode, where the lines interrupt the output of the script.
+# Seconds between progress lines in ring mode when there is no progress bar.
+_LOG_INTERVAL = 30.0
+# Seconds between progress lines in restart mode, where they interrupt the output of the script.
 _RESTART_MODE_LOG_INTERVAL = 60.0
 # Seconds after which a run that is still starting gets a progress line.
 _STARTUP_NOTICE_DELAY = 10.0
+# Seconds between checks of whether the dashboard's address has changed.
 _DASHBOARD_CHECK_INTERVAL = 5.0
-_TIMELINE_TIMEOUT = 3.0  # Seconds for which the summary of a run waits for the whole event log.
-_SMALL_JOB = 64  # In jobs with up to this many workers, each launcher subscribes to all heartbeats.
+# Seconds for which the summary of a run waits for the whole event log.
+_TIMELINE_TIMEOUT = 3.0
+# In jobs with up to this many workers, each launcher subscribes to all heartbeats.
+_SMALL_JOB_WORKERS = 64
 
 
 class RunObserver:
     """Maintains a job's status from events and heartbeats, and displays it for `reknit run`.
+
+    The launcher drives the observer from its event loop, in this order:
+
+    1. `take_part_in` selects the run. Until then, `spec` is an empty placeholder.
+    2. `on_event` receives the stored events, and rebuilds the status without printing them.
+    3. The launcher sets `live`, after which `on_event` also prints. While the agent runs, the
+       launcher calls `show` and `subscribe_heartbeats` periodically.
+    4. `find_unannounced_checkpoint` and `complete_timeline` prepare the final summary.
+
+    If a competing run displaces the selected one, the sequence starts again. The launcher writes
+    `live`, `is_abridged` and `is_leaving`, and only reads the other attributes.
 
     Attributes:
         node: The name of this node, which `take_part_in` sets.
@@ -96,19 +111,20 @@ class RunObserver:
         self._screen = screen
         self._plane = plane
         self._grace = grace
-        self._has_next_run = False  # Whether a later run has started, whose events are ignored.
+        # Whether a later run has started, whose events are ignored.
+        self._has_next_run = False
 
         # These values keep notices from being repeated.
-        self._exceeds_grace = False  # Whether the latest checkpoint took longer than `grace`.
+        self._last_save_exceeded_grace = False
         self._dashboard: str | None = None
         self._next_dashboard_check = 0.0
         self._mode_shown = False
-        self._has_started = False  # Whether this launcher has seen the workers start.
+        self._has_seen_workers_start = False
         self._waiting_notices = WaitingNotices()
 
         # The progress line of ring mode.
-        self._heartbeats_of: set[str] = set()
-        self._has_seen_step = False  # Whether a step was committed after this launcher started.
+        self._subscribed_members: set[str] = set()
+        self._has_seen_live_step = False
         self._next_line_at = time.monotonic() + _STARTUP_NOTICE_DELAY
         self._logged_progress: tuple[object, ...] = ()
         self._logged_throughput = False
@@ -116,7 +132,7 @@ class RunObserver:
         # The progress line of restart mode.
         self._next_sample_at = time.monotonic() + _RESTART_MODE_LOG_INTERVAL
         self._sampled_line: str | None = None
-        self._sampling: Subscriber | None = None
+        self._heartbeat_subscription: Subscriber | None = None
 
     @property
     def spec(self) -> JobSubmitted:
@@ -150,6 +166,8 @@ class RunObserver:
         if self._has_next_run:
             return  # The summary and the exit code are those of this node's own run.
         if received.event_log != self.event_log:
+            # The broker has replaced a lost event log. Keep the old status until the new log
+            # continues this node's run.
             if not opens_own_run:
                 return
             self._reset_for_log(received.event_log)
@@ -177,11 +195,14 @@ class RunObserver:
             case DrainRequested():
                 self._on_drain(event)
             case StepsCommitted():
-                self._has_seen_step = True
+                self._has_seen_live_step = True
             case AgentJoined(node=self.node):
                 self.has_joined = True
-            case AgentLeft(node=self.node) if not event.arrival:  # The agent itself published it.
-                self.agent_left = event
+            case AgentLeft(node=self.node):
+                # `arrival` is set only if another process reports the agent's exit.
+                is_from_agent = not event.arrival
+                if is_from_agent:
+                    self.agent_left = event
 
         self._show_mode()
         if not self._is_routine(event, before):
@@ -202,9 +223,9 @@ class RunObserver:
 
     def _on_committed(self, checkpoint: CheckpointCommitted) -> None:
         warning = grace_warning(checkpoint, self._grace)
-        if warning is not None and not self._exceeds_grace:
+        if warning is not None and not self._last_save_exceeded_grace:
             self._screen.note(warning, "yellow")
-        self._exceeds_grace = warning is not None
+        self._last_save_exceeded_grace = warning is not None
 
     def _on_drain(self, event: DrainRequested) -> None:
         # A worker's ID consists of its node's name and a number.
@@ -217,6 +238,7 @@ class RunObserver:
         """Return whether an event is expected or redundant, and need not be printed."""
         match event:
             case CheckpointCommitted():
+                # A successful save is reported only if it follows failed ones.
                 return not before.saving.failures
             case CheckpointFailed():
                 # Another writer may have reported this failure, or it may not be a real failure.
@@ -228,13 +250,18 @@ class RunObserver:
         return False
 
     def _is_routine_membership_change(self, event: WorldChanged) -> bool:
+        """Return whether to hide a membership change, and record the first start of the workers.
+
+        Hidden are generations that a lost event log assigned, a wait for nodes while this node is
+        leaving, and the startup of a single-node job without failures.
+        """
         if event.generation < self.spec.generation_base:
             return True
         if event.mode == "restart" and event.awaiting and self.is_leaving:
             return True
-        if self._has_started:
+        if self._has_seen_workers_start:
             return False
-        self._has_started = event.status == "running"
+        self._has_seen_workers_start = event.status == "running"
         return self.spec.max_nodes == 1 and not event.removed and not event.restarts
 
     def _show_mode(self) -> None:
@@ -251,13 +278,13 @@ class RunObserver:
             await self._subscribe_while_line_is_due(bus)
             return
 
-        if self.spec.max_nodes * self.spec.nproc_per_node <= _SMALL_JOB:
+        if self.spec.max_nodes * self.spec.nproc_per_node <= _SMALL_JOB_WORKERS:
             members = {"*"}
         else:
             workers = self.status.workers.values()
             members = {worker.worker for worker in workers if worker.node == self.node}
-        for member in members - self._heartbeats_of:
-            self._heartbeats_of.add(member)
+        for member in members - self._subscribed_members:
+            self._subscribed_members.add(member)
             await bus.subscribe_heartbeats(self._on_heartbeat, job=self.status.job, member=member)
 
     def _on_heartbeat(self, _job: str, heartbeat: AnyHeartbeat) -> None:
@@ -266,13 +293,13 @@ class RunObserver:
     async def _subscribe_while_line_is_due(self, bus: Bus) -> None:
         """Receive this node's heartbeats only while a progress line is due, to save wakeups."""
         is_due = time.monotonic() >= self._next_sample_at
-        if is_due and self._sampling is None and bus.connected:
-            self._sampling = await bus.subscribe_heartbeats(
+        if is_due and self._heartbeat_subscription is None and bus.connected:
+            self._heartbeat_subscription = await bus.subscribe_heartbeats(
                 self._log_sample, job=self.status.job, member=self.node
             )
-        elif not is_due and self._sampling is not None:
-            await self._sampling.stop()
-            self._sampling = None
+        elif not is_due and self._heartbeat_subscription is not None:
+            await self._heartbeat_subscription.stop()
+            self._heartbeat_subscription = None
 
     def _log_sample(self, _job: str, heartbeat: AnyHeartbeat) -> None:
         """Print a progress line in restart mode if this node's ranks have made progress."""
@@ -298,7 +325,7 @@ class RunObserver:
             self._screen.status("")
             return
         screen = self._screen
-        started = self._has_seen_step or is_in_progress(self.status)
+        started = self._has_seen_live_step or is_in_progress(self.status)
         if screen.live:
             screen.status(
                 progress_bar(self.status, screen.width, started=started, unicode=screen.unicode)
@@ -370,6 +397,7 @@ class RunObserver:
 
         saving = self.status.saving
         if latest.run != spec.run:
+            # This run has saved nothing, so the checkpoint is the one from which it resumed.
             self.status = dataclasses.replace(
                 self.status, saving=dataclasses.replace(saving, restored=latest.step)
             )

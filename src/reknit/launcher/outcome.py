@@ -35,14 +35,24 @@ _LEDGER_TIMEOUT = 30.0
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class WorkerFailure:
-    """One failure of a worker."""
+    """One failure of a worker.
+
+    Attributes:
+        worker: The worker's name.
+        incarnation: Distinguishes the processes that have run under that name.
+        description: One line that describes the exception or the exit status.
+        node: The worker's node, which is known once its exit has been reported.
+        traceback: The script's traceback or the last lines of stderr; may be empty.
+        log: The path of the worker's log file on its node.
+        step: The step in which the worker failed, if it is known.
+    """
 
     worker: str
     incarnation: int
-    description: str  # One line that describes the exception or the exit status.
+    description: str
     node: str | None = None
-    traceback: str = ""  # The script's traceback or the last lines of stderr; may be empty.
-    log: str | None = None  # Path of the worker's log file on its node.
+    traceback: str = ""
+    log: str | None = None
     step: int | None = None
 
     @property
@@ -57,16 +67,24 @@ def _known_step(step: int) -> int | None:
 
 
 class Failures:
-    """Collects the worker failures of a job's latest run from its events."""
+    """Collects the worker failures of a job's latest run from its events.
+
+    Pass every event to `observe` in order. The start of a new run discards the earlier failures.
+
+    Attributes:
+        all: The failures in the order in which they were reported.
+        finished: The event that ended the run, or None while the run is open.
+        nan_parameter: A trained parameter that contained NaN when a worker finished.
+    """
 
     def __init__(self) -> None:
         self.all: list[WorkerFailure] = []
         self.finished: JobFinished | None = None
-        # A trained parameter that contained NaN when a worker finished.
         self.nan_parameter: str | None = None
         self._run = ""
         self._mode: Mode = "ring"
-        self._trained: dict[tuple[str, int], WorkerFinished] = {}
+        # The workers that have left their training loop, keyed like `WorkerFailure.process`.
+        self._finished_workers: dict[tuple[str, int], WorkerFinished] = {}
 
     def observe(self, event: Event) -> None:
         """Update the list of worker failures with the job's next event."""
@@ -78,11 +96,11 @@ class Failures:
                 self.nan_parameter = None
                 self._mode = event.mode
                 self.all.clear()
-                self._trained.clear()
+                self._finished_workers.clear()
             case JobFinished() if lifecycle.is_run_end(event, self._run, over=is_over):
                 self.finished = event
             case WorkerFinished():
-                self._trained[event.worker, event.incarnation] = event
+                self._finished_workers[event.worker, event.incarnation] = event
                 if event.nan_parameter and self.nan_parameter is None:
                     self.nan_parameter = event.nan_parameter
             case WorkerFailed():
@@ -94,10 +112,10 @@ class Failures:
                     step=_known_step(event.step),
                 )
                 self.all.append(failure)
-            # In restart mode, all ranks may fail in each attempt, and `worker.failed` names the
-            # cause.
+            # In restart mode, one failure makes all ranks exit, and `worker.failed` names the
+            # cause. An exit therefore counts only while no failure is known.
             case WorkerExited() if self._mode == "ring" or not self.all:
-                self._exited(event)
+                self._record_exit(event)
             case WorkerRefused() if event.final:
                 self.all.append(
                     WorkerFailure(event.worker, event.incarnation, f"rejected: {event.reason}")
@@ -105,7 +123,8 @@ class Failures:
             case _:
                 pass
 
-    def _exited(self, event: WorkerExited) -> None:
+    def _record_exit(self, event: WorkerExited) -> None:
+        """Add an exit to the known failure of its process, or record it if it was unexpected."""
         last_step = _known_step(event.last_step)
         for index, failure in enumerate(self.all):
             if failure.process == (event.worker, event.incarnation):
@@ -142,7 +161,9 @@ class Failures:
     @property
     def unsaved_result(self) -> str | None:
         """The reason for failing a fully trained run whose final checkpoint was not saved."""
-        errors = [event.save_error for event in self._trained.values() if not event.interrupted]
+        errors = [
+            event.save_error for event in self._finished_workers.values() if not event.interrupted
+        ]
         return lifecycle.describe_unsaved_result(errors)
 
     @property
@@ -154,7 +175,9 @@ class Failures:
         """
         is_completed = self.finished is not None and self.finished.outcome == "completed"
         if is_completed or self.nan_parameter or self.unsaved_result:
-            return next((failure for failure in self.all if failure.process in self._trained), None)
+            return next(
+                (failure for failure in self.all if failure.process in self._finished_workers), None
+            )
 
         if self.finished is not None:
             for failure in self.all:
@@ -185,7 +208,7 @@ def local_outcome(
     node: str,
     code: int,
     stop_reason: str | None = None,
-    fatal: str | None = None,
+    fatal_error: str | None = None,
     agent_left: AgentLeft | None = None,
 ) -> LocalOutcome:
     """Derive the outcome from this node's view of the run.
@@ -196,12 +219,12 @@ def local_outcome(
         node: The name of this node.
         code: The exit code of this node's agent.
         stop_reason: The signal name or preemption notice that stopped this launcher.
-        fatal: The description of a fatal error in the launcher.
+        fatal_error: The description of a fatal error in the launcher.
         agent_left: The event with which the agent left.
     """
     if stop_reason:
         return LocalOutcome("stopped", stop_reason)
-    if reason := _failure_reason(status, failures, code, fatal):
+    if reason := _failure_reason(status, failures, code, fatal_error):
         return LocalOutcome("failed", reason)
     # In restart mode, only the membership service knows if all ranks finished.
     if code == 0 and status.mode == "ring" and _has_finished_work(status, failures, node):
@@ -210,11 +233,14 @@ def local_outcome(
     return LocalOutcome("stopped", f"the last node has left{detail}")
 
 
-def _failure_reason(status: Status, failures: Failures, code: int, fatal: str | None) -> str | None:
+def _failure_reason(
+    status: Status, failures: Failures, code: int, fatal_error: str | None
+) -> str | None:
+    """Return the most specific reason why the run has failed on this node, or None."""
     if failures.nan_parameter:
         return lifecycle.describe_nan_weights(failures.nan_parameter)
-    if fatal:
-        return fatal
+    if fatal_error:
+        return fatal_error
     if failures.unsaved_result and not status.stopping:
         return failures.unsaved_result
 
@@ -227,6 +253,7 @@ def _failure_reason(status: Status, failures: Failures, code: int, fatal: str | 
 
 
 def _has_finished_work(status: Status, failures: Failures, node: str) -> bool:
+    """Return whether all workers of a node have exited cleanly, with no work left to do."""
     workers = [worker for worker in status.workers.values() if worker.node == node]
     exits = [worker.exit for worker in workers if worker.exit is not None]
     if not workers or len(exits) < len(workers):
@@ -234,6 +261,8 @@ def _has_finished_work(status: Status, failures: Failures, node: str) -> bool:
     if not all(_succeeded_or_left(end) for end in exits):
         return False
     if status.terms is None:
+        # The script never joined a ring, so there is no step count to compare. It is done if a
+        # worker exited without a request to leave.
         return any(not end.asked_to_leave for end in exits)
     return 0 < status.steps <= status.committed and failures.unsaved_result is None
 

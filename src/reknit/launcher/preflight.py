@@ -1,4 +1,9 @@
-"""Checks the storage, the transport and the number of workers before any process is started."""
+"""Checks the storage, the transport and the number of workers before any process is started.
+
+The storage checks distinguish two kinds of faults. A lasting fault, such as a missing permission,
+needs a different setting, and the helpers return its description. A temporary fault, such as a
+full disk, raises `_TemporaryFault`, so that each caller can choose to ignore, retry or report it.
+"""
 
 from __future__ import annotations
 
@@ -124,6 +129,7 @@ def checkpoint_dir_fault(location: Path, job: str, mode: int = 0o777) -> str | N
 
 
 def _find_fault(location: Path | str, job: str) -> StorageFault | None:
+    """Probe a directory, or an object store and its local cache, by writing to it."""
     if is_address(str(location)):
         probe = ObjectPath.at(str(location), _STORE_TIMEOUT) / job / f"probe-{secrets.token_hex(4)}"
         try:  # Try each operation that checkpoints need.
@@ -143,6 +149,7 @@ def _find_fault(location: Path | str, job: str) -> StorageFault | None:
 
 
 def _directory_fault(root: Path, job: str, mode: int = 0o777) -> str | None:
+    """Create `root` and write a test file. Return the description of a lasting fault, or None."""
     job_directory = root / job
     for path in (*reversed(job_directory.parents), job_directory):
         if problem := _directory_problem(path):
@@ -151,14 +158,14 @@ def _directory_fault(root: Path, job: str, mode: int = 0o777) -> str | None:
     try:
         make_directory(root, mode)
     except OSError as error:
-        return _describe("the directory cannot be created", error)
+        return _describe_or_raise("the directory cannot be created", error)
 
     # `Path.is_dir` may raise an error during an outage.
     directory = job_directory if os.path.isdir(job_directory) else root  # noqa: PTH112
     try:
         os.scandir(directory).close()
     except OSError as error:
-        return _describe(f"{directory} cannot be listed", error)
+        return _describe_or_raise(f"{directory} cannot be listed", error)
 
     try:
         with tempfile.TemporaryFile(dir=directory, buffering=0) as probe:
@@ -166,7 +173,7 @@ def _directory_fault(root: Path, job: str, mode: int = 0o777) -> str | None:
                 raise _TemporaryFault(f"no space is left in {directory}")
             os.fsync(probe.fileno())
     except OSError as error:
-        return _describe(f"{directory} is not writable", error)
+        return _describe_or_raise(f"{directory} is not writable", error)
     return None
 
 
@@ -179,13 +186,13 @@ def _directory_problem(path: Path) -> str | None:
             return f"{path} is a symbolic link to {path.readlink()}, which does not exist"
         return None
     except OSError as error:
-        return _describe(f"{path} is not accessible", error)
+        return _describe_or_raise(f"{path} is not accessible", error)
     if not stat.S_ISDIR(kind):
         return f"{path} is not a directory"
     return None
 
 
-def _describe(problem: str, error: OSError) -> str:
+def _describe_or_raise(problem: str, error: OSError) -> str:
     """Return the description of a lasting fault, and raise `_TemporaryFault` for any other."""
     description = f"{problem} ({error.strerror or error})"
     if is_outage(error) or is_out_of_space(error):

@@ -293,7 +293,7 @@ def line_of(  # noqa: PLR0911 - one return per event type
         committed: Number of steps that were committed before the event.
     """
     match event:
-        case WorkerFailed() if event.rank >= 0:
+        case WorkerFailed() if event.rank >= 0:  # Only failures in restart mode have a rank.
             return f"root cause: {event.error}{_indented(event.traceback)}", "red"
         case WorldChanged(mode="restart"):
             return _restart_membership_line(event)
@@ -385,13 +385,15 @@ def _ring_membership_line(
 
 
 def _restored_line(event: CheckpointRestored, committed: int) -> tuple[str, Color] | None:
+    """Describe the state from which a ring resumes, or return None for an ordinary first start."""
     skipped = "".join(f"; skipped {reason}" for reason in event.skipped)
     if event.checkpoint:
         details = f"step {event.step}"
         run = manifest.run_of(event.checkpoint)
         if run and run != event.run:
             details += f", from run {run}"
-        if event.counted >= 0:
+        has_different_batch_size = event.counted >= 0
+        if has_different_batch_size:
             details += f", saved as step {event.counted} with a different batch size"
         color: Color = "yellow" if skipped else "cyan"
         return f"restored from checkpoint {event.checkpoint} ({details}){skipped}", color

@@ -1,6 +1,8 @@
 """Matches an unnamed command of a requeued Slurm job with the job that it started earlier.
 
-All functions are pure.
+A batch script can run the same command several times, as in `SEED=$seed reknit run train.py`. Each
+invocation therefore leaves a claim with hashes of its flags and environment, by which later
+invocations distinguish the experiments. `job_name` stores the claims; all functions here are pure.
 
 See docs/design/job-names.md.
 """
@@ -100,7 +102,15 @@ def fingerprint(variables: Mapping[str, str]) -> dict[str, str]:
 def choose_claim(new: Invocation, claims: Sequence[Claim], running: Collection[ProcessId]) -> Claim:
     """Return the claim for a new invocation.
 
-    It is an existing one if the launcher is another node of that job.
+    The first rule that applies decides:
+
+    1. If a running launcher has the same rendezvous endpoint, both are nodes of one job, and its
+       existing claim is returned.
+    2. An exact repetition of an interrupted invocation resumes that invocation's job.
+    3. After a requeue, the invocation resumes the matching job that has not been claimed again.
+
+    If no job or several jobs match, a new job starts, because a guess could continue from the
+    weights of another experiment.
 
     Args:
         new: The new invocation.
@@ -175,6 +185,7 @@ def _jobs_before_requeue(new: Invocation, claims: Sequence[Claim]) -> set[int]:
     for first, second in itertools.pairwise(claim.invocation for claim in earlier):
         if first.requeues == second.requeues:
             differences = _differences(first, second)
+            # Placement counts only if the two invocations differed in nothing else.
             distinguishing |= _without_placement(differences) or differences
 
     return {

@@ -63,35 +63,60 @@ event.
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class LaunchSpec:
-    """The validated configuration of one `reknit run` command."""
+    """The validated configuration of one `reknit run` command.
+
+    Attributes:
+        job: The name of the job.
+        spec: The event that describes the run if this command starts a new one.
+        node_settings: The settings that apply only to this node.
+        node: The preferred name of this node. Joining a run can assign a different one.
+        identity: The scheduler's ID of the run; empty if there is none.
+        labels: This node's labels.
+        hosts: The source of the host list from `--discover`, if any.
+        secret: The job's secret, which all of its nodes share.
+        module: Whether `script` is a module name.
+        script: The script as the user typed it.
+        ranks: The options for starting and stopping the ranks.
+        rendezvous: Whether the nodes meet through torchrun's rendezvous flags.
+        named: Whether `job` identifies the training, so that its unfinished run is resumed.
+        secured: Whether this node uses a credentials file from `reknit secure`.
+    """
 
     job: str
-    spec: JobSubmitted  # The event to publish if this command starts a new run.
+    spec: JobSubmitted
     node_settings: NodeSettings
     node: str
-    identity: str  # The scheduler's ID of the run; empty if there is none.
-    labels: dict[str, str]  # This node's labels.
-    hosts: HostSource | None  # The source of the host list from `--discover`, if any.
+    identity: str
+    labels: dict[str, str]
+    hosts: HostSource | None
     secret: str
-    module: bool  # Whether `script` is a module name.
-    script: str  # The script as the user typed it.
+    module: bool
+    script: str
     ranks: RankOptions
-    rendezvous: bool  # The nodes meet through torchrun's rendezvous flags.
-    # The name identifies the training, so the command resumes the job's unfinished run.
+    rendezvous: bool
     named: bool = False
     secured: bool = False
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ControlPlaneLocation:
-    """The location of the job's control plane, determined before any process is started."""
+    """The location of the job's control plane, determined before any process is started.
 
-    endpoint: Endpoint | None = None  # The broker of `--nats` or `reknit up`.
-    # Without an endpoint, the directory whose broker is used or started.
+    An external broker has only `endpoint`. An embedded broker has `directory`, `host` and `port`.
+    A rendezvous has `meeting`, and also `directory` on a node that may start the broker.
+
+    Attributes:
+        endpoint: The broker of `--nats` or `reknit up`.
+        directory: The directory whose broker is used or started.
+        host: The listen address, if this launcher starts the broker. The default is loopback.
+        port: The listen port; 0 selects one automatically.
+        meeting: This node's role in the rendezvous of torchrun's flags.
+    """
+
+    endpoint: Endpoint | None = None
     directory: JobDirectory | None = None
-    host: str = ""  # Listen address, if this launcher starts the broker.
-    port: int = 0  # Listen port; 0 selects one automatically.
-    # Set if the nodes meet through torchrun's rendezvous flags.
+    host: str = ""
+    port: int = 0
     meeting: RendezvousRole | None = None
 
 

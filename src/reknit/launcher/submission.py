@@ -45,28 +45,48 @@ _RETRY_INTERVAL = 0.2
 _LIVENESS_TIMEOUT = 3.0
 # Seconds after which a launcher that waits for a new run checks the old one again.
 _RECONSIDER_INTERVAL = 2.0
+# Seconds of waiting for another launcher after which a notice is printed.
+_NOTICE_DELAY = 3.0
+
 _log = log.get("launcher")
-_NOTICE_DELAY = 3.0  # Seconds of waiting for another launcher after which a notice is printed.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class JoinedRun:
     """The run that this launcher belongs to, and its node name.
 
-    `finished` is set if the run has already finished.
+    Attributes:
+        spec: The event that opened the run, which another node may have requested.
+        node: This node's name in the run.
+        event_log: The ID of the event log that has opened the run.
+        finished: The run's final event, if it finished before this node could join.
     """
 
     spec: JobSubmitted
     node: str
-    event_log: str  # The incarnation of the event log that has opened the run.
+    event_log: str
     finished: JobFinished | None = None
 
 
 class Submission:
     """Enters one launcher into a run, which it either requests or joins.
 
-    The file lock that reserves this node's name is added to the exit stack `claims`. `broker` is a
-    `broker_key`.
+    `enter` follows the job's events, and repeatedly decides whether to start a run, join the
+    current one, or exit. Starting only publishes a request. A later attempt then finds the run that
+    the membership service has opened, and joins it, whichever node requested it.
+
+    Work that depends on the checkpoint storage can be slow, so preparing a request and waiting for
+    leases are tasks that span several attempts. Both are canceled when a run opens or the event
+    log is replaced, because the decision that started them is then outdated.
+
+    Args:
+        bus: The connection to the job's broker.
+        launch: This launcher's command.
+        directory: The job's local state directory.
+        claims: Receives the file lock that reserves this node's name, which outlives `enter`.
+        screen: Prints notices.
+        broker: The result of `term_lease.broker_key`.
+        hosts_broker: Whether this launcher runs the broker.
     """
 
     def __init__(
@@ -83,7 +103,7 @@ class Submission:
         self._bus = bus
         self._launch = launch
         self._directory = directory
-        self._claims = claims
+        self._node_name_lock = claims
         self._screen = screen
         self._broker = broker
         self._joining = JoiningNode(
@@ -96,10 +116,13 @@ class Submission:
         )
         self._run_state = lifecycle.RunState()
         # Set when a run is opened, or the event log is replaced.
-        self._is_outdated = asyncio.Event()
+        self._decision_outdated = asyncio.Event()
+        # Runs `_prepare`.
         self._preparation: asyncio.Task[tuple[JobSubmitted, str]] | None = None
-        self._expiry: asyncio.Task[int | None] | None = None
-        self._notice: str | None = None  # Describes the starting point of the requested run.
+        # Runs `next_term` for `_have_leases_ended`.
+        self._lease_expiry: asyncio.Task[int | None] | None = None
+        # Describes the starting point of the requested run.
+        self._notice: str | None = None
 
     async def enter(self) -> JoinedRun:
         """Wait until this node belongs to a run."""
@@ -114,9 +137,9 @@ class Submission:
         has_notified = False
         try:
             while True:
-                self._claims.close()
+                self._node_name_lock.close()  # The previous attempt may have reserved a name.
                 await subscription.caught_up.wait()
-                self._is_outdated.clear()
+                self._decision_outdated.clear()
                 entry = await self._try_to_enter()
                 if isinstance(entry, JoinedRun):
                     return entry
@@ -142,19 +165,21 @@ class Submission:
         self._invalidate()
 
     def _invalidate(self) -> None:
-        self._is_outdated.set()
-        for task in (self._preparation, self._expiry):
+        """Mark the current decision as outdated, and cancel the tasks that depend on it."""
+        self._decision_outdated.set()
+        for task in (self._preparation, self._lease_expiry):
             if task is not None:
                 task.cancel()
-        self._expiry = None
+        self._lease_expiry = None
         self._preparation = None
 
     async def _try_to_enter(self) -> JoinedRun | Literal["name in use", "undecided"]:
+        """Make one decision and act on it. Return the run, or the reason for another attempt."""
         launch = self._launch
         run_state = self._run_state
         event_log = self._bus.event_log_id
         decision = await self._decide(run_state)
-        if self._is_outdated.is_set():
+        if self._decision_outdated.is_set():
             return "undecided"
         rejoins = isinstance(decision, JoinDecision) and decision.interrupted
         if rejoins and not await self._have_leases_ended():
@@ -164,7 +189,7 @@ class Submission:
             return JoinedRun(run_state.spec, launch.node, event_log, decision.end)
 
         node = launch.node if isinstance(decision, StartDecision) else decision.node
-        if not self._claims.enter_context(self._directory.claim(node)):
+        if not self._node_name_lock.enter_context(self._directory.claim(node)):
             # Another local launcher holds this node name for a run that is starting or stopping.
             await asyncio.sleep(_RETRY_INTERVAL)
             return "name in use"
@@ -183,11 +208,14 @@ class Submission:
     async def _decide(
         self, run_state: lifecycle.RunState
     ) -> StartDecision | JoinDecision | ExitDecision:
+        """Find out which launchers of the current run are alive, and decide how to enter."""
         bus = self._bus
         launch = self._launch
         if run_state.spec is not None and run_state.run == launch.spec.run:
+            # The membership service has opened the run that this launcher requested.
             return JoinDecision(run_state.spec, launch.node, interrupted=False)
 
+        # A ring that any node has joined can be rejoined even if none of its launchers is left.
         can_be_resumed = run_state.mode == "ring" and bool(run_state.parts)
         has_launcher = True
         alive: set[str] = set()
@@ -204,7 +232,8 @@ class Submission:
             has_launcher=has_launcher,
         )
         if isinstance(decision, StartDecision) and decision.canceled_run and has_launcher:
-            # The leases protect a run only if this node shares its checkpoint directory.
+            # Ping again with a longer timeout before replacing the run. Its leases would prevent a
+            # wrong takeover only if this node shares its checkpoint directory.
             alive = await responding_nodes(
                 bus, launch.job, run_state.nodes, timeout=_LIVENESS_TIMEOUT
             )
@@ -219,16 +248,20 @@ class Submission:
 
         The ring may only look interrupted, because it can train without the broker.
         """
-        if self._expiry is None:
+        if self._lease_expiry is None:
             waiting = next_term(self._launch, self._broker, self._screen.note, is_independent=False)
-            self._expiry = asyncio.create_task(waiting)
-        expiry = self._expiry
+            self._lease_expiry = asyncio.create_task(waiting)
+        expiry = self._lease_expiry
         await asyncio.wait({expiry}, timeout=_RECONSIDER_INTERVAL)
-        if self._is_outdated.is_set() or not expiry.done():
+        if self._decision_outdated.is_set() or not expiry.done():
             return False
         return expiry.result() is not None
 
     async def _join(self, run_state: lifecycle.RunState, decision: JoinDecision) -> None:
+        """Check that this node can join another command's run, and print the notices for it.
+
+        When it resumes an interrupted run, also request the size that `decision` specifies.
+        """
         launch = self._launch
         if launch.secured:
             check_torch_connections(launch.node_settings, decision.spec)
@@ -260,24 +293,30 @@ class Submission:
     async def _request(self, run_state: lifecycle.RunState, decision: StartDecision) -> None:
         """Request a new run, and wait briefly for it.
 
-        Storage that hangs must not keep this node from joining one.
+        If the preparation is not done, return without a request. The next attempt can then join
+        another node's run, even while this node's storage hangs.
         """
         if self._preparation is None:
             self._preparation = asyncio.create_task(self._prepare(run_state, decision))
         preparation = self._preparation
         await asyncio.wait({preparation}, timeout=_RECONSIDER_INTERVAL)
-        if self._is_outdated.is_set() or not preparation.done():
+        if self._decision_outdated.is_set() or not preparation.done():
             return
         spec, self._notice = preparation.result()
         with contextlib.suppress(LogReplaced, TimeoutError):
             await self._bus.publish(
                 self._launch.job, RunRequested(spec=spec, after=decision.expect_last)
             )
-            await asyncio.wait_for(self._is_outdated.wait(), _RECONSIDER_INTERVAL)
+            await asyncio.wait_for(self._decision_outdated.wait(), _RECONSIDER_INTERVAL)
 
     async def _prepare(
         self, run_state: lifecycle.RunState, decision: StartDecision
     ) -> tuple[JobSubmitted, str]:
+        """Wait for the next term, and return the run to request and its starting point's notice.
+
+        The run is also marked in the checkpoint directory, so that joining nodes can check that
+        they share that directory.
+        """
         launch = self._launch
         await in_thread(wait_for_checkpoint_dir, launch.spec.checkpoint_dir, launch.job)
         is_independent = not (launch.named or launch.spec.resume or decision.canceled_run)
@@ -317,6 +356,7 @@ async def _decide_with_record(
 
 
 async def _is_obsolete(launch: LaunchSpec, run_state: lifecycle.RunState) -> bool:
+    """Return whether the storage records a completed run, or a later one than the event log."""
     record = await in_thread(_read_latest_record, launch)
     if record is None:
         return False

@@ -31,19 +31,28 @@ _OUTCOME_COLORS: dict[str, Color] = {"completed": "green", "failed": "red"}
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class RunSummary:
-    """The information from which the final summary of a run is built."""
+    """The information from which the final summary of a run is built.
 
-    # One of completed, failed, stopped, drained (only this node left) or lost (unknown).
+    Attributes:
+        outcome: `completed`, `failed`, `stopped`, or `drained` if only this node has left.
+        reason: The cause of the outcome.
+        seconds: The run time of this launcher; 0 if it had nothing to run.
+        status: The job's final status.
+        failures: The worker failures of the run.
+        proof: The result of the ledger verification, or None if it was not done.
+        code: The exit code of this node's agent. After a completed run, 1 means that the script
+            failed after its last step.
+        fatal_error: The description of a fatal error in the launcher.
+    """
+
     outcome: str
     reason: str
-    seconds: float  # Run time of this launcher; 0 if it had nothing to run.
+    seconds: float
     status: Status
     failures: Failures
-    proof: Proof | None = None  # Result of the ledger verification; None if it was not done.
-    # Exit code of this node's agent. After a completed run, 1 means that the script failed after
-    # its last step.
+    proof: Proof | None = None
     code: int = 0
-    fatal: str | None = None  # Description of a fatal error in the launcher.
+    fatal_error: str | None = None
 
     @property
     def color(self) -> Color:
@@ -182,6 +191,7 @@ def next_steps(status: Status, outcome: str) -> list[tuple[str, Color]]:
 
 
 def _is_worth_exporting(status: Status, outcome: str) -> bool:
+    """Return whether a stopped run has a finite checkpoint, or a completed run a final one."""
     if status.saving.step is None or not status.saving.finite:
         return False
     if outcome == "completed":
@@ -304,6 +314,7 @@ def _ring_mode_facts(ending: RunSummary) -> list[str]:
         facts.append(f"{steps} steps")
     if ending.seconds:
         facts.append(f"{ending.seconds:.1f} s")
+    # The initial formation of the ring adds workers too, but is not counted as a change.
     changes = sum(1 for world in status.worlds if world.removed or world.added) - 1
     if changes > 0:
         facts.append(format_count(changes, "membership change"))
@@ -354,9 +365,10 @@ def _reached_step(status: Status) -> int | None:
 
 
 def _root_cause_lines(ending: RunSummary) -> list[tuple[str, Color]]:
+    """Return the root cause with its traceback, followed by the other failures in groups."""
     root = ending.failures.root
     # If a fatal error interrupted the run, earlier worker failures are not its cause.
-    was_interrupted = bool(ending.fatal) and ending.status.finished is None
+    was_interrupted = bool(ending.fatal_error) and ending.status.finished is None
     if root is None or was_interrupted:
         return []
 

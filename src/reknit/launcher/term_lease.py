@@ -1,6 +1,8 @@
 """Waits for the leases of a job's previous term, and holds this launcher's own.
 
-See docs/design/runs.md.
+A term is the period in which one run, controlled by one event log, may commit and delete the job's
+checkpoints. Each launcher of that run renews a lease file in the checkpoint directory, which shows
+a competing command that the term is still in use. See docs/design/runs.md.
 """
 
 from __future__ import annotations
@@ -65,10 +67,11 @@ async def next_term(
 ) -> int | None:
     """Wait until the job's latest term is no longer alive, and return the number of the next one.
 
-    An independent command gets no term if the latest one is alive.
+    If the latest term stays alive, return None for a command that `is_independent`, which resumes
+    nothing and can run without a term.
 
     Raises:
-        UsageError: If the latest term is alive.
+        UsageError: If the latest term stays alive and the command is not independent.
         StoreUnreachable: If the checkpoint directory cannot be read for a long time.
     """
     spec = launch.spec
@@ -116,6 +119,7 @@ async def read_own_record(spec: JobSubmitted, job: str) -> RunRecord | None:
 
 
 def _read_leases(spec: JobSubmitted, job: str) -> tuple[int, dict[str, LauncherLease | None]]:
+    """Return the latest term and its leases, except those of local launchers that have died."""
     records = RunRecords.of(spec, job)
     # A launcher writes its lease before its record, so read them in the other order.
     latest = records.latest_term()
@@ -124,6 +128,7 @@ def _read_leases(spec: JobSubmitted, job: str) -> tuple[int, dict[str, LauncherL
 
 
 def _has_died(lease: LauncherLease | None) -> bool:
+    """Return whether a lease's launcher has exited, which is known only on the same machine."""
     if lease is None or lease.machine is None or lease.machine != _machine():
         return False
     return not ProcessId(pid=lease.pid, started=lease.started).alive
@@ -143,6 +148,10 @@ def _machine() -> str | None:
 class TermLease:
     """Claims the term of this launcher's run and renews its lease, in the background.
 
+    The constructor starts the renewal task, so it needs a running event loop. Call `wait_for_claim`
+    before starting workers, `record_completion` if the run completes, and `release` last. The
+    callbacks run on the event loop, and all storage access runs in threads.
+
     Args:
         launch: This launcher's command.
         node: The name of this node in the run.
@@ -150,6 +159,9 @@ class TermLease:
         observe: Returns the launcher's current view of its run.
         on_superseded: Called at each renewal that finds that the run has lost its term.
         notify: Prints a message.
+
+    Attributes:
+        is_superseded: Whether the latest successful renewal found that the run has lost its term.
     """
 
     def __init__(
@@ -176,13 +188,16 @@ class TermLease:
             pid=process.pid,
             started=process.started,
         )
+        # Distinguishes this launcher's lease from those of the run's other nodes.
         self._holder = secrets.token_hex(8)
+        # Changes the lease at each renewal, so that readers need no synchronized clock.
         self._renewals = 0
-        self._claimed_for: str | None = None  # The event log whose term this launcher has claimed.
+        # The event log whose term this launcher has claimed.
+        self._claimed_event_log: str | None = None
         self._is_released = False
-        self._is_due = asyncio.Event()
-        self._has_tried = asyncio.Event()
-        self._task = asyncio.create_task(self._keep())
+        self._renewal_due = asyncio.Event()
+        self._first_attempt_done = asyncio.Event()
+        self._task = asyncio.create_task(self._renew_until_released())
 
     async def wait_for_claim(self) -> None:
         """Wait briefly for the claim.
@@ -190,11 +205,11 @@ class TermLease:
         During an outage of the storage, the ranks start without it.
         """
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self._has_tried.wait(), LISTING_TIMEOUT)
+            await asyncio.wait_for(self._first_attempt_done.wait(), LISTING_TIMEOUT)
 
     def renew_now(self) -> None:
         """Renew the lease early, because the run's term or this node's state has changed."""
-        self._is_due.set()
+        self._renewal_due.set()
 
     async def record_completion(self) -> None:
         """Record that the run has completed, so that the same command does not resume it."""
@@ -216,19 +231,20 @@ class TermLease:
         if self._is_released:
             return
         self._is_released = True
-        self._is_due.set()
+        self._renewal_due.set()
         await asyncio.wait({self._task}, timeout=_RELEASE_TIMEOUT)
         self._task.cancel()
 
-    async def _keep(self) -> None:
+    async def _renew_until_released(self) -> None:
+        """Renew the lease periodically and after `renew_now`, and remove it after `release`."""
         is_failing = False
         while not self._is_released:
-            self._is_due.clear()
+            self._renewal_due.clear()
             spec, event_log, state = self._observe()
             try:
                 is_superseded = await in_thread(self._renew, spec, event_log, state)
             except (ReknitError, OSError) as error:
-                if not is_failing and self._claimed_for != event_log:
+                if not is_failing and self._claimed_event_log != event_log:
                     self._notify(
                         f"failed to record the run, which its checkpoints need; retrying: {error}",
                         warning=True,
@@ -240,17 +256,22 @@ class TermLease:
                 self.is_superseded = is_superseded and self._observe().event_log == event_log
                 if self.is_superseded:
                     self._on_superseded()
-            self._has_tried.set()
+            self._first_attempt_done.set()
 
             pause = RETRY_PAUSE if is_failing else RENEW_SECONDS
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._is_due.wait(), pause)
+                await asyncio.wait_for(self._renewal_due.wait(), pause)
 
         with contextlib.suppress(ReknitError, OSError):  # The lease then expires.
             await in_thread(self._remove, self._observe().spec)
 
     def _renew(self, spec: JobSubmitted, event_log: str, state: LeaseState) -> bool:
-        """Renew the lease and claim the term. Return whether the run is superseded."""
+        """Renew the lease and claim the term. Return whether the run is superseded.
+
+        The submitting node has left a mark for the run in the checkpoint directory. Another node
+        takes part in the term only if it sees that mark, which proves that the directory is shared.
+        A run without a term needs only the mark.
+        """
         records = RunRecords.of(spec, self._launch.job)
         is_submitter = spec.run == self._launch.spec.run
         if spec.term is None:
@@ -259,7 +280,7 @@ class TermLease:
             return False
 
         if not records.is_marked(spec.run):
-            if self._claimed_for is None and not is_submitter:
+            if self._claimed_event_log is None and not is_submitter:
                 # This node has a separate directory, whose terms belong to other runs.
                 return False
             # The storage was full at the request, or a purge has removed the mark.
@@ -274,11 +295,11 @@ class TermLease:
         records.renew(
             spec.term, self._holder, self._new_lease(renewals=self._renewals, state=state)
         )
-        if standing == "held" and self._claimed_for == event_log:
+        if standing == "held" and self._claimed_event_log == event_log:
             return False
         if not records.claim(spec, event_log):
             return True
-        self._claimed_for = event_log
+        self._claimed_event_log = event_log
         return False
 
     def _remove(self, spec: JobSubmitted) -> None:

@@ -456,13 +456,16 @@ def test_run_stays_resumable_when_a_second_signal_stops_the_agent(
 
     It also sends SIGTERM to the agent after a fatal error of its own.
     """
-    assert local_outcome(status(), failures(), node="n", code=code, fatal=fatal).outcome == outcome
+    assert (
+        local_outcome(status(), failures(), node="n", code=code, fatal_error=fatal).outcome
+        == outcome
+    )
 
 
 def test_summary_does_not_blame_an_earlier_worker_failure_when_the_agent_keeps_failing() -> None:
     fatal = "agent keeps failing"
     ending = RunSummary(
-        "failed", fatal, 1.0, status(), failures(submitted(), exited("w1", -9)), fatal=fatal
+        "failed", fatal, 1.0, status(), failures(submitted(), exited("w1", -9)), fatal_error=fatal
     )
     assert [text for text, _ in final_summary(ending)] == ["failed: j (1.0 s): agent keeps failing"]
 

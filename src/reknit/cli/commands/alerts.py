@@ -57,6 +57,8 @@ def alerts(
         return
 
     status, log = read_job(settings, _read)
+    # The status keeps the event object of each active alert. Comparing by identity excludes equal
+    # events from earlier occurrences of the same alert.
     raised = [
         (received, alert)
         for received, alert in log
@@ -136,10 +138,10 @@ def silence(
 
 
 async def _silence(settings: Settings, name: str, about: str, seconds: float, reason: str) -> None:
-    # A job that has already failed can still have an active alert.
+    # A job that has already failed can still have an active alert, so accept finished jobs too.
     async with open_job(settings) as reader:
-        now = time.monotonic() + reader.bus.ahead
-        request = requests.silence(name, about, seconds=seconds, now=now, reason=reason)
+        broker_time = time.monotonic() + reader.bus.ahead
+        request = requests.silence(name, about, seconds=seconds, now=broker_time, reason=reason)
         await reader.bus.publish(reader.job, request)
 
     target = "any alert" if name == "all" else name

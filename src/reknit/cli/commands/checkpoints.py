@@ -190,6 +190,11 @@ async def _request(settings: Settings) -> None:
 
 
 def _row(listed: Listed, before_spikes: set[str], *, check: bool) -> dict[str, Any]:
+    """Return a checkpoint's entry for `ls --json`, from which `_cell` also formats the table.
+
+    `before_spikes` has the IDs of the checkpoints that are kept because a loss spike followed them.
+    With `check`, every file is read and its hash is verified.
+    """
     manifest = listed.manifest
     problem = listed.problem
     state = "damaged" if problem else "committed"
@@ -512,6 +517,7 @@ def _set_pinned(reference: str, locate_job: JobLocator, *, pinned: bool) -> None
         raise UsageError(f"cannot protect {listed.path} from deletion: {listed.problem}")
     if pinned:
         (listed.path / PIN).write_bytes(b"")
+        # A running job may have deleted the checkpoint since it was listed.
         if not (listed.path / MANIFEST).exists():
             (listed.path / PIN).unlink(missing_ok=True)
             raise UsageError(

@@ -119,6 +119,7 @@ def _read_ledger(settings: Settings) -> StepHistory | None:
 
 
 def _assigned_steps(history: StepHistory) -> list[AssignedSteps]:
+    """Merge adjacent step ranges of `history` with equal assignments, and return a row for each."""
     history.join(0)
     steps = []
     for span in history.spans:

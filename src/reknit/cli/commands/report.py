@@ -40,6 +40,7 @@ def report(
 
 
 async def _read(reader: JobReader) -> dict[str, Any]:
+    """Return the document that `--json` prints, whose keys `summarize` defines."""
     timeline, status = await read_timeline(reader.bus, reader.job)
     if status.spec is None:
         raise UsageError(
@@ -47,6 +48,7 @@ async def _read(reader: JobReader) -> dict[str, Any]:
         )
 
     status, liveness = await with_heartbeats(reader, status)
+    # A running job is measured up to the present, on the broker's clock like its events.
     now = time.monotonic() + reader.bus.ahead if liveness.state == "running" else None
     summary = summarize(timeline, status, now)
     replacement = displayed_state(status, liveness)
@@ -101,6 +103,7 @@ def _phase_row(phase: dict[str, Any], *, is_upper_bound: bool) -> tuple[str, str
 
 
 def _show_incident(incident: dict[str, Any], bound: str) -> None:
+    """Print one incident. `bound` is the prefix "at least " if its lost time is a lower bound."""
     lost_time = f"{bound}{format_duration(incident['seconds'])} lost"
     if incident["ongoing"]:
         lost_time += " so far"

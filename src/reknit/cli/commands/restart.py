@@ -87,6 +87,7 @@ def restart(
 
 
 async def _restart(settings: Settings, request: HistoryRequest | None, wait: float) -> None:
+    """Publish the request, and wait up to `wait` seconds for the ranks to apply it."""
     advise = None if request is None else functools.partial(advise_resubmission, request=request)
     async with open_active_job(settings, advise=advise) as (reader, status, _liveness):
         assert status.spec is not None
@@ -118,7 +119,7 @@ async def _restart(settings: Settings, request: HistoryRequest | None, wait: flo
 
 
 def _check_target(spec: JobSubmitted, job: str, step: int) -> None:
-    """Refuse a wrong step without a restart.
+    """Raise an error if `step` is not a valid rollback target, before any rank is restarted.
 
     If this machine does not see the checkpoints, the ranks check it.
     """

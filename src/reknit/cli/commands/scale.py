@@ -67,6 +67,6 @@ async def _scale(settings: Settings, number: int) -> None:
         target = format_worker_counts(number, spares)
         output.note(f"requested scaling job {reader.job} from {current} to {target}")
 
-        # A request makes the job try the failed sizes again.
+        # A scale request makes the job retry sizes that have failed, so those do not limit it.
         if cause := sizes.reason_against(sizes.without_failures(status.size_limits), number):
             output.note(f"the request is rounded to a usable size (down, if possible): {cause}")

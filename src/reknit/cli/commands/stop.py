@@ -75,6 +75,10 @@ def stop(
 async def _stop(
     settings: Settings, reason: str, *, immediately: bool, force: bool, wait: float
 ) -> None:
+    """Request a stop from the job's nodes, or end the run directly if no node is running.
+
+    If it is unknown whether nodes are running, only `force` ends the run directly.
+    """
     async with open_active_job(settings, must_live=False) as (reader, status, liveness):
         if liveness.state == "absent":
             await _mark_as_stopped(reader, status.run, reason)
@@ -107,6 +111,7 @@ async def _mark_as_stopped(reader: JobReader, run: str, reason: str) -> None:
     """End a run whose nodes cannot be asked to stop."""
     await reader.bus.publish(reader.job, RunEndRequested(run=run, outcome="stopped", reason=reason))
     with contextlib.ExitStack() as stack:
+        # Only the membership service can end a run, and a temporary broker has no services.
         if not reader.live:
             stack.enter_context(temporary_membership_service(reader.endpoint))
         await _wait_for_membership_service(reader, run)
