@@ -16,11 +16,18 @@ class AccumulationWait:
     """Postpones a due snapshot, checkpoint or stop until the gradients have been applied.
 
     Its decisions depend only on values that are equal on all ranks.
+
+    A wait starts when :meth:`postpones` finds a save due inside an accumulation. It ends when the
+    gradients have been applied, when the save is no longer due, or when it *expires* at a limit of
+    steps or seconds. After an expiry, no save waits again until an optimizer has stepped.
     """
 
     def __init__(self) -> None:
+        # The measurements at the start of the current wait, or None between waits.
         self._start: Measurements | None = None
-        self._stop_deadline: float | None = None  # A value of `Measurements.since_snapshot`.
+        # The value of `Measurements.since_snapshot` at which a pending stop ends the wait.
+        self._stop_deadline: float | None = None
+        # The step at which a wait last expired.
         self._expired_step: int | None = None
         # The step at which non-finite gradients first postponed a snapshot.
         self._non_finite_step: int | None = None
@@ -99,6 +106,7 @@ def _should_wait(measured: Measurements) -> bool:
 
 
 def _step_limit(measured: Measurements) -> float:
+    """Return the steps that a save may wait, which cover at least two accumulations."""
     # A gradient scaler may skip an optimizer step.
     return max(MIN_STEPS, 2 * measured.update_interval)
 

@@ -199,9 +199,10 @@ class _Runner:
         items.reject_fsdp1()
         self.items = items
         self.options = options
+        # The nesting depth of the running loops of this `State`.
         self.open_loops = 0
+        # The items that a Trainer has declared for the current training.
         self.trainer_names: set[str] = set()
-        """The items that a Trainer has declared for the current training."""
         self._has_checked_serialization = False
         self._agent = agent_channel.to_agent()
 
@@ -238,9 +239,10 @@ class _Runner:
         return self._agent is not None
 
     def trainer_loops(self, resizable: Resizable) -> TrainerLoops:
+        """Start a Trainer's training, which looks for its saved state. This is collective."""
         from .loops.trainer_loops import TrainerLoops  # noqa: PLC0415
 
-        loops = _process_loops(is_trainer=True)
+        loops = _ensure_process_loops(is_trainer=True)
         loops.start_training(self.items, self.options)
         return TrainerLoops(loops, on_close=self._remove_trainer_items, resizable=resizable)
 
@@ -258,7 +260,8 @@ class _Runner:
     def _run_saving(
         self, iterable: Iterable[T], *, replay: bool, resizable: Resizable
     ) -> Iterator[T]:
-        loops = _process_loops(is_trainer=False)
+        """Run a loop with snapshots. An outermost loop also starts and ends a training."""
+        loops = _ensure_process_loops(is_trainer=False)
         if loops.is_looping_over(self.items):
             yield from loops.run(iterable, replay=replay, resizable=resizable)
             return
@@ -269,6 +272,7 @@ class _Runner:
             loops.end_training()
 
     def _run_unchanged(self, iterable: Iterable[T]) -> Iterator[T]:
+        """Run a loop without saving, but check once that the items can be serialized."""
         for item in iterable:
             yield item
             if not self._has_checked_serialization and not self.items.has_unreduced_gradients():
@@ -290,7 +294,7 @@ def _process_hooks() -> OrderedHooks:
 _loops: Loops | None = None
 
 
-def _process_loops(*, is_trainer: bool) -> Loops:
+def _ensure_process_loops(*, is_trainer: bool) -> Loops:
     """Return the loops that all ``State``s of this rank share. The first call is collective."""
     # Scripts that run without reknit's launcher should not pay for these imports.
     from .coordinator import Coordinator  # noqa: PLC0415
@@ -373,12 +377,12 @@ class TrainerHandle:
 
         This is collective.
         """
-        return _process_loops(is_trainer=True).prepare_trainer()
+        return _ensure_process_loops(is_trainer=True).prepare_trainer()
 
     @property
     def batch_planner(self) -> BatchPlanner:
         """The object that keeps the global batch. It is available after :meth:`prepare`."""
-        return _process_loops(is_trainer=True).batch_planner
+        return _ensure_process_loops(is_trainer=True).batch_planner
 
     def start(self, **items: Any) -> TrainerLoops:
         """Add the framework's objects to the ``State``, and look for a saved state.

@@ -1,6 +1,8 @@
 """Measures the global batch, and compares it across a resize.
 
 This module is pure; see docs/design/resizing.md.
+
+An *update* is an optimizer step together with the iterations whose gradients it applies.
 """
 
 from __future__ import annotations
@@ -10,8 +12,10 @@ import dataclasses
 import math
 from typing import NamedTuple
 
-# A gradient scaler occasionally skips an optimizer step, which joins two accumulations.
+# The share of updates that must be equal for their size to count as usual. It is below 1 because a
+# gradient scaler occasionally skips an optimizer step, which joins two accumulations.
 _REGULAR_SHARE = 0.9
+# A comparison is abandoned once more updates than this have shown no steady size.
 _COMPARED_UPDATES = 4
 
 
@@ -55,11 +59,19 @@ class ShortUpdate:
 
 @dataclasses.dataclass(slots=True)
 class _Comparison:
-    """Compares the first updates after a resize with the usual update before it."""
+    """Compares the first updates after a resize with the usual update before it.
+
+    Attributes:
+        before: The usual update before the resize.
+        declared_size: The global batch size that the script has declared, if any.
+        updates: The updates since the resize. None stands for an update at the start or end of an
+            epoch, whose length may be irregular.
+        has_resumed_saving: Whether an accumulation has outlasted :meth:`longer_lengths`. The first
+            update may then have been saved, so it can no longer be discarded.
+    """
 
     before: Update
     declared_size: int | None
-    # None stands for an update at the start or end of an epoch, whose length may be irregular.
     updates: list[Update | None] = dataclasses.field(default_factory=list)
     has_resumed_saving: bool = False
 
@@ -118,14 +130,22 @@ class _Comparison:
 
 
 class BatchMeter:
-    """Counts the iterations of ``state.loop()`` between the optimizer steps of one training."""
+    """Counts the iterations of ``state.loop()`` between the optimizer steps of one training.
+
+    The caller invokes :meth:`resume` if a state was restored, :meth:`loop_starts` for each loop,
+    and :meth:`iteration_completed` for each iteration. After a resize, the meter compares the first
+    updates with the saved one, until their size is steady or has proved to vary.
+    """
 
     def __init__(self, world_size: int) -> None:
         self._world_size = world_size
         self._counts: collections.Counter[Update] = collections.Counter()
         self._latest: Update | None = None
+        # The completed iterations of the current accumulation.
         self._iterations = 0
+        # Whether the current accumulation may have an irregular length, and is not counted.
         self._is_partial = False
+        # This exists only during the first updates after a resize.
         self._comparison: _Comparison | None = None
 
     @property
@@ -216,6 +236,7 @@ class BatchMeter:
             self._comparison.has_resumed_saving = True
 
     def _compare(self, update: Update | None) -> list[ChangedBatch | ShortUpdate]:
+        """Add an update to the comparison, and return its findings if the size is now steady."""
         comparison = self._comparison
         if comparison is None:
             return []

@@ -52,6 +52,9 @@ class BatchPlanner:
     def choose(self, script: BatchPlan, declared_world_size: int | None = None) -> BatchPlan:
         """Return the plan of the training.
 
+        A saved plan applies after a resize. For a new training, the script's settings apply to the
+        world size for which they were written, which by default is the current one.
+
         Args:
             script: The script's current settings.
             declared_world_size: The world size for which they are meant, if the script names it.

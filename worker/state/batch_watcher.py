@@ -44,6 +44,7 @@ class BatchWatcher:
         self._group = group
         self.meter = BatchMeter(group.size)
         self._saved_world_size = group.size
+        # The latest step that was counted.
         self._step: int | None = None
         self._is_resumed_epoch = False
         # Whether an epoch has ended with a shortened accumulation.
@@ -108,9 +109,10 @@ class BatchWatcher:
             samples, has_stepped=has_stepped, is_irregular=is_last or is_skipped
         )
         for finding in findings:
-            self._report(finding)
+            self._handle_finding(finding)
 
-    def _report(self, finding: ChangedBatch | ShortUpdate) -> None:
+    def _handle_finding(self, finding: ChangedBatch | ShortUpdate) -> None:
+        """Print a finding, or end the attempt to discard a short update that is not saved yet."""
         match finding:
             case ChangedBatch(before, after):
                 self._group.report(
@@ -130,6 +132,10 @@ class BatchWatcher:
                 restorable_sizes.require(self._saved_world_size, reason, self._group)
 
     def _check_epoch_end(self, step: int, *, has_stepped: bool) -> None:
+        """Warn if a resumed epoch has missed the optimizer step with which other epochs end.
+
+        The warning needs both observations, which can occur in either order.
+        """
         if has_stepped:
             self._steps_at_epoch_end |= self.meter.would_step_early
         elif self._is_resumed_epoch:

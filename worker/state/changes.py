@@ -20,8 +20,13 @@ _LISTED_FILES = 5
 
 
 class _Record(msgspec.Struct, frozen=True):
-    # The digest of each file, by its path, which need not be valid UTF-8.
     sources: dict[bytes, str]
+    """The properties of the script that are saved with its state.
+
+    Attributes:
+        sources: The digest of each file, by its path, which need not be valid UTF-8.
+        optimizers: The declared hyperparameters, by the name of the item.
+    """
     optimizers: dict[str, Hyperparameters]
 
 
@@ -38,6 +43,10 @@ class ScriptChanges:
     """Compares the source files and the declared hyperparameters with those of a saved state.
 
     Only rank 0 does so.
+
+    A resume calls :meth:`compare_sources` before the restore, :meth:`optimizers_restored` after it,
+    and :meth:`step_completed` after each step. Hyperparameters are reported only after a step,
+    because the script may apply its new values in that step.
     """
 
     def __init__(
@@ -48,6 +57,8 @@ class ScriptChanges:
         self._note_change = note_change
         self._sources = _source_digests() if self._is_enabled else {}
         # For each restored optimizer, the saved values and the ones that the script has declared.
+        # The saved object stays in `Items.hyperparameters` until the script replaces the optimizer,
+        # which `step_completed` detects by identity.
         self._pending: dict[str, tuple[Hyperparameters, Hyperparameters]] = {}
 
     def record(self, items: Items) -> bytes | None:

@@ -66,6 +66,18 @@ class Coordinator:
     :meth:`set_looping`, :meth:`report_difference`, :meth:`note_change`, :meth:`note_caveat` and
     :meth:`note_data_order_checked`.
 
+    One instance serves all trainings of a process. For each training, the loops call:
+
+    1. :meth:`start_training`, which returns the state to restore, and then :meth:`restored`.
+    2. :meth:`iteration_starts` and :meth:`step_completed` around each step. Between epochs,
+       :meth:`outer_iteration_completed`, :meth:`offer_resize` and :meth:`inner_loop_starts` can add
+       coordination points.
+    3. :meth:`loop_ended` to write the final checkpoint, or :meth:`hold_final_state` if the training
+       ends without one.
+    4. :meth:`end_training`.
+
+    If the script continues after the ranks have saved for a stop, nothing more is saved.
+
     Args:
         agent: The socket to the agent.
         hooks: The communication hooks for reduction servers and bf16 gradients.
@@ -76,8 +88,10 @@ class Coordinator:
         self._agent = agent
         self._hooks = hooks
         self._context = from_env(WORKER, WorkerContext)
-        self._items = Items({})  # Each training supplies its own.
+        # The items of the current training, which are empty between trainings.
+        self._items = Items({})
         self._has_started = False
+        # The step after which the next regular coordination point follows.
         self._next_coordination = 0
         self._servers: RankServers | None = None
         self._accumulation_wait = AccumulationWait()
@@ -238,6 +252,10 @@ class Coordinator:
         self.bucket_orders.use(items)
 
     def _save_previous_training(self) -> None:
+        """Save the state from :meth:`hold_final_state`, which a restart now needs.
+
+        If memory is short, this also waits until the final checkpoints have released theirs.
+        """
         if (held := self.trainings.take_held()) is not None:
             self.guard.judge(self.step + 1)
             self._save_result(lambda: held, self._measure_at_end(), evaluation={}, planned=True)
@@ -460,6 +478,7 @@ class Coordinator:
         self.guard.conclude_replay(self.step)
 
     def _measure_at_end(self) -> schedule.Measurements:
+        """Measure after the last step of a training, and conclude a resume check that is due."""
         self._steps.queue.wait_for_current_stream()
         self._checkpoints.continue_training()
         measured = self._measure(postpone=True)
@@ -495,6 +514,7 @@ class Coordinator:
         self._final_save.wait()
 
     def _before_exit(self, exit_code: int) -> None:
+        """Wait for unfinished commits, and report what a successful script has left undone."""
         if exit_code != 0:
             self._checkpoints.wait_before_exit(exit_code)
             return
@@ -561,6 +581,7 @@ class Coordinator:
         self.group.barrier()
 
     def _conclude_resume_check(self) -> None:
+        """Publish the verdict. If a resume test needs a replay first, this does not return."""
         needs_restart = self._resume_check.conclude()
         if needs_restart:
             self._final_save.wait()
@@ -642,6 +663,7 @@ class Coordinator:
         )
 
     def _postpone_in_accumulation(self, measured: schedule.Measurements) -> schedule.Measurements:
+        """Return the measurements with ``postpone`` set if a save awaits an optimizer step."""
         unrestricted = self._snapshotter.plan(dataclasses.replace(measured, postpone=False))
         is_due = unrestricted.snapshot or self._resume_check.is_test_due(self.step)
         postpone = self._accumulation_wait.postpones(measured, is_due=is_due)
@@ -725,6 +747,7 @@ class Coordinator:
         self._final_save.start(measured, checkpoint_step=self._snapshotter.last_checkpoint.step)
 
     def _complete_stop(self, plan: schedule.SavePlan, measured: schedule.Measurements) -> None:
+        """Wait for the final save, and then let the stop signal reach the script."""
         # A script that handles the signal may run further steps differently.
         self._digests.checkpoint_record = None
         message = f"saved step {self.step} before stopping" if plan.checkpoint else None

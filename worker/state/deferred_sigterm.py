@@ -23,6 +23,10 @@ from torch.utils.data import DataLoader
 class DeferredSigterm:
     """Records a SIGTERM, and delivers it to the previous handler later.
 
+    Between :meth:`start` and :meth:`stop`, a signal that is not urgent only sets ``is_pending``.
+    The caller polls that flag, saves the state, and calls :meth:`deliver`. Only the main thread can
+    install or remove the handler.
+
     Args:
         is_urgent: Returns whether the agent has sent the signal after a failure, so that saving is
             impossible.
@@ -30,8 +34,10 @@ class DeferredSigterm:
 
     def __init__(self, is_urgent: Callable[[], bool]) -> None:
         self._is_urgent = is_urgent
+        # The handler that `start` has replaced.
         self._previous: Any = None
-        self._deferring = RawValue(ctypes.c_bool, False)  # The worker processes of loaders read it.
+        # This flag is in shared memory, because the worker processes of loaders read it.
+        self._deferring = RawValue(ctypes.c_bool, False)
         self.is_pending = False
         os.register_at_fork(after_in_child=self._uninstall)
         # multiprocessing terminates the worker processes at exit, and waits for them.

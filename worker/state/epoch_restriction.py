@@ -26,6 +26,9 @@ class EpochRestriction:
 
     All ranks call its methods with equal arguments.
 
+    While it is active, a resize is deferred. At the first coordination point with a transferable
+    position, :meth:`advance` lifts the restriction, notifies the agent, and makes the ranks stop.
+
     Attributes:
         window: Returns when the open loops of this rank allow a resize.
         is_active: Whether the world size is restricted.

@@ -20,6 +20,9 @@ from .snapshots.replicated import ReplicatedSnapshots
 class FinalSave:
     """The save after which the ranks may exit. All ranks must call the same methods.
 
+    :meth:`start` and :meth:`end` enclose the save, during which the caller takes the snapshot and
+    waits for it. :meth:`wait` can also be called alone, to complete the saves in progress.
+
     Attributes:
         is_needed: Whether a step has been completed since the latest final save.
     """

@@ -21,9 +21,12 @@ from reknit._utils import msgpack_codec
 from reknit._utils.errors import UsageError
 from reknit.worker.process.script_misuse import warn_once
 
-_EXACT_INTEGERS = 2**53  # The ranks all-reduce float64 values.
-_LENGTH = struct.Struct("<I")  # Precedes a message that is padded.
-# gloo's default. The ranks also wait here for checkpoints.
+# Digests are reduced below this limit, so that the all-reduced float64 values hold them exactly.
+_EXACT_INTEGERS = 2**53
+# The true length of a padded message, which precedes its data.
+_LENGTH = struct.Struct("<I")
+# This is gloo's default. A shorter timeout of the script must not apply, because the ranks also
+# wait for checkpoints in this group.
 _MIN_TIMEOUT = datetime.timedelta(minutes=30)
 
 

@@ -74,6 +74,7 @@ class HistoryRequests:
         self._context = context
         self._is_trainer = is_trainer
         self._history = attached.history
+        # The runs whose recorded changes apply. An empty ID means that there is no such run.
         self._runs = {context.run, context.resume_run, context.first_run} - {""}
 
     def apply(self) -> agent_channel.Attached:
@@ -91,7 +92,7 @@ class HistoryRequests:
 
         for request in self._history.pending:
             outcome = self._decide(request)
-            self._publish(outcome)
+            self._apply_and_publish(outcome)
             # The steps that a replay would check are no longer the next ones.
             if isinstance(outcome, HistoryChanged):
                 checks = msgspec.structs.replace(self._attached.numerical_checks, replay=None)
@@ -111,15 +112,20 @@ class HistoryRequests:
         changes = history.of_lineage(changes, self._runs)
         for change in changes:
             if change.event.request in self._history.pending:
-                self._publish(change.event)
+                self._apply_and_publish(change.event)
         return history.with_records(self._history, self._context.run, changes)
 
     def _decide(self, request: HistoryRequest) -> HistoryChanged | HistoryChangeRefused:
+        """Apply or refuse a request. This is collective.
+
+        Rank 0 plans the change, all ranks verify its target checkpoint, and rank 0 records it. A
+        failure in any phase refuses the request on all ranks.
+        """
         try:
             plan = self._run_on_rank_zero(lambda: self._plan(request))
             change: RecordedChange = self._group.broadcast(plan, RecordedChange, source=0)
             self._run_or_refuse(lambda: self._verify(change.event.target))
-            self._run_on_rank_zero(lambda: self._record(change))
+            self._run_on_rank_zero(lambda: self._commit_change(change))
         except _Refused as error:
             reason = f"refused {history.format_flags(request)}: {error}"
             if request.is_from_submission:
@@ -160,6 +166,7 @@ class HistoryRequests:
         return result
 
     def _plan(self, request: HistoryRequest) -> RecordedChange:
+        """Resolve a request to a target checkpoint and skipped steps, without changing anything."""
         context = self._context
         if request.skip_steps and self._is_trainer:
             raise UsageError("only state.loop() can skip steps, but this script uses a Trainer")
@@ -198,6 +205,7 @@ class HistoryRequests:
         return CheckpointCommitted(target.checkpoint, target.step, path, target.bytes, seconds=0.0)
 
     def _snapshot_steps(self) -> Sequence[int]:
+        """Return the steps of this node's snapshots that no rollback has abandoned."""
         steps = []
         for path in self._attached.files.values():
             with suppress(OSError), Path(path).open("rb") as file:
@@ -217,7 +225,11 @@ class HistoryRequests:
         with closing(SavedState(source, self._group.rank, self._group.size)) as saved:
             saved.check_world_size()
 
-    def _record(self, change: RecordedChange) -> None:
+    def _commit_change(self, change: RecordedChange) -> None:
+        """Append a change to the stored history, and delete the step records that it invalidates.
+
+        A retry does not append the change twice.
+        """
         context = self._context
         records = RunRecords(self._directory.parent, context.job)
 
@@ -239,7 +251,8 @@ class HistoryRequests:
             if change not in self._retrying(self._read_changes):
                 raise
 
-    def _publish(self, event: HistoryChanged | HistoryChangeRefused) -> None:
+    def _apply_and_publish(self, event: HistoryChanged | HistoryChangeRefused) -> None:
+        """Apply an outcome to this rank's history, and send it to the agent on rank 0."""
         self._history = history.with_event(self._history, self._context.run, event)
         if self._group.rank == 0:
             agent_channel.send(self._agent, agent_channel.HistoryDecided(event))

@@ -23,6 +23,9 @@ _HINT = "log it on all ranks, or after the inner state.loop() has ended, where o
 class KeepBest:
     """Passes the metric of ``--keep-best`` from ``reknit.log`` to the matching checkpoint.
 
+    ``reknit.log`` leaves the value in ``recorder.evaluation``. It is pending until :meth:`take`
+    assigns it to a checkpoint of the same weights, or :meth:`discard` drops it.
+
     Args:
         goal: The value of ``--keep-best``, which may be empty.
         group: The ranks.

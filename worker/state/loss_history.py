@@ -13,22 +13,33 @@ from msgspec.structs import replace
 
 from reknit.events import LossSpike
 
-# This number and `_OUTLIER_DEVIATIONS` are the defaults of OLMo-core's `SkipStepOptimizer`.
+# The number of recent losses that define the normal level. This number and `_OUTLIER_DEVIATIONS`
+# are the defaults of OLMo-core's `SkipStepOptimizer`.
 WINDOW = 128
 MAX_SPIKES = 3
 _OUTLIER_DEVIATIONS = 6
-_NORMAL_DEVIATIONS = 2  # A loss between the two limits may be the beginning of a spike.
-_OUTLIERS_PER_SPIKE = 5  # The default of LLM Foundry's `KillLossSpike`.
-# Fewer outliers of this size suffice, because five entries of a sparse log can take hours.
+# A loss above this many standard deviations may be the start of a spike, even if it is not an
+# outlier. It therefore does not become `LossHistory.last_normal`.
+_NORMAL_DEVIATIONS = 2
+# The consecutive outliers that form a spike, as in LLM Foundry's `KillLossSpike`.
+_OUTLIERS_PER_SPIKE = 5
+# An outlier is extreme if it exceeds the mean by this many margins. Fewer of those form a spike,
+# because five entries of a sparse log can take hours.
 _EXTREME_MARGINS = 10
 _EXTREME_OUTLIERS_PER_SPIKE = 2
+# Detection starts once a training has this many losses and `_WARMUP_STEPS` steps.
 _MIN_VALUES = 4
 _WARMUP_STEPS = 50
-# A fraction of `LossHistory.scale`. The deviation of a converged loss is almost zero.
+# The smallest margin, as a fraction of `LossHistory.scale`. Without it, noise would count as a
+# spike once the loss has converged and its deviation is almost zero.
 _RELATIVE_MARGIN = 0.1
-_ABSOLUTE_MARGIN = 0.01  # For a loss that starts at zero, as that of a policy gradient does.
-_RECOVERY_TOLERANCE = 0.1  # A fraction of the smallest margin.
-_MAX_MAGNITUDE = 1e100  # Sums must not overflow.
+# The smallest margin for a loss that starts at zero, as that of a policy gradient does.
+_ABSOLUTE_MARGIN = 0.01
+# A spike has recovered once the mean is within this fraction of the smallest margin of its earlier
+# level.
+_RECOVERY_TOLERANCE = 0.1
+# Losses are clamped to this magnitude, so that their sums cannot overflow.
+_MAX_MAGNITUDE = 1e100
 
 
 class Loss(msgspec.Struct, frozen=True, array_like=True):
@@ -57,7 +68,12 @@ def start_training(history: LossHistory, step: int) -> LossHistory:
 
 
 def observe(history: LossHistory, loss: Loss) -> LossHistory:
-    """Return the history after a loss. Only the first finite loss of each step counts."""
+    """Return the history after a loss. Only the first finite loss of each step counts.
+
+    A loss is an *outlier* if it exceeds the mean of the window by a *margin*. Each loss first joins
+    ``outliers``, which stay outside the window so that they do not raise their own limit. They move
+    into it when the latest loss is no outlier, or when they form a spike.
+    """
     if loss.step == history.latest_step or not math.isfinite(loss.value):
         return history
 
@@ -107,6 +123,7 @@ def _extend_window(history: LossHistory) -> LossHistory:
 
 
 def _mark_recoveries(history: LossHistory, mean: float) -> LossHistory:
+    """Mark the spikes of this training after which the mean loss has returned to its level."""
     spikes = []
     for spike in history.spikes:
         if spike.step > history.first_step and mean <= spike.recovery_level:
@@ -117,6 +134,7 @@ def _mark_recoveries(history: LossHistory, mean: float) -> LossHistory:
 
 
 def _add_spike(history: LossHistory, *, recovery_level: float) -> LossHistory:
+    """Record the pending outliers as a spike, and keep at most ``MAX_SPIKES`` spikes."""
     assert history.last_normal is not None
     spike = LossSpike(
         step=history.outliers[0].step + 1,

@@ -26,6 +26,10 @@ class LossWatcher:
 
     Only the lowest rank that logs a loss saves and reports its history.
 
+    The ranks determine that rank at each coordination point, through :attr:`priority` and
+    :meth:`select`. Each report runs on a background thread, because it lists the checkpoints, and
+    waits for the previous report so that the agent receives them in order.
+
     Args:
         find_checkpoint: Returns the step of the latest checkpoint up to a step, or None. It may
             block.
@@ -48,9 +52,11 @@ class LossWatcher:
         self._history = LossHistory()
         self._has_logged = False
         self._is_selected = False
-        self._reported: tuple[LossSpike, ...] = ()
-        self._report: Future[None] | None = None
-        self._found_checkpoints: dict[int, int] = {}  # By the step of the spike.
+        self._reported_spikes: tuple[LossSpike, ...] = ()
+        self._latest_report: Future[None] | None = None
+        # The step of the checkpoint that was reported for each spike, by the step of the spike. The
+        # reporting thread replaces the whole dictionary, so readers need no lock.
+        self._found_checkpoints: dict[int, int] = {}
         recorder.on_sampled_loss = self.observe
 
     @property
@@ -88,8 +94,8 @@ class LossWatcher:
 
     def flush(self) -> None:
         """Wait briefly until the agent has the latest report."""
-        if self._report is not None:
-            wait([self._report], LISTING_TIMEOUT)
+        if self._latest_report is not None:
+            wait([self._latest_report], LISTING_TIMEOUT)
 
     def _with_found_checkpoint(self, spike: LossSpike) -> LossSpike:
         # Retention must keep the checkpoint that the alert has named, even if a later one is
@@ -98,11 +104,11 @@ class LossWatcher:
 
     def _report_changes(self) -> None:
         spikes = self._history.spikes
-        if not self._is_selected or spikes == self._reported:
+        if not self._is_selected or spikes == self._reported_spikes:
             return
-        self._reported = spikes
-        previous = self._report
-        self._report = in_background(lambda: self._send(spikes, after=previous))
+        self._reported_spikes = spikes
+        previous = self._latest_report
+        self._latest_report = in_background(lambda: self._send(spikes, after=previous))
 
     def _send(self, spikes: Sequence[LossSpike], *, after: Future[None] | None) -> None:
         if after is not None:
@@ -116,6 +122,7 @@ class LossWatcher:
             agent_channel.send(self._agent, agent_channel.SpikesChanged(event))
 
     def _locate(self, spike: LossSpike) -> LossSpike:
+        """Add the latest checkpoint before a spike, unless the storage is unavailable."""
         try:
             step = self._find_checkpoint(spike.good_step)
         except (ReknitError, OSError):

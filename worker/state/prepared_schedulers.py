@@ -84,6 +84,7 @@ def _is_convertible(scheduler: Any) -> bool:
 
 
 def _has_same_rates(scheduler: Any, position: int) -> bool:
+    """Return whether the script's schedule gives the restored learning rates at ``position``."""
     rates = [
         base * factor(position)
         for base, factor in zip(scheduler.base_lrs, scheduler.lr_lambdas, strict=True)
@@ -92,6 +93,7 @@ def _has_same_rates(scheduler: Any, position: int) -> bool:
 
 
 def _has_constant_rates(scheduler: Any) -> bool:
+    """Return whether the schedule is flat here, so that equal rates do not verify a conversion."""
     return scheduler.last_epoch != 0 and _has_same_rates(scheduler, scheduler.last_epoch - 1)
 
 

@@ -72,6 +72,7 @@ class SavedState:
         self._source = source
         self._new_world_size = world_size
         self._segments = slices_by_segment(source.parts)
+        # The pieces of the smallest tensors, which `verify` keeps so that they are read only once.
         self._cache: dict[StoredTensor, dict[Block, torch.Tensor]] = {}
         self._shard_tables: dict[int, dict[str, StoredTensor]] = {}
         self.header = source.parts[0]

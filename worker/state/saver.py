@@ -39,7 +39,8 @@ from .verification.verdict import Trace
 
 # With `--preload off`, a node may have to import torch first.
 _RENDEZVOUS_TIMEOUT = datetime.timedelta(seconds=60)
-_ATTEMPT_ID_BITS = 20  # The ID distinguishes several attempts to save the same snapshot.
+# The ID distinguishes several attempts to save the same snapshot.
+_ATTEMPT_ID_BITS = 20
 
 
 def save_with_group(request: GroupSave, agent: socket.socket) -> None:

@@ -20,14 +20,17 @@ from reknit.checkpoint.policy import (
     snapshot_interval,
 )
 
-_DIGEST_SHARE = 0.003  # The fraction of the training time that digests may take.
-_MIN_STEP_SECONDS = 1e-9  # Prevents a division by zero before the first measurement.
-_COORDINATION_SECONDS = 1.0  # Bounds the time until the ranks notice a request to stop.
+# The fraction of the training time that digests may take.
+_DIGEST_SHARE = 0.003
+# Prevents a division by zero before the first measurement.
+_MIN_STEP_SECONDS = 1e-9
+# Bounds the time until the ranks notice a request to stop.
+_COORDINATION_SECONDS = 1.0
 _MAX_COORDINATION_INTERVAL = 200
+# Seconds for which training waits for storage that completes no file.
 STALL_TIMEOUT = 5.0
-"""Seconds for which training waits for storage that completes no file."""
+# Seconds for which workers that need a checkpoint wait for storage that makes no progress.
 OUTAGE_TIMEOUT = 300.0
-"""Seconds for which workers that need a checkpoint wait for storage that makes no progress."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -54,46 +57,71 @@ class ResizeWindow(enum.IntEnum):
 class Measurements:
     """The timings and flags that the ranks all-reduce to decide when to save.
 
-    Flags are 0 or 1; times are seconds.
+    The fields are floats, because they are sent as one tensor and reduced to their maximum. A flag
+    is 0 or 1, and is thus set if any rank sets it. A ``negated_`` field yields the minimum of its
+    value. Times are in seconds.
+
+    Attributes:
+        negated_step: Its maximum is the smallest step of any rank.
+        postpone: The script could not return to this position.
+        writing: A checkpoint is being written or committed.
+        snapshot_seconds: The duration of a snapshot; 0 before the first one.
+        digest_seconds: The duration of a digest of the weights.
+        requested_step: The minimum step of the latest checkpoint that a user has requested.
+        servers_changed: The connections to the reduction servers have changed.
+        signaled: A rank has received SIGTERM directly.
+        mismatch: A repeated step has given a different result.
+        keeps_snapshot: Only a stop or an evaluation may cause a snapshot, as in a test or a replay.
+        non_finite_loss: A rank has logged a non-finite loss, so the state is checked before the
+            next snapshot.
+        loss_priority: See `LossWatcher.priority`.
+        evaluated: A rank has logged the metric of `--keep-best` for the current state.
+        not_evaluated: A rank has not logged that metric.
+        saver_running: The agents are writing the latest snapshot, because a stop could not wait for
+            a step.
+        saver_succeeded: The agents have written that snapshot.
+        accumulating: A rank has gradients that its optimizer has not applied yet.
+        suspect_gradients: Accumulated gradients are not finite, and an optimizer may apply them.
+        update_step: The step in which an optimizer last stepped.
+        update_interval: The highest number of steps between two steps of one optimizer.
+        negated_stop_timeout: The negated time for which a stop may wait for an optimizer step.
+        resize_deferred: A resize is waiting for the end of the epoch.
+        may_resize: The job has a range of nodes or a declared global batch, and keeps snapshots in
+            memory.
+        incomplete_update: The state is not saved, because a resize has broken, or would break, its
+            update.
     """
 
     step: float
-    negated_step: float  # Its maximum is the smallest step of any rank.
-    postpone: float  # The script could not return to this position.
+    negated_step: float
+    postpone: float
     stop_requested: float
-    writing: float  # A checkpoint is being written or committed.
+    writing: float
     step_seconds: float
-    snapshot_seconds: float  # The duration of a snapshot; 0 before the first one.
-    digest_seconds: float  # The duration of a digest of the weights.
+    snapshot_seconds: float
+    digest_seconds: float
     since_snapshot: float
     since_checkpoint: float
-    # The minimum step of the latest checkpoint that a user has requested.
     requested_step: float = 0.0
-    servers_changed: float = 0.0  # The connections to the reduction servers have changed.
-    signaled: float = 0.0  # A rank has received SIGTERM directly.
-    mismatch: float = 0.0  # A repeated step has given a different result.
-    # Only a stop or an evaluation may cause a snapshot, as in a test or a replay.
+    servers_changed: float = 0.0
+    signaled: float = 0.0
+    mismatch: float = 0.0
     keeps_snapshot: float = 0.0
-    # A rank has logged a non-finite loss, so the state is checked before the next snapshot.
     non_finite_loss: float = 0.0
-    loss_priority: float = 0.0  # See `LossWatcher.priority`.
-    evaluated: float = 0.0  # A rank has logged the metric of `--keep-best` for the current state.
-    not_evaluated: float = 0.0  # A rank has not logged that metric.
-    # The agents are writing the latest snapshot, because a stop could not wait for a step.
+    loss_priority: float = 0.0
+    evaluated: float = 0.0
+    not_evaluated: float = 0.0
     saver_running: float = 0.0
-    saver_succeeded: float = 0.0  # The agents have written that snapshot.
+    saver_succeeded: float = 0.0
     has_accelerator: float = 0.0
-    accumulating: float = 0.0  # A rank has gradients that its optimizer has not applied yet.
-    # These gradients are not finite, and the next optimizer step may apply them.
+    accumulating: float = 0.0
     suspect_gradients: float = 0.0
-    update_step: float = 0.0  # The step in which an optimizer last stepped.
-    update_interval: float = 1.0  # The highest number of steps between two steps of one optimizer.
-    negated_stop_timeout: float = 0.0  # For how long a stop may wait for an optimizer step.
+    update_step: float = 0.0
+    update_interval: float = 1.0
+    negated_stop_timeout: float = 0.0
     resize_window: float = ResizeWindow.ALWAYS
-    resize_deferred: float = 0.0  # A resize is waiting for the end of the epoch.
-    # The job has a range of nodes or a declared global batch, and keeps snapshots in memory.
+    resize_deferred: float = 0.0
     may_resize: float = 0.0
-    # The state is not saved, because a resize has broken, or would break, its update.
     incomplete_update: float = 0.0
 
     @property
@@ -147,25 +175,32 @@ class StepTimer:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class SavePlan:
-    """The ranks' joint decision whether to take a snapshot, write a checkpoint or stop."""
+    """The ranks' joint decision whether to take a snapshot, write a checkpoint or stop.
+
+    Attributes:
+        next_coordination: The step of the next coordination point.
+        digest_interval: Steps between two hashes of the weights. All ranks hash after the same
+            steps, so that the delays overlap.
+    """
 
     snapshot: bool
     checkpoint: bool
     stop: bool
-    next_coordination: int  # The step of the next coordination point.
+    next_coordination: int
     digest_interval: int
-    """Steps between two hashes of the weights.
-
-    All ranks hash after the same steps, so that the delays overlap.
-    """
 
 
 class Wait(enum.Enum):
-    """For how long the ranks wait for the checkpoints that they have started."""
+    """For how long the ranks wait for the checkpoints that they have started.
 
-    BRIEFLY = enum.auto()  # The next checkpoint can be postponed.
-    UNTIL_STALLED = enum.auto()  # The checkpoints can be completed in the background.
-    # The ranks are about to exit, or have no memory for another checkpoint.
+    Attributes:
+        BRIEFLY: The next checkpoint can be postponed.
+        UNTIL_STALLED: The checkpoints can be completed in the background.
+        THROUGH_OUTAGE: The ranks are about to exit, or have no memory for another checkpoint.
+    """
+
+    BRIEFLY = enum.auto()
+    UNTIL_STALLED = enum.auto()
     THROUGH_OUTAGE = enum.auto()
 
 
@@ -221,6 +256,9 @@ def plan(
     """Decide whether the ranks save or stop now, and when they next communicate.
 
     ``snapshot_step`` and ``checkpoint_step`` are the steps of the latest snapshot and checkpoint.
+
+    The first applicable rule decides: a postponement, a stop, an evaluation for ``--keep-best``, a
+    reason to keep the previous snapshot, and finally the regular intervals.
     """
     step = int(measured.step)
     step_seconds = max(measured.step_seconds, _MIN_STEP_SECONDS)
@@ -289,6 +327,7 @@ def _is_snapshot_due(intervals: Intervals, measured: Measurements, previous_step
 
 
 def _steps_until_coordination(intervals: Intervals, step: int, step_seconds: float) -> int:
+    """Return the steps in about a second, or fewer if a save is scheduled before then."""
     steps = max(1, int(_COORDINATION_SECONDS / step_seconds))
     for interval in (intervals.snapshot_steps, intervals.checkpoints.every_steps):
         if interval:

@@ -38,10 +38,14 @@ class SavePoint(NamedTuple):
 class RankSnapshotter:
     """Writes this rank's part of each snapshot, and measures what that costs.
 
+    At a coordination point, :meth:`advance_checkpoints` precedes :meth:`plan`. If a snapshot is
+    due, :meth:`divide` and :meth:`store` follow. Once a snapshot exceeds a node's memory budget,
+    ``intervals.in_memory`` remains false, and the state is copied only for checkpoints.
+
     Attributes:
         intervals: How often the ranks save.
         last_snapshot: The latest snapshot, or else the point at which training has started.
-        last_checkpoint: The same for checkpoints.
+        last_checkpoint: The latest checkpoint, or else the point at which training has started.
     """
 
     def __init__(
@@ -58,7 +62,9 @@ class RankSnapshotter:
         self._checkpoints = checkpoints
         self._counter = counter
         self._count = 0
-        self._holders: dict[int, Holders] = {}  # Those of the latest snapshot.
+        # The ranks that shared each bucket of tensors in the latest snapshot.
+        self._holders: dict[int, Holders] = {}
+        # The seconds that the latest snapshots of this training took.
         self._durations: collections.deque[float] = collections.deque(maxlen=2)
         self.intervals = schedule.Intervals(
             checkpoints=CheckpointSchedule(attached.checkpoint_steps, attached.checkpoint_seconds)

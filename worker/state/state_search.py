@@ -110,6 +110,10 @@ class StateSearch:
         return self._find_checkpoint(read)
 
     def _find_checkpoint(self, read: _Read) -> FoundState | None:
+        """Read the latest checkpoint, or this training's final one if a later training has run.
+
+        Return None if no checkpoint has reached this training.
+        """
         opened = self._checkpoints.open_latest(read)
         if opened is None:
             if self._announced_step is None:
@@ -166,6 +170,7 @@ class StateSearch:
         self._group.report(f"warning: skipped the snapshot of step {part.step}: {problem}")
 
     def _is_unsaved_result(self, part: Part) -> bool:
+        """Return whether resuming from a snapshot would skip an uncommitted final checkpoint."""
         return part.is_result and part.planned and not self._is_saved(part.step)
 
     def _is_saved(self, step: int) -> bool:
@@ -176,6 +181,7 @@ class StateSearch:
         return self._group.is_true_on_any(latest >= step)
 
     def _read(self, items: Items, source: PartSource) -> SavedState:
+        """Open a state, and verify its tensors if it belongs to the current training."""
         try:
             saved = SavedState(source, self._group.rank, self._group.size)
             if saved.header.training == self._trainings.number:

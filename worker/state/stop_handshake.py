@@ -15,6 +15,10 @@ from .deferred_sigterm import DeferredSigterm
 class StopHandshake:
     """Delays the stop signal while the script is in ``state.loop()``, until the ranks have saved.
 
+    After :meth:`enter_loop`, the agent sends ``StopRequested`` instead of its signal. The ranks
+    save, and :meth:`wait_for_signal` replies with ``ReadyToStop``. The agent then sends the signal,
+    followed by ``SignalSent``.
+
     Attributes:
         sigterm: Defers a signal that is sent directly to the rank.
         has_stopped: Whether the ranks have saved for a stop. If the script handles the signal and

@@ -10,11 +10,17 @@ from collections.abc import Mapping
 
 from .verification.step_digests import of_value
 
-_MAX_LABELS = 16  # The header of a snapshot has a fixed size.
+# The labels are saved in the header of a snapshot, whose fixed size limits their number.
+_MAX_LABELS = 16
 
 
 class TrainingLabels:
-    """The *labels* of a training: the numbers and strings that are unchanged since its start."""
+    """The *labels* of a training: the numbers and strings that are unchanged since its start.
+
+    A label, such as the number of a fold, identifies its training. :meth:`start` records the
+    candidates, and :meth:`discard_changed` removes counters and the like before each snapshot. When
+    a restart skips a training, :meth:`compare` checks them against the saved labels.
+    """
 
     def __init__(self) -> None:
         self._digests: dict[str, int] = {}

@@ -28,6 +28,8 @@ from .snapshots.parts import Part
 from .snapshots.store import memory_budget
 from .training_labels import TrainingLabels
 
+# The value of `--snapshot-memory` that derives the budget from the free memory.
+_AUTOMATIC_BUDGET = 0
 _EPOCH_REMEDY = (
     "if each of these trainings is a single epoch, write `for epoch in state.loop(range(epochs))`"
 )
@@ -42,7 +44,7 @@ class RankState(NamedTuple):
 
 def fits_in_memory(size: int) -> bool:
     """Return whether each rank of this node could allocate ``size`` more bytes of host memory."""
-    return size * int(os.environ["LOCAL_WORLD_SIZE"]) <= memory_budget(0)
+    return size * int(os.environ["LOCAL_WORLD_SIZE"]) <= memory_budget(_AUTOMATIC_BUDGET)
 
 
 def copy_to_host(state: RankState) -> RankState:
@@ -72,6 +74,10 @@ def label_candidates(items: Items) -> dict[str, object]:
 
 class Trainings:
     """The trainings that this process has started.
+
+    A training gets its final checkpoint when its loop ends, or from :meth:`skip` after a restart.
+    If it ends without one, :meth:`hold` keeps a copy of its state. The caller saves the result of
+    :meth:`take_held` only if another training follows, and then calls :meth:`start_next`.
 
     Attributes:
         earlier: The directory of each earlier training's final checkpoint, or None for one that has

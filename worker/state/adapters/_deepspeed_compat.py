@@ -14,11 +14,16 @@ import torch
 
 
 class _Optimizer(NamedTuple):
-    """What differs between DeepSpeed's optimizer classes."""
+    """What differs between DeepSpeed's optimizer classes.
 
-    masters: str  # The attribute with this rank's partitions of the master weights.
-    keys: tuple[str, ...]  # The entries of the state dict that hold tensors.
-    # Whether a backward pass has run since the last optimizer step.
+    Attributes:
+        masters: The attribute with this rank's partitions of the master weights.
+        keys: The entries of the state dict that hold tensors.
+        has_gradients: Whether a backward pass has run since the last optimizer step.
+    """
+
+    masters: str
+    keys: tuple[str, ...]
     has_gradients: Callable[[Any], bool]
 
 

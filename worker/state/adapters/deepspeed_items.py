@@ -179,6 +179,7 @@ class EngineState:
         }
 
     def _check_matches(self, state: dict[str, Any], weights: dict[str, torch.Tensor]) -> None:
+        """Raise ``ValueError`` if a state was saved with other settings or parameters."""
         for name, now in self._settings().items():
             before = state["settings"][name]
             if before != now:
@@ -214,6 +215,7 @@ class EngineState:
             )
 
     def _unsupported_feature(self) -> str | None:
+        """Return the name of a feature of the engine that ``State`` cannot save, if any."""
         engine = self._engine
         offloads = engine.zero_offload_optimizer(), engine.zero_offload_param()
         offload_devices = [offload.device for offload in offloads if offload is not None]

@@ -56,10 +56,13 @@ _MAX_POLL_INTERVAL = 1.0
 _POLL_BACKOFF = 1.3
 # Seconds that an operation gets both before and after a probe of the storage.
 _BLOCKED_TIMEOUT = 60.0
-# An upload shows no progress until it is complete, and all writers may share one link.
+# Seconds that an upload may take. The limit is high, because an upload shows no progress until it
+# is complete, and all writers may share one link.
 _UPLOAD_TIMEOUT = 3600.0
-_PROGRESS_INTERVAL = 30.0  # Seconds between two listings of the other writers' files.
-_REPORT_READERS = 16  # Hundreds of consecutive requests to an object store would take many seconds.
+# Seconds between two listings of the other writers' files.
+_PROGRESS_INTERVAL = 30.0
+# Reports are read concurrently, since hundreds of consecutive requests would take many seconds.
+_REPORT_READERS = 16
 _LISTED_WRITERS = 4
 _MIB = 2**20
 _log = log.get("checkpoint")
@@ -74,6 +77,15 @@ class Committer:
 
     Each checkpoint has its own thread, so a cancelled one that hangs in the file system does not
     delay the next.
+
+    That thread moves the checkpoint through the values of :class:`Stage`:
+
+    1. It waits until all earlier checkpoints are reported, and stores this process's files.
+    2. It writes its report once the snapshot is verified.
+    3. On the first writer, it waits for all reports and earlier checkpoints, and commits.
+
+    Any thread can cancel a checkpoint by ending it. Its own thread then raises ``_Cancelled`` at
+    the next wait, stage or piece of a file.
 
     Args:
         name: This process's name among the writers.
@@ -119,11 +131,12 @@ class Committer:
         self._root = storage_path(context.checkpoint_dir)
         self._announce = announce
         self._event_log = event_log
+        # Guards changes of `unfinished` and of each checkpoint's stage, and wakes their waiters.
         self._changed = threading.Condition()
         # Whether a blocked operation has failed a checkpoint since the latest success.
         self._was_blocked = False
-        # A slower writer may still be working on the previous checkpoint when this one waits for
-        # the final one.
+        # The directories in which the progress of other writers counts. There are two, because a
+        # slower writer may still work on the previous checkpoint when this one awaits the last.
         self._recent_paths: collections.deque[StoragePath] = collections.deque(maxlen=2)
 
     def start(self, pending: PendingCheckpoint) -> None:
@@ -255,6 +268,7 @@ class Committer:
         return since is not None and pending.busy_since == since
 
     def _fail(self, pending: PendingCheckpoint, reason: str) -> None:
+        """Record an error, after leaving ``COMMITTING`` so that the checkpoint can be cancelled."""
         with self._changed:
             if pending.has_ended:
                 return
@@ -403,6 +417,7 @@ class Committer:
             interval = min(_POLL_BACKOFF * interval, _MAX_POLL_INTERVAL)
 
     def _observe_other_writers(self, pending: PendingCheckpoint) -> None:
+        """Count the growth of other writers' files as progress, so that slowness is no outage."""
         for path in tuple(self._recent_paths):
             with suppress(OSError):
                 current = _measure_progress(path)
@@ -412,6 +427,7 @@ class Committer:
                 self._record_progress(pending, f"found {highest} in {path.name}")
 
     def _read_reports(self, pending: PendingCheckpoint, path: StoragePath) -> list[Report]:
+        """Return the reports of all writers, or raise ``CheckpointError`` if one is missing."""
         reports = {}
         read = partial(read_report, path)
         for report in map_concurrently(pending.writers, read, _REPORT_READERS):
@@ -432,6 +448,7 @@ class Committer:
         return list(reports.values())
 
     def _commit(self, pending: PendingCheckpoint) -> None:
+        """Write the manifest, check that its files still exist, and announce the commit."""
         context = self._context
         path = self._path(pending)
         reports = self._read_reports(pending, path)
@@ -516,6 +533,7 @@ class Committer:
         condition: Callable[[], bool],
         timeout: float | None = None,
     ) -> None:
+        """Wait without counting as blocked. Raise ``_Cancelled`` if the checkpoint has ended."""
         pending.busy_since = None
         self.wait_for(lambda: pending.has_ended or condition(), timeout)
         pending.busy_since = time.monotonic()
@@ -530,6 +548,7 @@ class Committer:
             self._changed.notify_all()
 
     def _end(self, pending: PendingCheckpoint) -> None:
+        """Remove a checkpoint from :attr:`unfinished`, and release its snapshot's memory."""
         with self._changed:
             pending.stage = Stage.ENDED
             pending.shares = ()

@@ -25,6 +25,9 @@ _ARRAY_TAG = "N"  # Marks a NumPy array in an encoded state.
 class LazyCheckpoint:
     """A checkpoint of which only a few blocks are in memory at a time.
 
+    :meth:`state_dict` returns placeholders, and :meth:`read` or :meth:`copy` fetches their data. A
+    placeholder is recognized by identity, so pass the object itself and not a view or a copy.
+
     Attributes:
         description: The state of rank 0.
         has_all_parameters: False if a sharded model also has plain parameters that differ between

@@ -29,33 +29,66 @@ class DirectoryProgress(NamedTuple):
 
 
 class Stage(enum.IntEnum):
-    """The progress of one process with a checkpoint."""
+    """The progress of one process with a checkpoint.
+
+    Attributes:
+        WRITING: The files are being written or uploaded, or wait for an earlier checkpoint.
+        STORED: Its files are durable, and wait for the verification of the snapshot.
+        REPORTED: The report that lists the files is visible to the first writer.
+        COMMITTING: The first writer is writing the manifest, which cannot be cancelled.
+        ENDED: This process has nothing more to do, whatever the outcome is.
+    """
 
     WRITING = enum.auto()
-    STORED = enum.auto()  # Its files are durable, and wait for the verification of the snapshot.
+    STORED = enum.auto()
     REPORTED = enum.auto()
     COMMITTING = enum.auto()
-    ENDED = enum.auto()  # This process has nothing more to do, whatever the outcome is.
+    ENDED = enum.auto()
 
 
 @dataclasses.dataclass(slots=True, eq=False, kw_only=True)
 class PendingCheckpoint:
-    """A checkpoint that is being written. The fields from `stage` on belong to the `Committer`."""
+    """A checkpoint that is being written.
+
+    Its creator sets the fields before ``stage``. Those from ``workers`` to ``verified_steps`` go
+    into the :class:`Manifest`, which documents them. The ``Committer`` records its progress in the
+    remaining fields, so that a retry can continue there. Instances compare by identity.
+
+    Attributes:
+        writers: The names of the processes that store files. The first one commits.
+        shares: The data to write. It is emptied as soon as its memory may be reused.
+        fingerprint: A value that must be equal in the reports of all writers.
+        cost: Seconds of training time that the snapshot has taken.
+        is_verified: If false, the report waits for `Committer.mark_verified`.
+        is_final: No later checkpoint would replace it, so errors are retried.
+        awaits_commit: This process watches for the manifest even if it does not commit.
+        commits_locally: Whether the local copy becomes usable before its upload to an object store.
+        workers: The number of workers whose state is saved.
+        verified_steps: Computes the manifest's field of that name from the parent checkpoint.
+        assigned_files: The numbers of this process's files, which a discard removes.
+        files: This process's files on a disk.
+        synced: The progress within each file. See `Writer.write`.
+        observed: The most progress that was seen in each directory.
+        uploaded: The names of the files that the object store has received.
+        operations: The operations that have counted as progress.
+        busy_since: The start of the current storage operation, or None while its thread waits.
+        expects_reports: Whether a missing report may still arrive.
+        error: The latest failure.
+    """
 
     checkpoint: str
     step: int
     generation: int
-    writers: Sequence[str]  # The first one commits.
-    shares: Sequence[Share] = ()  # Emptied as soon as their memory may be reused.
-    fingerprint: int = 0  # See `Report`.
-    cost: float = 0.0  # Seconds of training time that the snapshot has taken.
+    writers: Sequence[str]
+    shares: Sequence[Share] = ()
+    fingerprint: int = 0
+    cost: float = 0.0
 
-    is_verified: bool = True  # If false, the report waits for `Committer.mark_verified`.
-    is_final: bool = False  # No later checkpoint would replace it, so errors are retried.
-    awaits_commit: bool = False  # This process watches for the manifest even if it does not commit.
-    commits_locally: bool = False  # See `commit_locally`.
+    is_verified: bool = True
+    is_final: bool = False
+    awaits_commit: bool = False
+    commits_locally: bool = False
 
-    # See `Manifest` for these fields.
     workers: int = 0
     evaluation: Mapping[str, float] | None = None
     after_failure: bool = False
@@ -66,23 +99,19 @@ class PendingCheckpoint:
     has_parts: bool = False
     terms: Terms | None = None
     chain: int = 0
-    verified_steps: Callable[[Manifest | None], int] | None = None  # It receives the parent.
+    verified_steps: Callable[[Manifest | None], int] | None = None
 
     stage: Stage = Stage.WRITING
     start_time: float = 0.0
     assigned_files: Sequence[int] = ()
-    # This process's files on a disk.
     files: dict[int, StoredFile] = dataclasses.field(default_factory=dict)
-    synced: dict[int, list[bytes]] = dataclasses.field(default_factory=dict)  # See `Writer.write`.
-    # The most progress that was seen in each directory.
+    synced: dict[int, list[bytes]] = dataclasses.field(default_factory=dict)
     observed: dict[str, DirectoryProgress] = dataclasses.field(default_factory=dict)
     uploaded: set[str] = dataclasses.field(default_factory=set)
-    # The operations that have counted as progress.
     operations: set[str] = dataclasses.field(default_factory=set)
-    # The start of the current storage operation, or None while its thread waits.
     busy_since: float | None = None
     expects_reports: bool = True
-    error: str | None = None  # The latest failure.
+    error: str | None = None
     is_committed: bool = False
 
     @property

@@ -65,6 +65,16 @@ class Checkpoints:
 
     The methods that find, start or finish a checkpoint are collective.
 
+    A checkpoint is *pending* from :meth:`start` until no rank writes it anymore, and
+    :meth:`conclude_oldest` then makes it *concluded*. Rank 0 commits it in the background,
+    independently of that call.
+
+    :meth:`finish_result` marks the checkpoint at the end of a training as *final*. If it cannot be
+    committed promptly, it is retried in the background. It is also the job's *result* until
+    :meth:`continue_training`, and the job cannot complete while its result is unsaved.
+
+    Only the training thread changes the queue. The committer's threads call :meth:`_announce`.
+
     Args:
         announced: The generation and step of the run's latest checkpoint in the event log.
         local_ranks: The number of ranks whose parts this process writes.
@@ -80,8 +90,8 @@ class Checkpoints:
         announced: tuple[int, int] | None = None,
         local_ranks: int = 1,
     ) -> None:
+        # The event log on whose behalf rank 0 commits. See :func:`commit`.
         self.event_log = event_log
-        """The event log on whose behalf rank 0 commits. See :func:`commit`."""
         self._group = group
         self._agent = agent
         self._context = context
@@ -98,18 +108,25 @@ class Checkpoints:
         self._queue: dict[PendingCheckpoint, SnapshotId] = {}
         # The latest checkpoint that all ranks have finished writing.
         self._concluded: PendingCheckpoint | None = None
+        # The checkpoint that was started last, even if it has ended.
         self._newest: PendingCheckpoint | None = None
         # The checkpoint after a loop, until the script trains again.
         self._result: PendingCheckpoint | None = None
         # The checkpoints at the ends of trainings. Later checkpoints require them, so they are
         # never cancelled.
         self._final: dict[PendingCheckpoint, SnapshotId] = {}
+        # Orders the messages about the result, which the committer's threads also send.
         self._result_lock = threading.Lock()
-        self._started_at = time.monotonic()  # When the latest checkpoint was started or concluded.
+        # When the latest checkpoint was started or concluded.
+        self._started_at = time.monotonic()
+        # Whether a wait has timed out, so that training does not wait for that operation again.
         self._has_stalled = False
+        # Whether `warn_if_slow` has printed its warning.
         self._has_exceeded_grace = False
-        self._warnings: set[str] = set()  # The warnings since the latest commit.
-        self._listed: Manifest | None = None  # The latest checkpoint that rank 0 has listed.
+        # The warnings since the latest commit.
+        self._warnings: set[str] = set()
+        # The latest checkpoint that rank 0 has listed.
+        self._listed: Manifest | None = None
 
     @property
     def has_pending(self) -> bool:
@@ -197,6 +214,7 @@ class Checkpoints:
         return agreed
 
     def _find_latest_position(self) -> RunPosition | None:
+        """List the checkpoints on rank 0, and make the latest one the parent of the next."""
         fallback = None
         try:
             manifests = self._list_resumable()

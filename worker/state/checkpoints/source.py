@@ -16,7 +16,8 @@ from reknit.checkpoint.storage import StoragePath
 from reknit.checkpoint.stored_data import StoredData
 from reknit.worker.state.snapshots.parts import Part
 
-_READ_BYTES = 16 * 1024 * 1024  # Each read has its own timeout.
+# Ranges are read in pieces of this size, so that the timeout applies to each piece.
+_READ_BYTES = 16 * 1024 * 1024
 
 
 class CheckpointSource:
@@ -41,6 +42,7 @@ class CheckpointSource:
             )
         index = call_with_retries(self._data.read_index_file, path)
         self.parts: Sequence[Part] = msgpack_codec.decode(index, list[Part])
+        # The offset of each rank's part in the concatenated chunk files.
         self._starts = [0, *itertools.accumulate(part.size for part in self.parts)]
 
     def read(self, rank: int, offset: int, size: int, copy: int) -> Buffer:  # noqa: ARG002

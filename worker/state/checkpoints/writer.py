@@ -34,11 +34,12 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 MAX_THREADS = 4
-# An upload is held in memory, and is repeated as a whole after an error.
+# Objects are limited in size, because an upload is held in memory and is retried as a whole.
 MAX_OBJECT_BYTES = 64 * 1024 * 1024
 _MIN_CHUNK_BYTES = 16 * 1024 * 1024
-_FILES_PER_WRITER = 2  # One file is hashed while the other waits for the disk.
-# The uploads in progress then hold a quarter of a writer's data in memory.
+# With two files, a writer hashes one while the other waits for the disk.
+_FILES_PER_WRITER = 2
+# With this many objects, the uploads in progress hold a quarter of a writer's data in memory.
 _OBJECTS_PER_WRITER = 4 * MAX_THREADS
 
 

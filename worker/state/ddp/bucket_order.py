@@ -132,6 +132,7 @@ class BucketOrders:
             return {}
 
     def _order(self, model: DistributedDataParallel, *, rebuild: bool) -> str:
+        """Return a model's final order, or ``_INITIAL`` or ``_HALFWAY`` if it has none yet."""
         if model in self._final:
             return self._final[model]
 

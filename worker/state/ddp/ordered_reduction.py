@@ -28,11 +28,20 @@ _OPT_OUT = "run without --reduction servers, --reduction-servers and --gradient-
 
 @dataclasses.dataclass(slots=True)
 class _Reduction:
-    """The reduction of one bucket: an all-to-all, a local sum of one slice, and an all-gather."""
+    """The reduction of one bucket: an all-to-all, a local sum of one slice, and an all-gather.
+
+    Attributes:
+        bucket: DDP's buffer, which receives the result.
+        padded: The values to send, padded to a multiple of the world size. The all-gather
+            overwrites them. Without a conversion or padding, this is ``bucket`` itself.
+        slices: This rank's slice of every rank's bucket, with the shape (world size, n). It is
+            emptied once the all-gather has started.
+        work: The collective in progress, which is first the all-to-all and then the all-gather.
+    """
 
     bucket: torch.Tensor
     padded: torch.Tensor
-    slices: torch.Tensor  # Shape (world size, n): this rank's slice of every rank's bucket.
+    slices: torch.Tensor
     work: Any
     result: torch.futures.Future[torch.Tensor]
 
@@ -48,17 +57,25 @@ class _OnServers:
 
 @dataclasses.dataclass(slots=True)
 class HookState:
-    """The state of the communication hook of one model."""
+    """The state of the communication hook of one model.
+
+    Attributes:
+        compress: Whether fp32 gradients are sent and added in bf16.
+        gradient_bytes: The size of the gradients as they are sent.
+        reductions: The buckets of the current backward pass that collectives are reducing.
+        on_servers: The buckets of the current backward pass that servers are adding.
+        finished: The latest collectives. If a gloo thread held the last reference to one, it would
+            need the GIL to free its tensors. Waiting for the GIL while the interpreter exits aborts
+            the process.
+    """
 
     group: dist.ProcessGroup
-    compress: bool  # Whether fp32 gradients are sent and added in bf16.
-    gradient_bytes: int  # The size of the gradients as they are sent.
+    compress: bool
+    gradient_bytes: int
     on_cpu: bool
     servers: "RankServers | None" = None
     reductions: list[_Reduction] = dataclasses.field(default_factory=list)
     on_servers: list[_OnServers] = dataclasses.field(default_factory=list)
-    # The latest collectives. If a gloo thread held the last reference to one, it would need the GIL
-    # to free its tensors. Waiting for the GIL while the interpreter exits aborts the process.
     finished: list[Any] = dataclasses.field(default_factory=list)
 
     def may_use_servers(self, method: ReductionMethod) -> bool:
@@ -177,6 +194,7 @@ def ordered_all_reduce(
 
 
 def _finish_on_servers(state: HookState) -> None:
+    """Collect the servers' sums, and fall back to collectives for the incomplete buckets."""
     if state.servers is None or not state.on_servers:
         return
     state.servers.finish([pending.sum for pending in state.on_servers])
@@ -227,6 +245,7 @@ def _finish_collectives(state: HookState) -> None:
 
 
 def _sum_and_gather(reduction: _Reduction, group: dist.ProcessGroup) -> None:
+    """Add this rank's slices in rank order and start the all-gather, unless that is done."""
     if not reduction.slices.numel():
         return
     reduction.work.wait()

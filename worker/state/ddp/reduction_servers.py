@@ -41,10 +41,17 @@ A rank that freezes during its upload would otherwise block all ranks without be
 
 @dataclasses.dataclass(slots=True)
 class ServerSum:
-    """The sum of one bucket over all ranks."""
+    """The sum of one bucket over all ranks.
 
-    values: torch.Tensor  # This rank's bucket, in host memory.
-    total: torch.Tensor  # The sum, in host memory. It is valid once no chunk is missing.
+    Attributes:
+        values: This rank's bucket, in host memory.
+        total: The sum, in host memory. It is valid once no chunk is missing.
+        missing: The chunks whose sums the ranks have not confirmed yet.
+        transfer: The transfer of those chunks, or None if they are done or no server is left.
+    """
+
+    values: torch.Tensor
+    total: torch.Tensor
     missing: Sequence[BufferChunk]
     transfer: ServerTransfer | None = None
 

@@ -104,20 +104,35 @@ def _rejecting_optimizer_initialization(name: str) -> Iterator[None]:
 
 
 class _ItemEncoder:
-    """Serializes the items of a ``State`` and collects their tensors."""
+    """Serializes the items of a ``State`` and collects their tensors.
+
+    Call :meth:`add` for each item, and then :meth:`finish`. An item becomes a list of its kind and
+    its state, in which indices replace the tensors. The kind determines how it is restored:
+
+    * "module": By ``load_state_dict()``. A third element holds its ``module_extras``.
+    * "object" and "generator": Through its :func:`accessors`.
+    * "unstarted loader": As the state from which the loader will start.
+    * "declared value": In place, because the script may refer to the very object that it has passed
+      to ``State``. A third element may hold its gradient.
+    * "value": By replacing the item.
+    """
 
     def __init__(self, items: Items, values: Mapping[str, Any], *, gradients: bool) -> None:
         self._items = items
         self._gradients = gradients
-        self._contained = items.contained_tensors(values)  # This keeps the IDs below valid.
+        # This keeps the IDs below valid.
+        self._contained = items.contained_tensors(values)
         self._declared_indices = {id(tensor): index for index, tensor in self._contained.items()}
         self.accelerator = items.accelerator()
+        # The path of a module's DTensor for each combination of a mesh and placements.
         self._templates: dict[Any, str] = {}
         self._grids: dict[str, ShardGrid] = {}
+        # The index of a tied DTensor, by each of its further paths.
         self._aliases: dict[str, int] = {}
         self._coded: dict[str, Any] = {}
         self._tensors: list[torch.Tensor] = []
         self._stored: list[StoredTensor] = []
+        # The position of each tensor in `_tensors` and `_stored`, by its `identity`.
         self._indices: dict[Any, int] = {}
         self._optimizer_indices: list[int] = []
         self._in_plain_container = False
@@ -213,6 +228,10 @@ class _ItemEncoder:
         )
 
     def _sharding(self, tensor: Any, path: str) -> dict[str, Any]:
+        """Return the fields of ``StoredTensor`` that locate a shard.
+
+        A mesh cannot be saved, so they name a module's DTensor that has the same sharding.
+        """
         if not self._templates:
             self._templates = {
                 (sharded.device_mesh, sharded.placements): name

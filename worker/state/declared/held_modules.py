@@ -52,7 +52,7 @@ class HeldModules:
         self._warn = warn
         self._report_difference = report_difference
         self._unchanged = {
-            path: self._reproducible(tensors) for path, tensors in self._tensors().items()
+            path: self._reproducible_checksums(tensors) for path, tensors in self._tensors().items()
         }
         """The checksum of each tensor that has the values that a restart recreates, by module and
         name.
@@ -74,7 +74,7 @@ class HeldModules:
         # outlive a step.
         parameters = {
             path: (parameter.detach(), _dense_gradient(parameter))
-            for path, parameter in self._optimized().items()
+            for path, parameter in self._undeclared_parameters().items()
         }
         return {"modules": modules, "parameters": parameters}
 
@@ -86,7 +86,7 @@ class HeldModules:
             if path in saved["modules"]:
                 self._load_module(path, tensors, saved["modules"][path])
 
-        parameters = self._optimized()
+        parameters = self._undeclared_parameters()
         for path, (values, gradient) in saved["parameters"].items():
             parameter = parameters[path]
             _overwrite(parameter, values)
@@ -111,7 +111,7 @@ class HeldModules:
                 if is_dtensor(tensor):
                     yield f"{path}.{name}", tensor
 
-    def _reproducible(self, tensors: Mapping[str, torch.Tensor]) -> dict[str, int]:
+    def _reproducible_checksums(self, tensors: Mapping[str, torch.Tensor]) -> dict[str, int]:
         """Return the checksums of a module's tensors, except for copies of the trained weights.
 
         A restarted script may copy other weights, for example in a hook that runs again at the
@@ -153,6 +153,7 @@ class HeldModules:
         return [item for item in self._declared.values() if isinstance(item, nn.Module)]
 
     def _read_module(self, path: str, tensors: Mapping[str, torch.Tensor]) -> dict[str, Any]:
+        """Return a module's changed tensors, and mark them to be saved in all later snapshots."""
         initial = self._unchanged[path]
         current = _checksums({name: tensor for name, tensor in tensors.items() if name in initial})
         changed = {
@@ -171,6 +172,7 @@ class HeldModules:
     def _load_module(
         self, path: str, tensors: Mapping[str, torch.Tensor], saved: Mapping[str, Any]
     ) -> None:
+        """Load a module's changed tensors, and check that the script has recreated the rest."""
         unchanged = self._unchanged.setdefault(path, {})
         for name, values in saved["changed"].items():
             unchanged.pop(name, None)
@@ -222,7 +224,7 @@ class HeldModules:
             }
         return tensors
 
-    def _optimized(self) -> dict[str, torch.Tensor]:
+    def _undeclared_parameters(self) -> dict[str, torch.Tensor]:
         return optimizers.undeclared_parameters(self._declared)
 
 

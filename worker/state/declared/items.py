@@ -89,12 +89,16 @@ def _zero_redundancy_accessors(optimizer: Any) -> Accessors:
 
 
 class Items:
-    """The objects that were passed to ``reknit.State``, by name."""
+    """The objects that were passed to ``reknit.State``, by name.
+
+    ``values`` has the current items, which the script may replace. ``declared`` has the original
+    ones, because the script may still refer to them, so they must be restored in place.
+    """
 
     def __init__(self, values: dict[str, Any]) -> None:
         self.values = values
+        # The names that were passed to the constructor.
         self.declared_names = tuple(values)
-        """The names that were passed to the constructor."""
         self._declared = dict(values)
         # Weak references let the script free the device memory of an object by replacing it.
         self._replaced: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
@@ -102,15 +106,14 @@ class Items:
             name: [weakref.ref(tensor) for tensor in _contained_tensors(item)]
             for name, item in values.items()
         }
+        # The objects that were passed to the constructor, even if the script has replaced them,
+        # while they exist.
         self.declared: Mapping[str, Any] = collections.ChainMap(self._declared, self._replaced)
-        """The objects that were passed to the constructor, even if the script has replaced them,
-        while they exist.
-        """
         self._can_inspect_fsdp = True
+        # Whether only plain values may be assigned, because ring mode has started to train.
         self.has_fixed_objects = False
-        """Whether only plain values may be assigned, because ring mode has started to train."""
+        # The hyperparameters that each optimizer had before its training started.
         self.hyperparameters: dict[str, hyperparameters.Hyperparameters] = {}
-        """The hyperparameters that each optimizer had before its training started."""
         for name, item in values.items():
             self._record_hyperparameters(name, item)
 
@@ -361,6 +364,7 @@ def nested_tensors(value: Any, path: str, depth: int = 0) -> Iterator[tuple[str,
 
 
 def _contained_tensors(item: Any, depth: int = 0) -> Iterator[torch.Tensor]:
+    """Yield the tensors inside nested containers, but not an item that is itself a tensor."""
     if depth and isinstance(item, torch.Tensor):
         yield item
     elif isinstance(item, list | tuple | dict | collections.deque) and depth < _MAX_NESTING:

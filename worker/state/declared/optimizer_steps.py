@@ -21,9 +21,11 @@ from reknit.worker.state.tensors.dtensors import is_dtensor
 
 from .items import Items, has_state_dict, is_data_source
 
+# These limits bound the search for optimizers in the attributes of declared objects.
 _MAX_DEPTH = 3
 _MAX_OBJECTS = 2000
-_MAX_CONTAINER_LENGTH = 16  # A longer container holds data, and not optimizers.
+# A longer container holds data, and not optimizers.
+_MAX_CONTAINER_LENGTH = 16
 
 
 class _StepHook:
@@ -56,6 +58,8 @@ class _GradientVersion(NamedTuple):
 
 @dataclasses.dataclass(slots=True)
 class _Observed:
+    """What is known about the latest step of one optimizer."""
+
     hook: _StepHook
     applied: _GradientVersion | None  # A gradient that remained after the latest optimizer step.
     update_step: int | None = None  # The step of the loop in which that optimizer step ran.
@@ -65,6 +69,9 @@ class OptimizerSteps:
     """Follows the calls of ``step()`` on the declared optimizers.
 
     No method communicates or waits for a device.
+
+    A hook flags each optimizer step, and :meth:`observe` assigns it to a step of the loop. A
+    gradient that remains afterward counts as applied until its storage or its version changes.
     """
 
     def __init__(self) -> None:
@@ -73,13 +80,14 @@ class OptimizerSteps:
         self._observed: weakref.WeakKeyDictionary[Optimizer, _Observed] = (
             weakref.WeakKeyDictionary()
         )
-        # The search is too slow for every step.
+        # The optimizers inside other items, or None if a search is due. They are cached, because
+        # the search is too slow for every step.
         self._held: list[weakref.ref[Optimizer]] | None = None
         self._has_observed_step = False
+        # The number of steps that had been completed after the latest optimizer step.
         self.update_step = 0
-        """The number of steps that had been completed after the latest optimizer step."""
+        # The highest number of steps between two consecutive steps of one optimizer.
         self.longest_interval = 1
-        """The highest number of steps between two consecutive steps of one optimizer."""
 
     def search_again(self) -> None:
         """Search the declared objects for optimizers again, because the script may have more."""
@@ -183,6 +191,7 @@ def _held_optimizers(items: Items) -> list[Optimizer]:
 
 
 def _members(value: Any) -> Iterable[Any]:
+    """Return the values in a container or a stateful object that may lead to an optimizer."""
     kind = type(value)
     if kind in (list, tuple, dict):
         elements = value.values() if kind is dict else value
@@ -211,6 +220,7 @@ def _is_unchanged(optimizer: Optimizer, *, since: _GradientVersion | None) -> bo
 
 
 def _first_gradient(optimizer: Optimizer) -> _GradientVersion | None:
+    """Return the version of the first readable gradient, which represents all of them."""
     for gradient in _gradients(optimizer):
         shard = _shard(gradient) if is_dtensor(gradient) else gradient
         if has_plain_data(shard):

@@ -184,6 +184,10 @@ def _withhold_from_conversion(
 def _corrected(
     loaded: torch.Tensor, saved: torch.Tensor, parameter: torch.Tensor, *, keep_on_host: bool
 ) -> torch.Tensor:
+    """Return a state tensor with its saved dtype and its parameter's memory format.
+
+    With ``keep_on_host``, a tensor that was saved from the CPU also returns there.
+    """
     device = loaded.device
     if keep_on_host and saved.is_cpu:
         device = saved.device

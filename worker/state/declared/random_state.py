@@ -14,12 +14,19 @@ import xxhash
 
 
 class RandomState(msgspec.Struct, frozen=True, array_like=True):
-    """The states of the generators of Python, NumPy, torch and the rank's accelerator."""
+    """The states of the generators of Python, NumPy, torch and the rank's accelerator.
+
+    Attributes:
+        python: The version, the words and the cached Gaussian of ``random.getstate()``.
+        numpy: The keys, the position, whether a Gaussian is cached, and that Gaussian.
+        cpu: The state of torch's generator for the CPU.
+        accelerator: Empty if the rank has no accelerator with a generator.
+    """
 
     python: tuple[int, bytes, float | None]
     numpy: tuple[bytes, int, int, float]
     cpu: bytes
-    accelerator: bytes = b""  # Empty if the rank has no accelerator with a generator.
+    accelerator: bytes = b""
 
 
 def capture(device: torch.device | None) -> RandomState:

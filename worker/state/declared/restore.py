@@ -46,6 +46,11 @@ _LISTED_KEYS = 5
 class Restorer:
     """Loads a saved state into the items of a ``State``, regardless of their declared order.
 
+    :meth:`restore` frees the optimizers' state, and then loads the modules, the objects with
+    tensors, the plain values, the gradients, the remaining objects and the generators.
+    ``capture._ItemEncoder`` describes the kinds of items. A *target* is a live tensor into which a
+    saved tensor is read directly.
+
     Args:
         items: The items.
         saved: The saved state.
@@ -64,6 +69,7 @@ class Restorer:
     ) -> None:
         self._history = LoadHistory() if history is None else history
         self._reader = TensorReader(items, saved, self._history)
+        # Whether a load hook has overwritten a target, so that the modules must be loaded again.
         self._hook_changed_weights = False
         self._unchecked = unchecked
         self._items = items
@@ -73,6 +79,7 @@ class Restorer:
         self._coded = saved.description.items
         self._stored = saved.description.tensors
         self._accelerator = items.accelerator()
+        # The cleared gradients that are views of DDP's buckets and can be refilled, by parameter.
         self._bucket_views: dict[torch.Tensor, torch.Tensor] = {}
         # The index of the saved tensor, by the `identity` of its target.
         self._overwritten: dict[Any, int] = {}
@@ -376,6 +383,7 @@ class Restorer:
             self._load_plain_value(name)
 
     def _load_plain_value(self, name: str) -> None:
+        """Load a value in place if it was the object passed to ``State``, or else replace it."""
         kind, value, *gradient = self._coded[name]
         is_on_accelerator = bool(self._on_accelerator(value))
         if tensor_indices(value) and not is_on_accelerator:
@@ -568,6 +576,7 @@ class Restorer:
 
 
 def _is_transient(error: Exception) -> bool:
+    """Return whether an error is due to a device or a peer, and not to a mismatched state."""
     is_device_error = isinstance(error, torch.OutOfMemoryError | torch.AcceleratorError)
     return is_device_error or is_communication_error(error)
 

@@ -11,8 +11,10 @@ from reknit.worker.state.tensors.dtensors import local
 
 from .capture import CapturedState, identity
 
-_MIN_SHARE = 0.1  # With AdamW, the gradients are a quarter of the state.
-_MIN_BYTES = 2**20  # Copying less takes no measurable time.
+# The share of a snapshot from which gradients are reported. With AdamW, they make up a quarter.
+_MIN_SHARE = 0.1
+# Smaller gradients are never reported, because copying them takes no measurable time.
+_MIN_BYTES = 2**20
 
 
 def describe_stale(applied: Iterable[torch.Tensor], captured: CapturedState) -> str | None:

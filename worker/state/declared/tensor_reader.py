@@ -38,6 +38,10 @@ class RestoreSource(Protocol):
 class TensorReader:
     """Reads the tensors of a saved state, which are identified by their indices in its description.
 
+    A resume can restore an item more than once. Before it loads an item, the ``Restorer`` offers
+    the results of the earlier restore in ``current`` and ``released``. Reading an index consumes
+    its offer, which replaces the read if it is *intact*, that is, still has its checksum.
+
     Args:
         items: The items of the ``State``, which determine the devices and the sharding.
         saved: The saved state.
@@ -185,6 +189,7 @@ class TensorReader:
         return (tensor.shape, tensor.dtype, dtensors.sharding(tensor)) == expected
 
     def _template(self, entry: StoredTensor) -> Any:
+        """Return the live DTensor whose sharding a saved shard adopts, or None if there is none."""
         if entry.sharded_like and entry.sharded_like not in self._templates:
             self._templates = dict(self._items.sharded_tensors())
         return self._templates.get(entry.sharded_like)

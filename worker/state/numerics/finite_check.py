@@ -29,13 +29,20 @@ class FiniteCheck:
     It reads the live tensors instead of calling ``state_dict()``, which may communicate, and may
     fail before the first step or inside an accumulation.
 
+    Call :meth:`resume` if a state was restored, :meth:`record_baseline` before the first step, and
+    :meth:`find_suspect` for each check.
+
     Attributes:
         tolerated: The level of each tensor that is intentionally not finite, by name.
     """
 
     def __init__(self) -> None:
+        # The tensors whose level is established. Any other may add to `tolerated` at its first
+        # check.
         self._checked: set[str] = set()
+        # The restored state, which is kept only from `resume` until `record_baseline`.
         self._saved: Description | None = None
+        # The latest sharded form of each parameter, which is read instead of a gathered copy.
         self._sharded: weakref.WeakValueDictionary[str, torch.Tensor] = (
             weakref.WeakValueDictionary()
         )

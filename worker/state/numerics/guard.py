@@ -29,6 +29,11 @@ class NumericalGuard:
 
     The methods :meth:`check`, :meth:`judge` and :meth:`step_completed` are collective.
 
+    Before a snapshot, :meth:`read` examines this rank's tensors, and :meth:`judge` combines the
+    findings of all ranks. A fault normally ends the attempt. The next attempt is a *replay*: it
+    resumes from the latest good state, and :meth:`step_completed` checks every step. Either the
+    fault recurs, or :meth:`conclude_replay` reports that it was transient.
+
     Args:
         group: The ranks.
         agent: The socket to the agent.
@@ -58,11 +63,15 @@ class NumericalGuard:
         self._before_rollback = before_rollback
         self._only_alerts = attached.on_numerical_fault == "alert"
         self._compares_replicas = attached.numerical_checks.compare_replicas
+        # The kinds of faults that have been reported without a rollback.
         self._ignored: set[FaultKind] = set()
         # The value of `good_step` at the latest check between snapshots.
         self._checked_after: int | None = None
-        self._suspect: str | None = None
+        # The name of the first suspect tensor that the latest read has found on this rank.
+        self._suspect_tensor: str | None = None
+        # Whether no rank had a suspect tensor in the latest judgment.
         self._is_finite = True
+        # This exists only during the replay of a non-finite value.
         self._tracer: OriginTracer | None = None
         self.replay = attached.numerical_checks.replay
         self.good_step = 0
@@ -120,7 +129,7 @@ class NumericalGuard:
             self._replicas.read(self._items, {})
             self._judge_replicas(step)
         else:
-            self._suspect = self._finite.find_suspect(self._items)
+            self._suspect_tensor = self._finite.find_suspect(self._items)
             self._judge_finite(step)
 
     def conclude_replay(self, step: int | None = None) -> None:
@@ -154,13 +163,13 @@ class NumericalGuard:
         """Check for non-finite values between two snapshots."""
         self._checked_after = self.good_step
         self._ensure_baseline()
-        self._suspect = self._finite.find_suspect(self._items)
+        self._suspect_tensor = self._finite.find_suspect(self._items)
         self._judge_finite(step)
 
     def read(self, cached_checksums: Mapping[Any, int]) -> None:
         """Read the live tensors for :meth:`judge`, reusing checksums by each tensor's identity."""
         self._ensure_baseline()
-        self._suspect = self._finite.find_suspect(self._items)
+        self._suspect_tensor = self._finite.find_suspect(self._items)
         if self._compares_replicas:
             self._replicas.read(self._items, cached_checksums)
 
@@ -174,13 +183,13 @@ class NumericalGuard:
         """Report the non-finite values that this rank has read, without any collective."""
         self._confirm_reads()
         self.conclude_replay(step - 1)
-        if self._suspect is None:
+        if self._suspect_tensor is None:
             return
         skip_steps = self._steps_to_skip(step)
         fault = NumericalFault(
-            "non-finite", step, self.good_step, self._suspect, skip_steps=skip_steps
+            "non-finite", step, self.good_step, self._suspect_tensor, skip_steps=skip_steps
         )
-        self._report(fault, on_all_ranks=False)
+        self._handle_fault(fault, on_all_ranks=False)
 
     def _steps_to_skip(self, step: int) -> tuple[int, int] | None:
         """Return the range to suggest for ``--skip-steps``, if a replay has found the step."""
@@ -199,16 +208,17 @@ class NumericalGuard:
         # A rank whose collective has failed raises here, so that no rank reports the resulting
         # values.
         self._confirm_reads()
-        tensor = self._group.first(self._suspect, str)
+        tensor = self._group.first(self._suspect_tensor, str)
         self._is_finite = tensor is None
         if self._tracer is not None:
             self._tracer.step_completed(step, is_state_good=self._is_finite)
         if self._is_finite:
             return
         fault = NumericalFault("non-finite", step, self.good_step, tensor)
-        self._report(self._with_origin(fault))
+        self._handle_fault(self._with_origin(fault))
 
     def _with_origin(self, fault: NumericalFault) -> NumericalFault:
+        """In a replay, add the step, rank and samples that caused a fault. This is collective."""
         if self._tracer is None:
             return fault
         evidence = self._group.all_gather(self._tracer.evidence, rules.OriginEvidence | None)
@@ -226,9 +236,14 @@ class NumericalGuard:
         fault = NumericalFault(
             "replicas-differ", step, self.good_step, difference.tensor, rank=difference.rank
         )
-        self._report(fault)
+        self._handle_fault(fault)
 
-    def _report(self, fault: NumericalFault, *, on_all_ranks: bool = True) -> None:
+    def _handle_fault(self, fault: NumericalFault, *, on_all_ranks: bool = True) -> None:
+        """Report a fault, and block until the agent kills this rank.
+
+        This returns only if the job merely alerts, or if the replicas differ again in a replay.
+        Such a difference is reproducible, so the replicas are no longer compared.
+        """
         has_recurred = self.replay is not None and self.replay.kind == fault.kind
         if self._only_alerts:
             if fault.kind not in self._ignored:

@@ -15,8 +15,10 @@ from reknit.worker.state.tensors.dtensors import local
 
 from .rules import Level
 
-_CONVERTED_BYTES = 1024 * 1024  # The part of an 8-bit tensor that is converted at a time.
-_TENSORS_PER_DOWNLOAD = 256  # Each pending result occupies a block of the device's allocator.
+# The part of an 8-bit tensor that is converted at a time.
+_CONVERTED_BYTES = 1024 * 1024
+# Results are downloaded in batches, since each pending one occupies a block of device memory.
+_TENSORS_PER_DOWNLOAD = 256
 
 
 def readable_shard(tensor: torch.Tensor | None) -> torch.Tensor | None:
@@ -125,6 +127,7 @@ def _stack(scalars: list[torch.Tensor]) -> torch.Tensor:
 
 
 def _apply(reduction: Callable[[torch.Tensor], torch.Tensor], tensor: torch.Tensor) -> torch.Tensor:
+    """Reduce a tensor to a scalar, converting an 8-bit tensor to float32 piece by piece."""
     if tensor.itemsize > 1:
         return reduction(tensor)
     partial = []

@@ -33,6 +33,9 @@ class OriginTracer:
 
     Its hooks only read the gradients, and :meth:`close` removes them.
 
+    For each step, call :meth:`watch` before it runs, :meth:`record_batch` for each batch, and
+    :meth:`step_completed` at its end. A value is *bad* if it is not finite.
+
     Attributes:
         evidence: The evidence of the earliest step whose values can still reach the weights.
     """

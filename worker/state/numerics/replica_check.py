@@ -19,7 +19,8 @@ from reknit.worker.state.tensors.checksums import checksums
 from . import levels, rules
 from .rules import ReplicaDigest
 
-_DIGEST_MASK = (1 << 40) - 1  # The sum over all ranks and models must fit into 63 bits.
+# Digests are cut to 40 bits, so that their sum over all ranks and models fits into 63 bits.
+_DIGEST_MASK = (1 << 40) - 1
 
 
 class ReplicaDifference(NamedTuple):
@@ -30,14 +31,22 @@ class ReplicaDifference(NamedTuple):
 
 
 class ReplicaCheck:
-    """Compares the replicas of each DDP model of one training within its process group."""
+    """Compares the replicas of each DDP model of one training within its process group.
+
+    After :meth:`record_baseline`, each check is a local :meth:`read` followed by a collective
+    :meth:`compare`. A difference counts only if the replicas were equal in the previous check.
+    """
 
     def __init__(self, group: Group) -> None:
         self._group = group
+        # The checksums of the latest read, by model and parameter, with which a difference is
+        # located.
         self._checksums: dict[str, dict[str, int]] = {}
         self._current: dict[str, ReplicaDigest] = {}
+        # The digests of the previous check or of the baseline, by model.
         self._previous: dict[str, ReplicaDigest] = {}
-        self._unequal: set[str] = set()  # The models whose replicas differed from the start.
+        # The models whose replicas differed from the start.
+        self._unequal: set[str] = set()
 
     def record_baseline(self, items: Items) -> None:
         """Record the parameters with which training starts. This is not collective."""

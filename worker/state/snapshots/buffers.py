@@ -66,6 +66,7 @@ class SnapshotMemory:
         self.size = 0
 
     def _allocate(self, size: int) -> mmap.mmap:
+        """Map anonymous memory if enough is free, or else a file in the spill directory."""
         free = self._free()
         self.spilled = False
         if size + _RESERVE <= free:
@@ -102,18 +103,27 @@ class Snapshot:
     """All or part of the serialized state after ``step`` steps.
 
     Its memory is reused when no view of it remains.
+
+    Attributes:
+        step: Number of committed steps, which is also the index of the next step.
+        chain: Rolling hash of the results of those steps.
+        generation: The generation in which the snapshot was taken.
+        layout: The offset of each tensor in the serialized state.
+        memory: The serialized state, starting at the offset `first`.
+        script: The serialized position in a stream.
+        seconds: Seconds that the snapshot cost the training, including the CPU time of the copy.
+        first: The offset of `memory` in the serialized state.
+        digests: The digests of the weights and of the optimizer state, or 0 if unknown.
     """
 
-    step: int  # Number of committed steps, which is also the index of the next step.
-    chain: int  # Rolling hash of the results of those steps.
-    generation: int  # The generation in which the snapshot was taken.
-    layout: Layout  # The offset of each tensor in the serialized state.
-    memory: memoryview  # The serialized state, starting at the offset `first`.
-    script: bytes = b""  # The serialized position in a stream.
-    # Seconds that the snapshot cost the training, including the CPU time of the copy.
+    step: int
+    chain: int
+    generation: int
+    layout: Layout
+    memory: memoryview
+    script: bytes = b""
     seconds: float = 0.0
-    first: int = 0  # The offset of `memory` in the serialized state.
-    # The digests of the weights and of the optimizer state, or 0 if unknown.
+    first: int = 0
     digests: tuple[int, int] = (0, 0)
 
 

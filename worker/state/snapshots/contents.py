@@ -183,6 +183,10 @@ def _with_checksums(captured: CapturedState) -> list[StoredTensor]:
 
 
 def _first_shard_digest(description: Description) -> int | None:
+    """Return a digest of the sharded parameters, if this rank has the first shard of each.
+
+    Two ranks with different digests hold different models, which cannot be resharded as one.
+    """
     parameters = (description.tensors[index] for index in description.parameters)
     shards = [entry for entry in parameters if entry.sharded_like]
     has_later_shards = any(any(entry.global_offset) for entry in shards)

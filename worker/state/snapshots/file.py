@@ -27,15 +27,19 @@ from . import header
 from .parts import Part, StepDigests
 from .placement import headroom
 
+# The offset in bytes at which the journal starts in a snapshot file.
 JOURNAL = header.SIZE
-"""The offset in bytes at which the journal starts in a snapshot file."""
+# The offset in bytes at which the data starts in a snapshot file.
 DATA = JOURNAL + 64 * 1024
-"""The offset in bytes at which the data starts in a snapshot file."""
-_COUNTS = struct.Struct("<QQ")  # The last completed step, and the number of records.
-_RECORD = struct.Struct(f"<{1 + len(StepDigests._fields)}Q")  # A step and its digests.
-_RECORDS = JOURNAL + _COUNTS.size
-_MAX_RECORDS = (DATA - _RECORDS) // _RECORD.size
-_PORTABLE = 1  # cudaHostRegisterPortable
+# The last completed step, and the number of records.
+_COUNTS = struct.Struct("<QQ")
+# A step and its digests.
+_RECORD = struct.Struct(f"<{1 + len(StepDigests._fields)}Q")
+# The offset of the journal's first record in the file.
+_RECORDS_OFFSET = JOURNAL + _COUNTS.size
+_MAX_RECORDS = (DATA - _RECORDS_OFFSET) // _RECORD.size
+# cudaHostRegisterPortable
+_PORTABLE = 1
 _log = log.get("state")
 
 
@@ -51,6 +55,9 @@ class SnapshotFile:
 
     It is reused for many snapshots, because new pages are slow to fault in and to pin.
 
+    For each snapshot, a writer calls :meth:`invalidate`, fills the buffer from :meth:`allocate`,
+    and calls :meth:`seal`. It may then :meth:`record` the following steps.
+
     Args:
         descriptor: The open file, which this object closes when it is deleted.
     """
@@ -61,7 +68,7 @@ class SnapshotFile:
         self._map = self._grow(DATA)
         self._data: Buffer = np.empty(0, np.uint8)
         self._is_pinned = False
-        self._records = 0
+        self._record_count = 0
 
     def allocate(self, size: int, *, pin_for: torch.device | None = None) -> Buffer:
         """Return the first ``size`` bytes of the data unchanged, with their pages faulted in.
@@ -93,7 +100,7 @@ class SnapshotFile:
 
     def seal(self, part: Part) -> None:
         """Write the header, which marks the data as complete."""
-        self._records = 0
+        self._record_count = 0
         _COUNTS.pack_into(self._map, JOURNAL, part.step, 0)
         header.write(self.descriptor, part)
 
@@ -107,15 +114,17 @@ class SnapshotFile:
 
     def record(self, step: int, digests: StepDigests | None) -> None:
         """Record in the journal that a step is complete, and optionally its digests."""
-        if digests is not None and self._records < _MAX_RECORDS:
-            _RECORD.pack_into(self._map, _RECORDS + self._records * _RECORD.size, step, *digests)
-            self._records += 1
-        _COUNTS.pack_into(self._map, JOURNAL, step, self._records)
+        if digests is not None and self._record_count < _MAX_RECORDS:
+            _RECORD.pack_into(
+                self._map, _RECORDS_OFFSET + self._record_count * _RECORD.size, step, *digests
+            )
+            self._record_count += 1
+        _COUNTS.pack_into(self._map, JOURNAL, step, self._record_count)
 
     def discard_digests(self) -> None:
         """Remove the digests from the journal."""
         last_step, _ = _COUNTS.unpack_from(self._map, JOURNAL)
-        self._records = 0
+        self._record_count = 0
         self.record(last_step, None)
 
     def metadata(self) -> bytes:

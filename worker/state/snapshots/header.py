@@ -18,12 +18,14 @@ from reknit._utils.errors import WireError
 
 from .parts import Part
 
+# The number of bytes that are reserved for the header, at the start of the file.
 SIZE = 64 * 1024
-"""The number of bytes that are reserved for the header, at the start of the file."""
-_PREFIX = struct.Struct("<QQ")  # The digest and the length of the encoded header.
+# The digest and the length of the encoded header.
+_PREFIX = struct.Struct("<QQ")
+# The files between which a writer alternates.
 FILE_NUMBERS = (0, 1)
-"""The files between which a writer alternates."""
-_STAT_BLOCK_BYTES = 512  # The unit of `st_blocks`.
+# The unit of `st_blocks`.
+_STAT_BLOCK_BYTES = 512
 
 
 def write(descriptor: int, header: Part | None) -> None:

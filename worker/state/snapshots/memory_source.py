@@ -53,7 +53,8 @@ class MemorySource:
         # large job.
         self._connections: dict[str, socket.socket] = {}
         self._locks = {copy.node: threading.Lock() for copy in copies}
-        self._errors: dict[str, str] = {}  # Why a node is unreachable.
+        # Why a node is unreachable.
+        self._errors: dict[str, str] = {}
 
     def read(self, rank: int, offset: int, size: int, copy: int) -> Buffer:
         """Return a byte range of a rank's part.

@@ -17,43 +17,52 @@ from reknit.checkpoint.part_layout import Slice, StoredPart
 from reknit.worker.state.batch_plan import BatchPlan
 from reknit.worker.state.loss_history import LossHistory
 
-_MAX_SECONDS_TO_VERIFY = 5.0  # Training time that may be repeated only to verify a resume.
+# Training time that may be repeated only to verify a resume.
+_MAX_SECONDS_TO_VERIFY = 5.0
+# The bits that are set in the digest of weights that contain NaN.
 NAN_MARK = 0xFFFFFF << 40
-"""The bits that are set in the digest of weights that contain NaN."""
 
+# A snapshot's membership generation and its number within that generation. Later snapshots compare
+# greater.
 SnapshotId = tuple[int, int]
-"""A snapshot's membership generation and its number within that generation.
-
-Later snapshots compare greater.
-"""
 
 
 class Part(StoredPart, frozen=True, kw_only=True):
-    """The header of one rank's part of a snapshot. A snapshot of ring mode has a single part."""
+    """The header of one rank's part of a snapshot. A snapshot of ring mode has a single part.
+
+    Attributes:
+        shard_table_size: The bytes of the table that follows the description; see `shard_table.py`.
+        first_shard_digest: Covers the sharded parameters, if this rank has their first shards.
+        previous: The snapshot that the ranks had last written or resumed from.
+        inside_accumulation: A rank had gradients that its optimizer had not applied yet.
+        planned: Whether a restart must prefer this snapshot to the previous one, as after a stop.
+        loop_ended: An outermost loop had ended, and a restart should repeat its last iteration.
+        is_result: The checkpoint at the end of an outermost loop is written from this snapshot.
+        evaluation: The value of the metric of `--keep-best` for this state.
+        losses: The loss history. Only the lowest rank that logs a loss saves it.
+        final_checkpoints: In the part of rank 0: the directory of each earlier training's final
+            checkpoint, if any.
+        labels: In the part of rank 0: the digests that identify the training (`TrainingLabels`).
+        batch_plans: In the part of rank 0: the batch plan of each Trainer, by training.
+    """
 
     step: int
     rank: int
     world_size: int
     snapshot: SnapshotId = (0, 0)
-    shard_table_size: int = 0  # The table follows the description; see `shard_table.py`.
+    shard_table_size: int = 0
     shard_table_digest: int = 0
-    # Covers the sharded parameters, if this rank has their first shards.
     first_shard_digest: int | None = None
     previous: SnapshotId | None = None
     seconds_since_previous: float = 0.0
-    # A rank had gradients that its optimizer had not applied yet.
     inside_accumulation: bool = False
-    planned: bool = False  # The ranks stopped after this snapshot.
-    loop_ended: bool = False  # An outermost loop had run to its end.
-    # The checkpoint at the end of an outermost loop is written from this snapshot.
+    planned: bool = False
+    loop_ended: bool = False
     is_result: bool = False
-    evaluation: float | None = None  # The value of the metric of `--keep-best` for this state.
-    losses: LossHistory | None = None  # Only in the part of the lowest rank that logs a loss.
-    # In the part of rank 0: the directory of each earlier training's final checkpoint, if any.
+    evaluation: float | None = None
+    losses: LossHistory | None = None
     final_checkpoints: tuple[str | None, ...] = ()
-    # In the part of rank 0; see `training_labels.py`.
     labels: dict[str, int] = msgspec.field(default_factory=dict)
-    # In the part of rank 0, by training.
     batch_plans: dict[int, BatchPlan] = msgspec.field(default_factory=dict)
 
     @property
@@ -100,14 +109,19 @@ class StepDigests(NamedTuple):
 
 
 class PartCopy(msgspec.Struct, frozen=True, kw_only=True):
-    """A copy of one rank's part of a snapshot in the memory of a node."""
+    """A copy of one rank's part of a snapshot in the memory of a node.
+
+    Attributes:
+        address: Where the node's agent serves it.
+        last_step: The last step that the rank completed while this was its latest snapshot.
+        has_digests: Whether its journal has digests, which are too large to send to all ranks.
+    """
 
     part: Part
     name: str
     node: str
-    address: str  # Where the node's agent serves it.
-    last_step: int  # The last step that the rank completed while this was its latest snapshot.
-    # Whether its journal has digests, which are too large to send to all ranks.
+    address: str
+    last_step: int
     has_digests: bool = False
 
 

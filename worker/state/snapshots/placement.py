@@ -29,7 +29,7 @@ class Demand(NamedTuple):
 
     size: int  # Its part of one snapshot.
     leaving: bool
-    budget: int  # That of its node.
+    budget: int  # The memory that all snapshots on its node may take.
 
     def is_close_to(self, other: Demand) -> bool:
         """Return whether a placement for this demand also serves the other one."""

@@ -45,6 +45,10 @@ class ReplicatedSnapshots:
     overwrites snapshot ``n - 1`` only after every rank has written and replicated snapshot ``n``,
     so one complete snapshot survives the loss of any rank or of any one node.
 
+    The constructor finds the *inherited* files, which the agents have kept from earlier attempts,
+    and :meth:`source` reads them. Each new snapshot needs :meth:`prepare` and then :meth:`write`.
+    One background thread sends the replica, and the next :meth:`prepare` waits for it.
+
     Attributes:
         copies: The copies from before the restart that the current nodes and the spares hold.
         has_only_abandoned_copies: Whether copies exist, but a rollback has abandoned all of them.
@@ -83,10 +87,13 @@ class ReplicatedSnapshots:
 
         self.latest: SnapshotId | None = None
         self._pair = FilePair()
-        self._stored: dict[int, BufferContents] = {}  # The contents of each file, by number.
+        # The contents of each file, by number.
+        self._stored: dict[int, BufferContents] = {}
         self._latest_file: SnapshotFile | None = None
         self._budget: int | None = None
-        self._demand: Demand | None = None  # The one for which `_peer` was chosen.
+        # The demand for which `_peer` was chosen, or None if a new placement is needed.
+        self._demand: Demand | None = None
+        # The node that receives this rank's replicas, if any.
         self._peer: _Inventory | None = None
         self._background = ThreadPoolExecutor(1, "reknit-replicate")
         self._replication: Future[None] | None = None
@@ -228,7 +235,7 @@ class ReplicatedSnapshots:
                 written from them.
         """
         start_time = time.monotonic()
-        number = self._next_file(in_use)
+        number = self._prepare_next_file(in_use)
         file = self._pair.files[number]
         file.invalidate()
         buffer = file.allocate(contents.part.size, pin_for=contents.pinning_device)
@@ -279,7 +286,7 @@ class ReplicatedSnapshots:
             self._budget = memory_budget(self._context.snapshot_memory, self._inherited.values())
         return self._budget
 
-    def _next_file(self, in_use: Collection[SnapshotId]) -> int:
+    def _prepare_next_file(self, in_use: Collection[SnapshotId]) -> int:
         """Return the number of the file for the next snapshot, and release obsolete files."""
         number = self._pair.next_number()
         older = self._pair.headers().get(number)
@@ -354,6 +361,7 @@ class ReplicatedSnapshots:
             agent_channel.send(self._agent, agent_channel.ReplicationChanged(error))
 
     def _replicate(self, peer: _Inventory, name: str, contents: tuple[bytes, memoryview]) -> None:
+        """Send a file to the peer on the background thread. A failure is reported, not raised."""
         start_time = time.thread_time()
         try:
             with transfer.connect(self._context, peer.node, peer.address) as connection:

@@ -29,7 +29,8 @@ from reknit.checkpoint.part_layout import Slice
 from reknit.checkpoint.tensor_layout import aligned
 
 _BUCKETS_PER_KIND = 32
-# If several buckets share a check and one of them fails it, the keys of all of them are exchanged.
+# The number of values in the all-reduce that checks the holders. If several buckets share a value
+# and one of them fails, the keys of all of them are exchanged.
 _CHECKS = 256
 # Small tensors, such as batch norm statistics, often differ. They get their own buckets.
 _SMALL_BYTES = 16 * 1024
@@ -54,7 +55,7 @@ class Holders(NamedTuple):
 
     segment: int  # Identifies the set.
     size: int
-    position: int  # That of this rank in the set.
+    position: int  # The index of this rank in the set.
     next_rank: int  # The first rank follows the last one.
 
     @classmethod

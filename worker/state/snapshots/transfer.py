@@ -1,4 +1,12 @@
-"""Copies snapshot files between a rank and the agent of another node, over authenticated links."""
+"""Copies snapshot files between a rank and the agent of another node, over authenticated links.
+
+A request is a dictionary, in which one key selects the operation:
+
+* "put" names a file, whose "size" bytes follow. An empty reply acknowledges them.
+* "get" names a file. The reply is "size" raw bytes from its "offset".
+* "list" requests the headers. The reply has their "size", and the encoded headers follow.
+* "call" carries bytes for the agent, whose response is in "reply".
+"""
 
 from __future__ import annotations
 

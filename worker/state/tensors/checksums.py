@@ -66,7 +66,11 @@ def device_checksums(tensors: Sequence[torch.Tensor]) -> list[int]:
 
 
 class RunningChecksum:
-    """Computes the checksum of one tensor on the host, from consecutive pieces of its bytes."""
+    """Computes the checksum of one tensor on the host, from consecutive pieces of its bytes.
+
+    With ``device_checksum``, it reproduces the row sums of an accelerator, and carries an
+    incomplete row over to the next piece. Otherwise, it uses XXH3.
+    """
 
     def __init__(self, *, device_checksum: bool) -> None:
         self._hasher = None if device_checksum else xxhash.xxh3_64()
@@ -201,5 +205,6 @@ def _combine(sums: torch.Tensor) -> int:
 
 @functools.cache
 def _keys(device: torch.device) -> torch.Tensor:
+    """Return the fixed, odd multiplier for each word of a row."""
     keys = [xxhash.xxh3_64_intdigest(index.to_bytes(4)) | 1 for index in range(_ROW_WORDS)]
     return torch.from_numpy(np.array(keys, np.uint64).view(np.int64)).to(device)

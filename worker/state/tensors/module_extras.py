@@ -16,7 +16,17 @@ from .dtensors import is_dtensor
 
 
 def read(module: nn.Module, *, gradients: bool) -> dict[str, Any]:
-    """Return the buffers and the flags of a module, and optionally its gradients."""
+    """Return the buffers and the flags of a module, and optionally its gradients.
+
+    The result is saved in checkpoints, and has these keys:
+
+    * "buffers": All buffers by name. "transient" names the non-persistent ones.
+    * "frozen": The names of the parameters that require no gradient.
+    * "evaluating": The names of the submodules in evaluation mode.
+    * "skips_buffer_broadcast": The DDP modules whose next forward pass broadcasts no buffers.
+    * "grad" and "sparse_grad": The gradients by name, if they are requested. "in_buckets" names
+      those that are views of DDP's buckets.
+    """
     extras = _read_gradients(module) if gradients else {}
     return extras | _read_buffers(module) | _read_flags(module)
 

@@ -48,8 +48,10 @@ class CheckpointRecord:
         self._group = group
         self._path = path
         self._wait_for_commit = wait_for_commit
-        # This dictionary is replaced and never modified. Only rank 0 has the digests.
+        # The training thread replaces this dictionary and never modifies it, so the writing threads
+        # can detect a change by identity. Only rank 0 has the digests.
         self._latest: _Record = {}
+        # The value of `_latest` at the latest attempt to write it.
         self._written: _Record = {}
         self._write_lock = threading.Lock()
 
@@ -84,6 +86,7 @@ class CheckpointRecord:
         return in_background(self._write)
 
     def _write(self) -> None:
+        """Wait for the commit, and write the record unless another thread has already tried."""
         if not self._wait_for_commit():
             return
         with self._write_lock:

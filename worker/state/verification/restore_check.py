@@ -132,6 +132,7 @@ def _differences(
 def _compare_tensors(
     name: str, expected: StoredTensor, actual: StoredTensor, tensor: torch.Tensor, saved: SavedState
 ) -> Iterator[RestoreDifference]:
+    """Yield an error for another shape or other values, and a warning for another dtype."""
     path = actual.path
     shape = _global_shape(expected)
     live_shape = _global_shape(actual)

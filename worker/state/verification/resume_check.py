@@ -27,6 +27,9 @@ from .verdict import Comparison, Condition, Trace
 TESTED_STEPS = 24
 """Steps that a resume test repeats. Code that runs every ten steps runs at least twice in them."""
 
+_NO_BATCH = 0
+"""The batch digest of a step that has fetched no batch."""
+
 _PREFIXES = {
     "verified": "resume verified",
     "differs": "warning: resume differs",
@@ -45,6 +48,13 @@ class ResumeCheck:
     all. The agents keep the records between the attempts.
 
     The methods :meth:`start`, :meth:`conclude` and :meth:`restart` are collective.
+
+    The check is in one of these phases, and :meth:`conclude` ends each of the last three:
+
+    * Idle: ``last_step`` is None.
+    * Comparing an ordinary resume: :meth:`start` has set ``last_step``, and ``_test`` is None.
+    * Recording a test: :meth:`start_test` has set ``_test``, and ``_original`` is empty.
+    * Replaying a test: :meth:`start` has received ``_test`` and ``_original`` from the agent.
 
     Attributes:
         is_data_order_checked: Whether the samples that this rank has skipped are known to be those
@@ -72,17 +82,23 @@ class ResumeCheck:
         self._saved_conditions: dict[str, str] = {}
         self._resumed_step = 0
         self._is_resized = False
-        self._has_record = False  # Whether any rank has recorded a step after the resumed state.
+        # Whether any rank has recorded a step after the resumed state.
+        self._has_record = False
+        # The digests from the first execution of the repeated steps.
         self._original: Trace = {}
+        # The digests of this attempt.
         self._replay: dict[int, StepDigests] = {}
+        # The digests of a test's first replay, which exist only during its second replay.
         self._first_replay: Trace | None = None
-        self._batch = 0
+        # The digest of the current step's batch.
+        self._batch_digest = _NO_BATCH
         self._batch_seconds = 0.0
         self._reported_difference: str | None = None
         self._has_differed = False
         self._plan = ResumeTestPlan()
         self._is_later_epoch = False
-        self._test: agent_channel.ResumeTest | None = None  # The test whose steps are running.
+        # The test whose steps are running.
+        self._test: agent_channel.ResumeTest | None = None
         # The test that has caused this attempt.
         self._restarted_for: agent_channel.ResumeTest | None = None
 
@@ -136,6 +152,7 @@ class ResumeCheck:
             self._continue_tests()
 
     def _continue_tests(self) -> None:
+        """Agree on the plan of the tests, and replay the test that has caused this restart."""
         attached = self._attached
         plans = self._group.all_gather(attached.resume_tests.plan, ResumeTestPlan | None)
         plan = most_advanced(plans)
@@ -202,15 +219,15 @@ class ResumeCheck:
     def record_batch(self, batch: object) -> None:
         """Compute the digest of a step's batch, before the script can modify it."""
         start_time = time.monotonic()
-        self._batch = step_digests.of_value(batch)
+        self._batch_digest = step_digests.of_value(batch)
         self._batch_seconds = time.monotonic() - start_time
 
     def record_step(self, step: int) -> StepDigests:
         """Compute and return the digests of the step that has just ended."""
         start_time = time.monotonic()
-        digests = step_digests.of_step(self._items, self._batch)
+        digests = step_digests.of_step(self._items, self._batch_digest)
         # A step that fetches no batch must not depend on which earlier steps were recorded.
-        self._batch = 0
+        self._batch_digest = _NO_BATCH
         self.digest_seconds = time.monotonic() - start_time + self._batch_seconds
         if self.needs(step):
             self._replay[step] = digests
@@ -307,6 +324,7 @@ class ResumeCheck:
             agent_channel.send(self._agent, agent_channel.ResumeTestProgress(plan))
 
     def _publish(self, verdict: verification.ExplainedVerdict, compared_steps: int) -> None:
+        """Announce a verdict, and raise ``StateError`` if it must stop the job."""
         test = self._restarted_for
         self._group.report(f"{_PREFIXES[verdict.outcome]}: {verdict.detail}")
         if self._group.rank == 0:

@@ -18,6 +18,10 @@ _log = log.get("state")
 class StepRecorder:
     """Records the digests of a sample of the steps with the latest snapshot and checkpoint.
 
+    For each step, call :meth:`end_idle_period` and :meth:`record_batch` before it runs, and
+    :meth:`record_step` afterward. If it :meth:`needs_confirmation`, the ranks must complete a
+    collective before they call :meth:`store_confirmed`.
+
     Attributes:
         interval: The steps between two digests.
         snapshot_step: The step of the latest snapshot, from which the interval counts.

@@ -12,8 +12,8 @@ from reknit._utils.formatting import format_count
 from reknit.events import ResumeVerdict
 from reknit.worker.state.snapshots.parts import StepDigests
 
+# The digests that one rank recorded in one attempt, by step.
 Trace = Mapping[int, StepDigests]
-"""The digests that one rank recorded in one attempt, by step."""
 
 _DESCRIPTIONS = {
     "batch": "the batch",
@@ -46,8 +46,8 @@ _NONDETERMINISM = (
 _UNSEEN_CHANGES = (
     "If you have changed a library, a configuration or the data, a difference is expected."
 )
-# Transforms compute with floats, and a GPU's generator advances by an amount that depends on the
-# model of the GPU.
+# The digests that another platform can change. Transforms of a batch compute with floats, and a
+# GPU's generator advances by an amount that depends on the model of the GPU.
 _PLATFORM_DEPENDENT = frozenset({"batch", "torch_generators", "weights"})
 
 
@@ -68,17 +68,24 @@ class Condition(enum.Enum):
 
 
 class Comparison(msgspec.Struct, frozen=True, array_like=True):
-    """The result of comparing one rank's repeated steps with the original ones."""
+    """The result of comparing one rank's repeated steps with the original ones.
 
-    compared: int = 0  # The number of steps.
+    Attributes:
+        compared: The number of steps that both attempts have recorded.
+        differing: The first step with a difference, by the field of `StepDigests`.
+        unstable: The fields in which two replays differ from each other.
+        reported_difference: A difference that the rank's loops have found.
+        changed: The conditions that have changed since the state was saved.
+        faulty_step: The first step that produced NaN originally, but not when it was repeated.
+    """
+
+    compared: int = 0
     last_step: int = 0
-    differing: dict[str, int] = {}  # Field of `StepDigests` -> the first step in which it differs.
-    # The fields in which two replays differ from each other.
+    differing: dict[str, int] = {}
     unstable: frozenset[str] = frozenset()
-    reported_difference: str | None = None  # A difference that the rank's loops have found.
+    reported_difference: str | None = None
     is_data_order_checked: bool = False
-    changed: frozenset[Condition] = frozenset()  # Since the state was saved.
-    # The first step that produced NaN originally, but not when it was repeated.
+    changed: frozenset[Condition] = frozenset()
     faulty_step: int | None = None
 
 
@@ -150,6 +157,10 @@ def verdict(
     comparisons: Sequence[Comparison], *, deterministic_kernels: bool, resized: bool = False
 ) -> ExplainedVerdict:
     """Combine the comparisons of all ranks.
+
+    A resume "differs" if a rank has reported a difference, or if a digest differs without an
+    explanation. It is "inconclusive" if a transient NaN or a changed condition explains the
+    difference, and "nondeterministic" if only the kernels or differing replays do.
 
     Args:
         comparisons: The comparison of each rank.
