@@ -98,21 +98,32 @@ from .tracing import TracingPublisher
 from .worker_logs import WorkerLogs
 from .worker_process import ExitWatcher, ForkedProcess, LivenessLocks, WorkerProcess, worker_spec
 
+# Seconds between two scans of the process table and of the node's free resources.
 _OBSERVE_SECONDS = 1.0
-"""Seconds between two scans of the process table and of the node's free resources."""
+
 _MEASURE_DISK_SECONDS = 5.0
 _PREPARING_CHECK_SECONDS = 0.25
 _STANDBY_CHECK_SECONDS = 1.0
 _FLUSH_SECONDS = 5.0
+# Seconds for which a dead ring worker is neither cleaned up nor replaced, to leave the CPUs to the
+# survivors.
 _RECOVERY_HEAD_START = 0.15
-"""Seconds for which a dead ring worker is neither cleaned up nor replaced, to leave the CPUs to the
-survivors.
-"""
+
 _FORKSERVER_STOP_TIMEOUT = 2.0
+# In a gossip epoch, the run's generation base is shifted above the sequence number.
+_EPOCH_BASE_SHIFT = 16
 
 
 class Agent:
-    """The per-node process manager that starts, monitors and stops the node's workers."""
+    """The per-node process manager that starts, monitors and stops the node's workers.
+
+    `run` registers the node and reads the event log (`_start`), supervises the workers until an
+    `End` action arrives, and then kills the remaining processes (`_clean_up`).
+
+    Every observation becomes an input of `_dispatch`, which calls the reducer and passes its
+    actions to `_perform`. A slow action runs as a task, and dispatches its outcome as a new input.
+    All methods run on the event loop's thread, so the state needs no lock.
+    """
 
     def __init__(
         self, context: AgentContext, forkserver: Forkserver, console: Console, threads: int
@@ -268,7 +279,7 @@ class Agent:
         base = 0
         if latest is not None and isinstance(latest.event, JobSubmitted):
             base = latest.event.generation_base
-        self._gossip.start((base << 16) + seq)
+        self._gossip.start((base << _EPOCH_BASE_SHIFT) + seq)
 
     def _registration(self, bus: Bus, *, again: bool) -> AgentJoined:
         context = self._context
@@ -384,6 +395,7 @@ class Agent:
         self._dispatch(Signaled(number, time.monotonic()))
 
     async def _tick_forever(self, bus: Bus) -> None:
+        """Periodically sample the workers, advance the reducer's time, and send a heartbeat."""
         count = 0
         interval = INTERVAL if self._context.mode == "ring" else RESTART_MODE_INTERVAL
         while True:
@@ -497,7 +509,7 @@ class Agent:
             progress=self._ranks.progress(),
         )
         self._bandwidth.measure(heartbeat.rtt)
-        # Otherwise a node of another run may have the same name.
+        # A log that has not continued this run may have a different node with the same name.
         if bus.event_log_id == self._event_log:
             await bus.send_heartbeat(self._context.job, heartbeat)
 
@@ -514,6 +526,7 @@ class Agent:
             self._report(f"the broker is unavailable; gossip reports: {event.message}")
 
     def _on_exit(self, worker: str, running: WorkerProcess) -> None:
+        """Report a reaped worker to the reducer, and start to kill its orphans."""
         code = self._forkserver.exit_code(running.handle)
         if code is None or running.ended:
             return
@@ -568,6 +581,7 @@ class Agent:
                     self._ended.set_result(action)
 
     def _post(self, action: Post) -> None:
+        """Publish an event, or drop it if this agent is not registered with the current log."""
         assert self._bus is not None
         if self._bus.event_log_id == self._event_log:
             self._publisher.post(self._bus, self._context.job, action)
@@ -661,6 +675,7 @@ class Agent:
             self._liveness_locks.disable(f"{worker} does not hold its liveness lock")
 
     def _on_dying(self, worker: str, running: WorkerProcess) -> None:
+        """Report a terminating worker together with the local workers that are also dying."""
         if running.ended:
             return
         pids = self._pids()
@@ -669,6 +684,7 @@ class Agent:
         self._dispatch(Dying(worker, running.handle.pid, time.monotonic(), others))
 
     async def _fork(self, action: Fork) -> None:
+        """Create a worker's process, and dispatch `Forked` or `ForkFailed`."""
         worker = action.worker
         is_rank = self._context.mode != "ring"
         # In restart mode, the process may get the device of any previous rank.

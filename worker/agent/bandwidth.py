@@ -24,11 +24,14 @@ from reknit.network.links.peer_connection import SideServer
 if TYPE_CHECKING:
     from reknit.network.links.listener import Listener
 
-_MIN_NODES = 4  # With fewer nodes, every ring order gives the same neighbors.
+# With fewer nodes, every ring order gives the same neighbors.
+_MIN_NODES = 4
 # A probe stops at whichever of these limits it reaches first.
 _PROBE_BYTES = 2 << 20
 _PROBE_SECONDS = 0.25
-_CHUNK_BYTES = 32 << 10  # Chunks are small, because only a complete TLS record is readable.
+# Chunks are small, because only a complete TLS record is readable.
+_CHUNK_BYTES = 32 << 10
+
 _PURPOSE = "bandwidth"
 
 

@@ -25,14 +25,22 @@ _MAX_CONNECTIONS = 32  # Maximum number of concurrent connections.
 
 
 class DeathNotices:
-    """Notifies the survivors of a local worker's death if the control plane does not react."""
+    """Notifies the survivors of a local worker's death if the control plane does not react.
+
+    The agent calls `forked` and `reaped` for each process, and `poll` on each tick. A death is
+    reported after `NOTIFY_AFTER` seconds, and is forgotten once a later generation exists. Only
+    `_notify` runs on the thread pool.
+    """
 
     def __init__(self, context: RunContext) -> None:
         self._context = context
         # Worker ID and liveness lock by PID.
         self._living: dict[int, tuple[str, LivenessLock]] = {}
-        self._dead: dict[ConfirmedExit, float] = {}  # Monotonic time of each death.
+        # Monotonic time of each death.
+        self._dead: dict[ConfirmedExit, float] = {}
+        # The pending or completed notices, by recipient and reported deaths.
         self._sent: dict[tuple[Member, tuple[ConfirmedExit, ...]], Future[bool]] = {}
+
         self._pool = ThreadPoolExecutor(_MAX_CONNECTIONS, thread_name_prefix="death-notice")
 
     def forked(self, worker: str, pid: int, lock: LivenessLock | None) -> None:
@@ -97,6 +105,7 @@ class DeathNotices:
         self._pool.shutdown(wait=False, cancel_futures=True)
 
     def _notify(self, member: Member, generation: int, deaths: tuple[ConfirmedExit, ...]) -> bool:
+        """Send the deaths to one survivor, and return whether it has acknowledged them."""
         context = self._context
         hello = Hello(context.job, PURPOSE, generation, context.node, 0, member.worker)
         with (

@@ -9,26 +9,36 @@ from reknit.worker.process.agent_channel import Progress
 
 # A rank that still starts collectives this many seconds after a stall has overcome it.
 _CONTINUED_AFTER = 3.0
-# Seconds. A rank that hangs while it holds the GIL cannot report that its wait has ended.
+# Seconds without a new report after which `freeze` drops a stall. A rank that hangs while it holds
+# the GIL cannot report that its wait has ended.
 _WAIT_EXPIRES_AFTER = 15.0
 
 
 class FinalStall:
-    """Keeps a rank's latest stall beyond its end, because a failed collective looks complete."""
+    """Keeps the stall that best explains a rank's exit.
+
+    A collective that fails looks complete in the rank's next report, so a report without a stall
+    does not clear the stored one. The agent calls `observe` for each report, and `freeze` when the
+    rank raises an exception, is stopped or exits. The first `freeze` fixes the result.
+    """
 
     def __init__(self) -> None:
         self._stall: Stall | None = None
-        self._reported_at = 0.0
+        self._stall_reported_at = 0.0
         self._collective_count: int | None = None
         self._is_frozen = False
 
     def observe(self, now: float, progress: Progress) -> None:
-        """Record a report of the rank, which was received at a monotonic time."""
+        """Record a report of the rank, which was received at a monotonic time.
+
+        A new stall replaces the stored one, with two exceptions that keep the better evidence: a
+        short stall does not replace a wait in a collective, and only a timeout replaces a timeout.
+        """
         if self._is_frozen:
             return
         has_new_collectives = progress.collective_count not in (None, self._collective_count)
         self._collective_count = progress.collective_count
-        if has_new_collectives and now - self._reported_at > _CONTINUED_AFTER:
+        if has_new_collectives and now - self._stall_reported_at > _CONTINUED_AFTER:
             self._stall = None
 
         stall = progress.stall
@@ -44,11 +54,11 @@ class FinalStall:
         if not stall.collective:
             stall = msgspec.structs.replace(stall, stack=progress.stack)
         self._stall = stall
-        self._reported_at = now
+        self._stall_reported_at = now
 
     def freeze(self, now: float) -> Stall | None:
         """Return the stall, and ignore later reports, which only show how the rank shuts down."""
-        is_expired = not self._has_timed_out and now - self._reported_at > _WAIT_EXPIRES_AFTER
+        is_expired = not self._has_timed_out and now - self._stall_reported_at > _WAIT_EXPIRES_AFTER
         if is_expired and not self._is_frozen:
             self._stall = None
         self._is_frozen = True
@@ -60,7 +70,7 @@ class FinalStall:
             return None
         if not self._stall.collective or self._stall.open_ended:
             return None
-        return self._stall.seconds + max(0.0, now - self._reported_at)
+        return self._stall.seconds + max(0.0, now - self._stall_reported_at)
 
     @property
     def _has_timed_out(self) -> bool:

@@ -40,17 +40,27 @@ _PRELOAD = "reknit.worker.agent.preload"
 
 @dataclass(slots=True)
 class ProcessHandle:
-    """A running worker process and the agent's ends of its output pipes."""
+    """A running worker process and the agent's ends of its output pipes.
+
+    Attributes:
+        stdout: Non-blocking pipe of raw bytes.
+        stderr: Non-blocking pipe of raw bytes.
+        process: Its `sentinel` becomes readable when it is reaped or the forkserver dies.
+    """
 
     pid: int
-    stdout: Connection  # Non-blocking pipe of raw bytes.
-    stderr: Connection  # Non-blocking pipe of raw bytes.
-    # Its `sentinel` becomes readable when it is reaped or the forkserver dies.
+    stdout: Connection
+    stderr: Connection
     process: ForkServerProcess
 
 
 class Forkserver:
-    """Controls the forkserver, which starts the workers, and its parent, the orphan guard."""
+    """Controls the forkserver, which starts the workers, and its parent, the orphan guard.
+
+    Call `ensure_running` first and `stop` last. Forks block, and must not run concurrently (see
+    `ProcessFactory`). Once `lost` is set, call `fall_back`. If that returns False, wait with
+    `ended`, and then call `recover`.
+    """
 
     def __init__(self, will: LastWill | None = None, *, preload_torch: bool = True) -> None:
         self.will = will
@@ -58,10 +68,12 @@ class Forkserver:
         self._context = multiprocessing.get_context("forkserver")
         self._context.set_forkserver_preload([_PRELOAD])
         self._stopped = False
+        # The shared forkservers, by the modules that they import.
         self._shared: dict[tuple[str, ...], SharedForkserver] = {}
-        self._base_pid: int | None = None  # Known once a shared forkserver has been forked.
+        # Known once a shared forkserver has been forked.
+        self._base_pid: int | None = None
+        # Whether the forkserver exited unexpectedly.
         self.lost = False
-        """Whether the forkserver exited unexpectedly."""
 
     @property
     def guard(self) -> int | None:
@@ -222,7 +234,11 @@ class Forkserver:
             raise EOFError("the forkserver has exited")
 
     def fall_back(self) -> bool:
-        """Return whether only a shared forkserver was lost. The next fork then replaces it."""
+        """Recover from the loss of shared forkservers, if the base forkserver is still running.
+
+        On success, this forgets the dead forkservers, clears `lost` and returns True. The next fork
+        replaces them.
+        """
         if all(server.is_running for server in self._shared.values()):
             return False
         if self._base_pid is None or procfs.is_ending(self._base_pid):

@@ -33,6 +33,9 @@ class GossipTransport(asyncio.DatagramProtocol):
     """Runs one node's gossip protocol on the current event loop.
 
     Does nothing if `preset` is None.
+
+    Call `open` to obtain an address, `start` once the node has joined, and `close` last. Datagrams
+    that arrive before `start` are ignored.
     """
 
     def __init__(
@@ -93,7 +96,7 @@ class GossipTransport(asyncio.DatagramProtocol):
     def start(self, epoch: int) -> None:
         """Start the gossip protocol.
 
-        `epoch` is the sequence number of the agent's `node.joined` event. If two agents use the
+        `epoch` must exceed the epochs of the node's earlier agents. If two agents use the
         same node name, the one with the higher epoch takes precedence.
         """
         if self._transport is None or self._preset is None:
@@ -149,6 +152,7 @@ class GossipTransport(asyncio.DatagramProtocol):
             self._flush()
 
     def _flush(self) -> None:
+        """Send the pending packets, deliver the events, and schedule the protocol's next timer."""
         assert self.core is not None
         self._send()
         for event in self.core.take_events():

@@ -30,7 +30,8 @@ from .ranks import Ranks
 from .saver import ForkSaver, Saver
 from .snapshot_store import SnapshotStore
 
-_REPLY_TIMEOUT = 2.0  # Seconds after which the nodes save without an unresponsive one.
+# Seconds after which the nodes save without an unresponsive one.
+_REPLY_TIMEOUT = 2.0
 
 
 class _Probe(msgspec.Struct, frozen=True, tag=True):
@@ -51,10 +52,9 @@ class _Join(msgspec.Struct, frozen=True, tag=True):
 
 
 _Request = _Probe | _Lead | _Join
+# The generation of the node's latest snapshot, or None if the node has none or declines the
+# request.
 _Reply = int | None
-"""The generation of the node's latest snapshot, or None if the node has none or declines the
-request.
-"""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -66,7 +66,17 @@ class _RunningSaver:
 
 
 class GroupSaver(Saver):
-    """Runs this node's saver in restart mode, at the request of any agent of the job."""
+    """Runs this node's saver in restart mode, at the request of any agent of the job.
+
+    A save takes three requests:
+
+    - The exiting agent sends `_Probe` to its peers, to find the nodes that hold a snapshot.
+    - It sends `_Lead` to the first of them by name, so concurrent requesters choose one leader.
+    - The leader starts its saver, and sends `_Join` to the remaining nodes. If any of them does not
+      accept, it cancels the save.
+
+    All methods except `_on_request` run on the agent's event loop.
+    """
 
     def __init__(
         self,
@@ -146,6 +156,7 @@ class GroupSaver(Saver):
         return msgpack_codec.encode(reply.result(SILENCE))
 
     async def _handle(self, request: _Request) -> _Reply:
+        """Perform a request of any agent, including this one. See `_Reply` for the result."""
         if (latest := self._snapshots.latest()) is None:
             return None
         match request:
@@ -181,6 +192,7 @@ class GroupSaver(Saver):
         return have_joined
 
     def _start(self, group: SaverGroup, listener: socket.socket | None) -> asyncio.Task[str | None]:
+        """Start this node's saver, canceling a running one. Only the leader has a `listener`."""
         if self._saver is not None:
             self._saver.task.cancel()
         task = asyncio.create_task(self._run(group, listener))
@@ -190,6 +202,7 @@ class GroupSaver(Saver):
         return task
 
     def _on_ended(self, task: asyncio.Task[str | None]) -> None:
+        """Report a saver's outcome to the ranks, unless a later saver has replaced it."""
         if self._saver is None or self._saver.task is not task:
             return
         self._saver = None

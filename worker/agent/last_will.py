@@ -63,7 +63,11 @@ class LastWill:
         return cls(WillMessage(endpoint=endpoint, job=job, node=node, lock_fd=lock.fileno()), lock)
 
     def enable(self, seq: int) -> None:
-        """Enable the last will, given the sequence number of the agent's `node.joined` event."""
+        """Enable the last will, given the sequence number of the agent's `node.joined` event.
+
+        The number is stored in the lock's shared `note`, which the guard reads after the agent's
+        death. While it is 0, the guard publishes nothing.
+        """
         self._lock.note = seq
 
     @property
@@ -89,17 +93,16 @@ def read_will(agent: int, text: str) -> tuple[WillMessage, LivenessLock] | None:
 # --- The guard's side ---
 
 
+# Timeout in seconds of each wait on the liveness lock. The agent's death ends the wait immediately.
 _WAIT_TIMEOUT = 10.0
-"""Timeout in seconds of each wait on the liveness lock.
 
-The agent's death ends the wait immediately.
-"""
 _CONNECT_TIMEOUT = 2.0
-# The initial and maximum backoff, in seconds, between attempts to connect to the broker.
+# The initial backoff, in seconds, between attempts to connect to the broker.
 _FIRST_PAUSE = 0.2
+# The limit of that backoff.
 _LONGEST_PAUSE = 5.0
+# Seconds that the orphan guard waits for the broker to acknowledge the last-will message.
 _PUBLISH_TIMEOUT = 1.0
-"""Seconds that the orphan guard waits for the broker to acknowledge the last-will message."""
 
 
 class WillPublisher:

@@ -100,6 +100,7 @@ def _start_will_publisher(agent: int, will: str) -> WillPublisher | None:
 
 
 def _watch(agent: int, forkserver: int) -> None:
+    """Reap orphans until the agent or the forkserver exits, ignoring the usual stop signals."""
     die_with_parent(agent, _PARENT_GONE)
     while True:
         number = signal.sigwait(_WATCHED)

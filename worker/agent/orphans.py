@@ -39,6 +39,7 @@ class ProcessOwners:
     def __init__(self, worker_in_environment: Callable[[int], str | None]) -> None:
         self._worker_in_environment = worker_in_environment
         self._owners: dict[_ProcessId, str] = {}
+        # The orphans without an owner at a scan, which are not attributed to a later death.
         self._unowned: set[_ProcessId] = set()
 
     def observe(self, table: Table, workers: Mapping[str, int], guard: int | None) -> None:
@@ -85,6 +86,7 @@ class ProcessOwners:
         return [pid for pid in children if table[pid].session != table[guard].session]
 
     def _owner(self, table: Table, pid: int, workers: Mapping[str, int]) -> str | None:
+        """Identify a process's worker by its session, its observed ancestry, or its environment."""
         row = table[pid]
         for worker, leader in workers.items():
             if row.session == leader:
@@ -104,6 +106,7 @@ def _exists(table: Table, process: _ProcessId) -> bool:
 
 
 def _may_hold_device(table: Table, pid: int) -> bool:
+    """Return whether a process is alive, or is a zombie whose other threads are still exiting."""
     return table[pid].state != "Z" or procfs.has_other_threads(pid)
 
 
@@ -116,13 +119,19 @@ _ROOT_PID = 0  # The parent of the processes that have none.
 
 
 class OrphanKiller:
-    """Kills the descendants of dead workers. The orphan guard, their new parent, reaps them."""
+    """Kills the descendants of dead workers. The orphan guard, their new parent, reaps them.
+
+    The agent calls `observe` periodically, because a process's ancestry is lost when its parent
+    dies. It calls `start` after a worker's exit, and `wait_for_exit` before forking a replacement.
+    """
 
     def __init__(self) -> None:
         self._process_owners = ProcessOwners(_worker_in_environment)
-        self._observed: object = None  # The inputs of the latest scan, to skip an identical one.
+        # The inputs of the latest scan, to skip an identical one.
+        self._observed: object = None
         # Processes outside the agent's tree, which they can never enter.
         self._unrelated: set[int] = set()
+
         self._sweeps: dict[str, asyncio.Task[set[int]]] = {}
 
     def observe(self, workers: Mapping[str, int], guard: int | None) -> None:
@@ -172,6 +181,7 @@ class OrphanKiller:
     async def _sweep(
         self, worker: str, pid: int, others: Mapping[str, int], guard: int | None, delay: float
     ) -> set[int]:
+        """Kill a worker's orphans repeatedly, and return those that outlast `REAP_SECONDS`."""
         await asyncio.sleep(delay)
         loop = asyncio.get_running_loop()
         started = loop.time()

@@ -25,13 +25,20 @@ _START_TIME = 19
 
 @dataclass(frozen=True, slots=True)
 class ProcessEntry:
-    """A row of the process table."""
+    """A row of the process table.
 
-    parent: int  # PID of the parent process.
-    session: int  # Session ID.
-    # Start time in clock ticks since boot. Together with the PID, it identifies a process uniquely.
+    Attributes:
+        parent: PID of the parent process.
+        session: Session ID.
+        started: Start time in clock ticks since boot. Together with the PID, it identifies a
+            process uniquely.
+        state: The kernel's state letter, such as R, S or Z.
+    """
+
+    parent: int
+    session: int
     started: int
-    state: str  # The kernel's state letter, such as R, S or Z.
+    state: str
 
 
 Table = Mapping[int, ProcessEntry]

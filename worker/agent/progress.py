@@ -16,7 +16,8 @@ from reknit.worker.process.step_counter import UNKNOWN, CounterReading
 
 from .decision.frozen_process import MAX_SAMPLE_GAP
 
-_WINDOW = 10.0  # Seconds over which a rate is averaged.
+# Seconds over which a rate is averaged.
+_WINDOW = 10.0
 # Seconds after which a program that shows neither steps nor collectives counts as working.
 _ASSUMED_SETUP = 60.0
 
@@ -75,14 +76,17 @@ class RankProgress:
         self.metrics: Mapping[str, LoggedValue] = {}
         self.steps = RateMeter()
         self.collectives = RateMeter()
+        # When the script entered `state.loop()`; None outside the loop.
         self._loop_started_at: float | None = None
+        # When `with_idle_time` last updated `_idle_seconds`.
         self._checked_at = 0.0
+        # The time for which the agent has seen the rank idle without interruption.
         self._idle_seconds = 0.0
 
     def observe_counter(self, counter: CounterReading) -> None:
         """Record the contents of the rank's step counter."""
-        # The first reading may have the time of the restore, after which the script still has to
-        # warm up.
+        # Only a change from a known step is timed. The first reading may date from the restore,
+        # so the rate would include the script's warm-up.
         if self.counter.step not in (UNKNOWN, counter.step):
             self.steps.observe(counter.step_at, counter.step)
         self.counter = counter

@@ -24,29 +24,50 @@ from .worker_process import WorkerProcess
 
 @dataclasses.dataclass(slots=True)
 class RankProcess:
-    """The agent's handle of one restart-mode process, which is either idle or running a rank."""
+    """The agent's handle of one restart-mode process, which is either idle or running a rank.
+
+    `Ranks` updates the fields from the rank's control messages. To stop the rank, it sets
+    `stop_requested` and `deferred_signal`. It then calls `send_deferred_signal`, either immediately
+    or, in a graceful stop, once the rank has saved or left its loop.
+
+    Attributes:
+        channel: The control socket.
+        port: Reserved for the store of rank 0, or for TensorFlow's server.
+        started_at: Monotonic time at which the script was started; None while the process is idle.
+        progress: The latest periodic report.
+        training: The rates and the idle time that are derived from the reports.
+        error: The exception that the script raised before any stop request.
+        unsaved_result: Why the final checkpoint is not durable.
+        attached: The script uses `reknit.State`.
+        step_counter: The file descriptor of the step counter of `reknit.State`.
+        looping: The script is in `state.loop()`, and can save before it stops.
+        replaces_sigterm: `State` defers a SIGTERM that would otherwise end the process immediately.
+        awaits_kill: SIGKILL replaces the stop signal, so that the script's handler cannot save, for
+            example before a rollback.
+        is_saving: It is writing a final checkpoint.
+        ready_to_stop: It has saved, and waits for the signal.
+        deferred_signal: The stop signal, until it has been sent.
+    """
 
     channel: socket.socket
-    port: socket.socket  # Reserved for the store of rank 0, or for TensorFlow's server.
+    port: socket.socket
     incarnation: int
-    started_at: float | None = None  # Monotonic time at which the script was started.
+    started_at: float | None = None
     progress: Progress | None = None
     training: RankProgress = dataclasses.field(default_factory=RankProgress)
     final_stall: FinalStall = dataclasses.field(default_factory=FinalStall)
     error: RankError | None = None
     replication_error: str | None = None
-    unsaved_result: str | None = None  # Why the final checkpoint is not durable.
+    unsaved_result: str | None = None
     stop_requested: bool = False
-    attached: bool = False  # The script uses `reknit.State`.
-    step_counter: int | None = None  # The file descriptor of the step counter of `reknit.State`.
-    looping: bool = False  # The script is in `state.loop()`, and can save before it stops.
-    # `State` defers a SIGTERM that would otherwise end the process immediately.
+    attached: bool = False
+    step_counter: int | None = None
+    looping: bool = False
     replaces_sigterm: bool = False
-    # The script's signal handler must not save, for example before a rollback.
     awaits_kill: bool = False
-    is_saving: bool = False  # It is writing a final checkpoint.
-    ready_to_stop: bool = False  # It has saved, and waits for the signal.
-    deferred_signal: int | None = None  # Sent once the rank has saved.
+    is_saving: bool = False
+    ready_to_stop: bool = False
+    deferred_signal: int | None = None
 
     @property
     def address(self) -> str:
@@ -77,7 +98,11 @@ class RankProcess:
     def heartbeat(
         self, worker: str, pid: int, waits: Waits | None, stall_after: float
     ) -> WorkerHeartbeat:
-        """Read the step counter of the running rank, and return its heartbeat."""
+        """Read the step counter of the running rank, and return its heartbeat.
+
+        `generation`, `step` and `committed` are placeholders. Restart mode reports its step in
+        `NodeProgress`.
+        """
         assert self.started_at is not None
         self.training.observe_counter(step_counter.read(self.step_counter))
         stall = None if self.progress is None else self.progress.stall

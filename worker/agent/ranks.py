@@ -63,11 +63,19 @@ from .standbys import StandbyRole
 from .worker_process import WorkerProcess
 
 _LISTEN_BACKLOG = 4096
-_STACKS_PER_HEARTBEAT = 2  # The rank that waits least may be rank 0 during an evaluation.
+# One stack is not enough, because the rank that waits least may only be rank 0 in an evaluation.
+_STACKS_PER_HEARTBEAT = 2
 
 
 class Ranks:
     """Manages the rank processes of one node in restart mode.
+
+    A process passes through `reserve_port`, `add` (idle), `start` (running the script), optionally
+    `stop`, and `exited`. Its control messages update its `RankProcess`, and may become reducer
+    inputs or events. A rank is *attached* once its script uses ``reknit.State``.
+
+    This object outlives the ranks, and passes what it knows about the run to each new attempt in
+    `attachment`. All methods run on the agent's event loop.
 
     Args:
         context: The agent's configuration.
@@ -200,7 +208,7 @@ class Ranks:
             return
         if isinstance(event, UsableSizesReported):
             if event.excludes(len(self._nodes)):
-                self._stop_with_sigkill()
+                self._use_sigkill_for_stop()
         elif event.is_deferred != self._is_resize_deferred:
             self._is_resize_deferred = event.is_deferred
             self._send_to_attached(agent_channel.ResizeDeferred(event.is_deferred))
@@ -547,6 +555,7 @@ class Ranks:
         self._post(Post(message.event, message_id))
 
     def _set_looping(self, worker: str, message: agent_channel.Looping) -> None:
+        """Record whether a rank is in its loop. Outside it, the stop signal is not deferred."""
         process = self._processes[worker]
         process.looping = message.looping
         process.replaces_sigterm = message.replaces_sigterm
@@ -557,6 +566,7 @@ class Ranks:
             self._send_deferred_signal(worker)
 
     def _advance_resume_test(self, worker: str, progress: agent_channel.ResumeTestProgress) -> None:
+        """Keep the test's progress for the next attempt, and restart if a test is running."""
         self._resume_tests[worker] = progress
         if progress.running is not None:
             self._processes[worker].awaits_kill = True
@@ -575,7 +585,7 @@ class Ranks:
         if message.ends_attempt:
             # The broker stores only the first message with this ID.
             self._post(Post(report, message_id))
-            self._stop_with_sigkill()
+            self._use_sigkill_for_stop()
         elif is_rank_zero:
             self._post(Post(report, f"{message_id}-{time.monotonic_ns()}"))
 
@@ -604,9 +614,10 @@ class Ranks:
     def _prepare_rollback(self, report: NumericalFaultReported) -> None:
         """Stop ranks that have a suspect state with SIGKILL, so that they cannot save it."""
         if report.ends_attempt and report.generation == self._generation:
-            self._stop_with_sigkill()
+            self._use_sigkill_for_stop()
 
-    def _stop_with_sigkill(self) -> None:
+    def _use_sigkill_for_stop(self) -> None:
+        """Replace the stop signal of all started ranks with SIGKILL, and send it if pending."""
         for worker, process in self._processes.items():
             if process.started_at is not None:
                 process.awaits_kill = True

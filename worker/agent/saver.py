@@ -52,7 +52,9 @@ class Saver(abc.ABC):
         self._snapshots = snapshots
         self._fork = fork
         self._post = post
+        # The remaining pauses in seconds. All calls of `save` share this budget.
         self._retry_pauses = list(_RETRY_PAUSES)
+        # Once the retries are exhausted, later calls of `save` start no further attempt.
         self._has_given_up = False
 
     def on_event(self, event: Event) -> None:  # noqa: B027

@@ -26,11 +26,16 @@ from . import procfs
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class SharedForkserver:
-    """The agent's handle of a forkserver that is the child of another forkserver."""
+    """The agent's handle of a forkserver that is the child of another forkserver.
 
-    address: str  # It accepts connections immediately, and serves them after its imports.
+    Attributes:
+        address: The Unix socket, which accepts connections immediately and serves them after the
+            imports.
+        status: Becomes readable when the imports are complete. Closing it stops the forkserver.
+    """
+
+    address: str
     process: ForkServerProcess
-    # Becomes readable when the imports are complete. Closing it stops the forkserver.
     status: Connection
 
     @property

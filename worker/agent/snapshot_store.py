@@ -23,7 +23,8 @@ if TYPE_CHECKING:
 
 # After a restart, every rank of a DDP job reads from every node at the same time.
 _MAX_CONNECTIONS = 16_384
-_NO_SNAPSHOT = -1  # The value of `NodeHeartbeat.copied` without a complete snapshot.
+# The value of `NodeHeartbeat.copied` without a complete snapshot.
+_NO_SNAPSHOT = -1
 
 
 class SnapshotMetrics(TypedDict):
@@ -41,18 +42,26 @@ class SnapshotStore:
     Each snapshot is an anonymous shared memory file. The kernel frees it when the agent and the
     workers have exited. In restart mode, each rank creates its own files. In ring mode, all workers
     of the node share two files.
+
+    The event loop and the threads that serve other nodes both use the files, so `_lock` guards
+    `_files`.
     """
 
     def __init__(self, context: RunContext) -> None:
         self._context = context
+        # The file descriptors, by name.
         self._files: dict[str, int] = {}
+
         self._lock = threading.Lock()
+        # The latest snapshot that needs no further checkpoint.
         self._saved: SnapshotId | None = None
+
         self._saved_after_failure = False
+        # The nodes that may hold the other parts of this node's snapshots.
         self.peers = Peers(0, {})
-        """The nodes that may hold the other parts of this node's snapshots."""
+        # Returns the reply to a request of another agent.
         self.on_request: Callable[[bytes], bytes] | None = None
-        """Returns the reply to a request of another agent."""
+
         serve = functools.partial(
             transfer.serve,
             hold=self.hold,
@@ -170,6 +179,7 @@ class SnapshotStore:
             threading.Thread(target=os.close, args=(previous,), daemon=True).start()
 
     def _borrow(self, name: str) -> int:
+        """Return a duplicate of a file's descriptor, which the caller must close."""
         with self._lock:
             return os.dup(self._files[name])
 

@@ -32,12 +32,17 @@ work.
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class StandbyRole:
-    """What a process may already know about its place in the job when it imports packages."""
+    """What a process may already know about its place in the job when it imports packages.
 
-    # The variables of a rank.
+    Attributes:
+        environment: The variables of a rank.
+        device: The device of a ring worker.
+        cpus: The CPUs of `--numa-binding`.
+    """
+
     environment: Mapping[str, str] = dataclasses.field(default_factory=dict)
-    device: int = 0  # The device of a ring worker.
-    cpus: tuple[int, ...] = ()  # The CPUs of `--numa-binding`.
+    device: int = 0
+    cpus: tuple[int, ...] = ()
 
 
 @dataclasses.dataclass(slots=True)
@@ -56,12 +61,19 @@ class _Recording:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class AgentCallbacks:
-    """What :class:`Standbys` needs from the agent."""
+    """What :class:`Standbys` needs from the agent.
+
+    Attributes:
+        fork: Forks a standby for a worker.
+        share: Starts a forkserver with these modules, unless one exists.
+        is_shared: Whether that forkserver is ready.
+        publish: Publishes an event.
+        report: Prints a message on the console.
+    """
 
     fork: Callable[[str, StandbyRole, StandbyPlan], Awaitable[ForkedProcess]]
-    # Starts a forkserver with these modules, unless one exists.
     share: Callable[[tuple[str, ...]], None]
-    is_shared: Callable[[tuple[str, ...]], bool]  # Whether that forkserver is ready.
+    is_shared: Callable[[tuple[str, ...]], bool]
     publish: Callable[[Event], None]
     report: Callable[[str], None]
 
@@ -71,6 +83,13 @@ class Standbys:
 
     Each worker's standby is prepared for the role that the worker has now, or for one that
     :meth:`expect` has named.
+
+    A standby is an idle process that has already imported the script's packages. The agent calls
+    :meth:`start_recording` when a script starts, :meth:`maintain` periodically, and :meth:`take`
+    instead of forking a replacement. All methods run on its event loop.
+
+    :attr:`status` alternates between ``preparing`` and ``ready``. ``off`` is final: preloading is
+    disabled, memory has run low, or :meth:`close` was called.
     """
 
     def __init__(self, context: AgentContext, agent: AgentCallbacks) -> None:
@@ -232,6 +251,10 @@ class Standbys:
         self._exiting = [pid for pid in self._exiting if procfs.resident_bytes(pid)]
 
     def _can_start_standbys(self) -> bool:
+        """Return whether the imports are known, and discarded standbys have freed their memory.
+
+        Unless a resize is planned, the standbys also wait until the workers have started up.
+        """
         if self._exiting:  # Discarded standbys still hold memory.
             return False
         if self._expected is None and not self._have_workers_started_up():
@@ -291,6 +314,8 @@ class Standbys:
         """Return what all ranks import.
 
         The agent needs it several times per second, so the result is cached.
+
+        The initial cache key, ``[None]``, equals the sources while there are no records.
         """
         sources = [self._published, *(recording.record for recording in self._recordings.values())]
         if sources != self._common_sources:
@@ -318,6 +343,7 @@ class Standbys:
         return ImportRecord()
 
     def _select(self, recorded: ImportRecord) -> tuple[Import, ...]:
+        """Return the recorded imports that a standby has to perform itself."""
         packages = self._context.preload_packages.replace(",", " ").split()
         return record.standby_imports(
             recorded, shared=self.shared_modules, packages=packages, failed=self._failed
@@ -365,6 +391,7 @@ class Standbys:
         )
 
     def _receive_status(self, worker: str) -> None:
+        """Handle a standby's message. Anything unexpected, including EOF, counts as its death."""
         standby = self._standbys[worker]
         match channel.receive(standby.process.imports):
             case channel.Ready():

@@ -37,15 +37,19 @@ class TracingPublisher:
     def __init__(self, node: str, run: str) -> None:
         self._node = node
         self._run = run
+        # The traceparent that the node's initial workers share, until one of them has joined.
         self._node_trace: str | None = None
-        """The traceparent that the node's initial workers share, until one of them has joined."""
+
         self._has_node_joined = False
+        # The traceparent of each worker's startup, by worker ID.
         self._startup_traces: dict[str, str] = {}
-        """The traceparent of each worker's startup, by worker ID."""
+        # The local processes in the latest membership.
         self._members: set[_Process] = set()
+        # For each former member, the traceparent of the membership change that removed it.
         self._removal_traces: dict[_Process, str] = {}
-        """For each former member, the traceparent of the membership change that removed it."""
+        # When each process was reported as dying, in nanoseconds since the epoch.
         self._dying: dict[_Process, int] = {}
+        # The unexpected exits that still wait for their entry in `_removal_traces`.
         self._ends: dict[_Process, _ExitRecord] = {}
 
     def startup_trace(self, worker: str) -> str:
@@ -113,6 +117,7 @@ class TracingPublisher:
         return "" if has_joined else startup_trace
 
     def _record_exit_span(self, process: _Process) -> None:
+        """Emit the span once both the exit and its trace are known, in either order."""
         if process in self._ends and process in self._removal_traces:
             end = self._ends.pop(process)
             trace = self._removal_traces.pop(process)

@@ -21,13 +21,19 @@ _READ_TIMEOUT = 5.0
 class WorkerLogs:
     """The files `<directory>/<worker>.log` of one node. No method blocks on the file system.
 
+    All file operations run on the thread of `state_files.writer`. When the disk fills up, the log
+    files are deleted to leave space for the job, and further output is not copied. Copying resumes
+    once the probes that the agent starts with `refresh` have cleared the fault.
+
     Args:
         directory: The job's log directory. If it is None, the output is discarded.
         max_bytes: The size at which a file is rotated, or None for no limit.
     """
 
     def __init__(self, directory: Path | None, max_bytes: int | None = None) -> None:
+        # The free space at the latest probe; None before the first one.
         self.free_bytes: int | None = None
+
         self._directory = directory
         self._max_bytes = max_bytes
         self._files: dict[str, LogFile] = {}
@@ -83,6 +89,7 @@ class WorkerLogs:
             self._probing = state_files.writer.call(self._probe)
 
     def _probe(self) -> None:
+        """Test the directory on the writer thread, and update `free_bytes` and the fault."""
         if self._directory is None:
             return
         try:
@@ -94,14 +101,17 @@ class WorkerLogs:
             self._on_error(error)
             return
         if log_space.is_nearly_full(usage.free, usage.total):
-            self._record("almost no space left on device", is_full=True)
+            self._record_fault_and_free_space("almost no space left on device", is_full=True)
         else:
             self._fault = log_space.after_successful_probe(self._fault, time.monotonic())
 
     def _on_error(self, error: OSError) -> None:
-        self._record(error.strerror or str(error), is_full=state_files.is_out_of_space(error))
+        self._record_fault_and_free_space(
+            error.strerror or str(error), is_full=state_files.is_out_of_space(error)
+        )
 
-    def _record(self, cause: str, *, is_full: bool) -> None:
+    def _record_fault_and_free_space(self, cause: str, *, is_full: bool) -> None:
+        """Record a fault, and delete all log files if the disk has just become full."""
         was_full = self._is_full
         self._fault = Fault(cause, is_full, time.monotonic())
         if is_full and not was_full:

@@ -129,7 +129,10 @@ class LivenessLocks:
 
 
 class ExitWatcher:
-    """Waits on a worker's liveness lock in a thread, until the worker terminates."""
+    """Waits on a worker's liveness lock in a thread, until the worker terminates.
+
+    The thread owns the lock once it has started. Otherwise `end` closes the lock.
+    """
 
     def __init__(self, lock: LivenessLock | None, pid: int) -> None:
         self._lock = lock
@@ -182,7 +185,12 @@ _CONGESTION_PAUSE = 0.05
 
 
 class WorkerProcess:
-    """A running worker process, with its output streams and log file."""
+    """A running worker process, with its output streams and log file.
+
+    The agent calls `attach` after the fork. Once the process is reaped, it calls `detach` and
+    `exited`. It calls `close` only after waiting for the orphans, which may still write to the
+    pipes.
+    """
 
     def __init__(
         self,
@@ -200,11 +208,15 @@ class WorkerProcess:
         self._logs = logs
         self.out = OutputPipe(handle.stdout.fileno(), worker, logs, console, error=False, seen=seen)
         self.err = OutputPipe(handle.stderr.fileno(), worker, logs, console, error=True, seen=seen)
-        self.step = -1  # Latest step in the worker's heartbeats; -1 before the first one.
-        self.oom_kills = procfs.OomKills()  # The counters at the time of the fork.
-        self.ended = False  # Whether the process has been reaped.
+        # Latest step in the worker's heartbeats; -1 before the first one.
+        self.step = -1
+        # The counters at the time of the fork.
+        self.oom_kills = procfs.OomKills()
+        # Whether the process has been reaped.
+        self.ended = False
         # While true, the output is left in the pipes.
         self.is_congested: Callable[[], bool] = lambda: False
+
         self._loop: AbstractEventLoop | None = None
 
     def attach(self, loop: AbstractEventLoop, exited: Callable[[], object]) -> None:

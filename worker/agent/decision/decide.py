@@ -72,7 +72,11 @@ both send one.
 
 
 def decide(state: AgentState, trigger: Input) -> Decision:
-    """Apply one input to the agent's state, and return the new state and the actions to perform."""
+    """Apply one input to the agent's state, and return the new state and the actions to perform.
+
+    The input's handler runs first. A fixed sequence of rules then performs whatever is due in the
+    new state, such as a fork or the agent's exit, so that no handler has to check for that.
+    """
     if state.mode == "ended":
         return Decision(state)
     decision = _dispatch(state, trigger)
@@ -141,6 +145,11 @@ def _dispatch(state: AgentState, trigger: Input) -> Decision:  # noqa: C901, PLR
 
 
 def _on_event(state: AgentState, trigger: EventReceived) -> Decision:  # noqa: PLR0911 - One return per event type.
+    """Handle an event from the event log, which the agent also replays at startup.
+
+    Events that describe the run apply even if they precede this agent's `node.joined`. Requests and
+    worker events from before that point concern an earlier agent, and are ignored.
+    """
     match trigger.event:
         case JobSubmitted(run=state.run):
             return Decision(replace(state, submitted=True))
@@ -180,10 +189,10 @@ def _on_event_since_joining(state: AgentState, event: Event, now: float) -> Deci
         case WorkerUnreachable(lost=True):
             return membership.on_declared_lost(state, event, now)
         case AgentLeft(node=state.node, lost=True) if state.training_mode != "ring":
-            # The new processes show that the node has returned.
+            # The job considers this node lost. Announcing new processes shows that it is back.
             return ranks.replace_idle_processes(state, now)
         case JobRestartRequested(run=state.run) if state.training_mode != "ring":
-            # They may have preloaded outdated packages.
+            # The idle processes may have preloaded outdated packages.
             return ranks.replace_idle_processes(state, now)
         case WorkerFailed() | WorkerFinished() | WorkerLeaving() if state.training_mode == "ring":
             return _on_worker_event(state, event)
@@ -227,6 +236,7 @@ def _stop(state: AgentState, request: JobStopRequested, now: float) -> Decision:
 
 
 def _drain(state: AgentState, target: str, detail: str, now: float, *, replaced: bool) -> Decision:
+    """Handle a drain request, whose `target` is a node name or a worker ID."""
     reason = f"drained: {detail}" if detail else "drained"
     if target == state.node:
         if state.mode == "draining" and state.exit_reason == _SIGNAL_REASON:
@@ -248,6 +258,7 @@ def _drain(state: AgentState, target: str, detail: str, now: float, *, replaced:
 
 
 def _on_signal(state: AgentState, trigger: Signaled) -> Decision:
+    """Drain the node on the first stop signal, and exit without saving on the second."""
     if state.signals == 0:
         state = replace(state, signaled_at=trigger.now, stop_signal=trigger.number)
     elif trigger.now < state.signaled_at + _DUPLICATE_SIGNAL_SECONDS:
@@ -263,6 +274,7 @@ def _on_signal(state: AgentState, trigger: Signaled) -> Decision:
 
 
 def _on_forked(state: AgentState, trigger: Forked) -> Decision:
+    """Record a new process, and stop it if its exit was requested during the fork."""
     record = state.record(trigger.worker)
     if record is None:
         return Decision(state)
@@ -325,6 +337,7 @@ def _report_stuck(
 
 
 def _fork_due(state: AgentState, now: float) -> Decision:
+    """Fork each worker whose backoff has elapsed."""
     if state.mode != "running" or membership.quarantine_blocks_forks(state):
         return Decision(state)
     decision = Decision(state)

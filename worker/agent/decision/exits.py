@@ -18,29 +18,35 @@ from .state import AgentState, Decision, Dying, Exited, ForkFailed, Post, PrintM
 # --- Restart backoff ---
 
 
+# Seconds that a worker must run before its earlier failures no longer count toward the restart
+# backoff.
 BACKOFF_RESET_SECONDS = 60.0
-"""Seconds that a worker must run before its earlier failures no longer count toward the restart
-backoff.
-"""
+
 SHORTEST_PAUSE = 0.5
 LONGEST_PAUSE = 30.0
-_MAX_DOUBLINGS = 30  # Keeps the exponential backoff from overflowing.
+# Keeps the exponential backoff from overflowing.
+_MAX_DOUBLINGS = 30
+# Number of consecutive failures after which a worker that fails before registering is no longer
+# restarted.
 UNREGISTERED_LIMIT = 5
-"""Number of consecutive failures after which a worker that fails before registering is no longer
-restarted.
-"""
 
 
 @dataclass(frozen=True, slots=True)
 class RestartDecision:
-    """Whether and when to restart a worker that has exited."""
+    """Whether and when to restart a worker that has exited.
 
-    # `restart`: restart after `pause`. `done`: the worker exited normally. `given_up`: a restart
-    # would fail again.
+    Attributes:
+        verdict: `restart`: restart after `pause`. `done`: the worker exited normally. `given_up`: a
+            restart would fail again.
+        pause: Seconds to wait before the restart.
+        failures: Consecutive failures, including this one; 0 after a normal exit.
+        reason: Explanation for the console.
+    """
+
     verdict: Literal["restart", "done", "given_up"]
-    pause: float  # Seconds to wait before the restart.
-    failures: int  # Consecutive failures, including this one; 0 after a normal exit.
-    reason: str  # Explanation for the console.
+    pause: float
+    failures: int
+    reason: str
 
 
 def backoff_seconds(failures: int) -> float:
@@ -100,7 +106,11 @@ def after_exit(
 
 
 def on_dying(state: AgentState, trigger: Dying) -> Decision:
-    """Publish that a worker process is terminating, before its exit status is available."""
+    """Publish that a worker process is terminating, before its exit status is available.
+
+    The event also lists the local workers that are dying at the same time. It has a single
+    `expected` flag, so it lists only those to which that value applies.
+    """
     record = state.living_record(trigger.worker, pid=trigger.pid)
     if record is None or record.phase == "forking":
         return Decision(state)
@@ -201,6 +211,11 @@ def _is_exit_expected(state: AgentState, record: WorkerRecord) -> bool:
 def _restart_or_retire(
     state: AgentState, record: WorkerRecord, trigger: Exited, *, expected: bool
 ) -> Decision:
+    """Decide what follows a worker's exit.
+
+    A crashed worker that already has a successor is dropped. Otherwise a worker that should still
+    run is restarted if the exit was unexpected, or if its agent has requested a respawn.
+    """
     description = _describe_exit(record, trigger)
     if record.successor and not expected:
         message = PrintMessage(f"{description}; {record.successor} replaces it")
@@ -259,6 +274,7 @@ def _retire(state: AgentState, record: WorkerRecord, trigger: Exited) -> Decisio
 def _restart(
     state: AgentState, record: WorkerRecord, trigger: Exited, description: str
 ) -> Decision:
+    """Apply the verdict of `after_exit`, which may also be not to restart the worker."""
     # A worker that its agent killed counts as failed, even if it managed to exit with code 0.
     code = -signal.SIGKILL if record.respawn else trigger.code
     plan = after_exit(
@@ -283,6 +299,7 @@ def _restart(
 
 
 def _reset_record(record: WorkerRecord) -> WorkerRecord:
+    """Return the record without the flags that describe the process that has exited."""
     return replace(
         record,
         registered=False,

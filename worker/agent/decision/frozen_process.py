@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
+# Seconds that a process must stay stopped, traced or uninterruptible before it is reported as
+# stuck.
 STUCK_AFTER = 0.5
-"""Seconds that a process must stay stopped, traced or uninterruptible before it is reported as
-stuck.
-"""
-MAX_SAMPLE_GAP = 2.0  # Seconds. After a longer gap, the agent itself was probably suspended.
+# Seconds. After a longer gap, the agent itself was probably suspended.
+MAX_SAMPLE_GAP = 2.0
+
 _STALLED_STATES = {"T": "stopped", "t": "traced", "D": "uninterruptible"}
 
 
@@ -22,13 +23,20 @@ class ProcessSample:
 
 @dataclass(frozen=True, slots=True)
 class StallState:
-    """Tracks how long a process has been stopped or blocked in the kernel."""
+    """Tracks how long a process has been stopped or blocked in the kernel.
 
-    sample: ProcessSample | None = None  # The latest sample; None while the process runs.
-    since: float | None = None  # When the process was first seen not running; None while it runs.
-    reported: bool = False  # Whether the process has been reported as stuck.
+    Attributes:
+        sample: The latest sample; None while the process runs.
+        since: When the process was first seen not running; None while it runs.
+        reported: Whether the process has been reported as stuck.
+        sampled_at: The monotonic time of `sample`.
+        suspended_seconds: The time for which the agent has seen the process stopped by a signal.
+    """
+
+    sample: ProcessSample | None = None
+    since: float | None = None
+    reported: bool = False
     sampled_at: float = 0.0
-    # The time for which the agent has seen the process stopped by a signal.
     suspended_seconds: float = 0.0
 
 

@@ -37,6 +37,7 @@ def note_event(state: AgentState, event: Event) -> AgentState:
 
 
 def _is_suspected(state: AgentState, failure: WorkerFailed) -> bool:
+    """Return whether the failed rank is local, or is unknown and could be local."""
     if failure.rank < 0:  # Only the failures of restart mode have a rank.
         return False
     if failure.unattributed:

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import dataclasses
 
-MIN_FREE_BYTES = 32 << 20  # The copies leave this much space to the event log and to the script.
-# Deleting the copies frees space immediately, which does not mean that the cause is gone.
+# The workers' log files leave this much space to the event log and to the script.
+MIN_FREE_BYTES = 32 << 20
+# A fault lasts at least this long. Deleting the log files frees space immediately, which does not
+# prove that the cause is gone.
 RECOVERY_SECONDS = 30.0
+# A file operation that blocks for this long is reported.
 UNRESPONSIVE_SECONDS = 10.0
 
 

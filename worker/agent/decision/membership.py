@@ -130,6 +130,7 @@ def replace_evicted(state: AgentState, now: float) -> Decision:
 def _on_evicted(
     state: AgentState, record: WorkerRecord, world: WorldChanged, now: float
 ) -> Decision:
+    """Start the period in which a worker that was removed from the membership may rejoin."""
     record = replace(record, member=False)
     if record.phase != "alive" or record.is_departing:
         return Decision(state.with_record(record))
@@ -147,6 +148,7 @@ def _on_evicted(
 
 
 def _scale_to_target(state: AgentState, target: int, spares: int, now: float) -> Decision:
+    """Add or stop workers. A worker and its successor count as one."""
     kept = [record for record in state.wanted_records if record.successor is None]
     decision = Decision(state)
     for record in _select_for_removal(kept, len(kept) - target, spares):

@@ -142,6 +142,10 @@ def on_exit(state: AgentState, exited: Exited) -> Decision:
 
 
 def _exit_error(record: WorkerRecord, exited: Exited, *, requested: bool) -> RankError | None:
+    """Return the error to publish with an exit.
+
+    If the agent has killed the rank as failed, its reason replaces the script's exception.
+    """
     if exited.code == 0:
         # The exit remains expected, so the other ranks finish the script before this error fails
         # the job.
@@ -216,6 +220,7 @@ def reconcile(state: AgentState, now: float) -> Decision:
 
 
 def _announce_idle_processes(state: AgentState) -> Decision:
+    """Publish ``node.ready`` if all idle processes exist and have not been announced yet."""
     members = idle_members(state)
     if not members or members == state.announced:
         return Decision(state)
@@ -235,6 +240,7 @@ def _announce_idle_processes(state: AgentState) -> Decision:
 
 
 def _supervise(state: AgentState, now: float) -> Decision:
+    """End the attempt if the node drains, its workers change, or a rank stays suspended."""
     if state.stopping:
         return _end_attempt_if_stopped(state, now)
     if state.mode == "draining":
@@ -282,6 +288,7 @@ def restart(state: AgentState, now: float, reason: str) -> Decision:
 
 
 def _stop_attempt(state: AgentState, now: float) -> Decision:
+    """Request the exit of all local ranks, with a shorter grace period after a failure."""
     grace = state.grace
     if state.attempt_failed:
         grace = min(grace, state.failure_grace)

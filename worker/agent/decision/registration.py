@@ -22,7 +22,11 @@ def started(state: AgentState, record: WorkerRecord) -> Post:
 
 
 def on_registered(state: AgentState, registered: Registered) -> Decision:
-    """Announce the node's processes, its readiness and its health."""
+    """Announce the node's processes, its readiness and its health.
+
+    Only the processes are published here. Clearing `announced` makes `ranks.reconcile` repeat
+    `node.ready`, and a failing health check is rerun so that the new log receives its result.
+    """
     state = replace(state, joined=registered.seq)
     if not state.in_attempt:
         state = replace(state, announced=())

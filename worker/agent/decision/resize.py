@@ -5,6 +5,12 @@ See ``services/membership/restart/resize_plan.py``.
 If the script's packages may read the rank, the agent postpones a drain or a new target until all
 nodes have standbys for their future ranks. It postpones nothing after a signal, a failure or an
 alert.
+
+1. The agent holds the event in `Resize.held`, and publishes `NodeResizing`.
+2. `ResizePlanned` arrives with the future layout, and the standbys start (stage `importing`).
+3. The standbys become ready, or `PREPARE_TIMEOUT` expires (stage `imported`).
+4. The agent publishes `NodePrepared` (stage `reported`).
+5. `ResizePlanned` arrives with `ready` set, and the agent handles the held events.
 """
 
 from __future__ import annotations
@@ -34,14 +40,13 @@ from .state import (
     StandbysChecked,
 )
 
+# Seconds after which a node reports itself as prepared, although its standbys are still importing.
 PREPARE_TIMEOUT = 300.0
-"""Seconds after which a node reports itself as prepared, although its standbys are still
-importing.
-"""
+# Seconds after which the held events are handled even if no plan has become ready.
 _HOLD_TIMEOUT = PREPARE_TIMEOUT + 30.0
 
+# Handles an event without postponing it.
 Handler = Callable[[AgentState, EventReceived], Decision]
-"""Handles an event without postponing it."""
 
 
 def on_event(state: AgentState, received: EventReceived, handle: Handler) -> Decision:
@@ -114,7 +119,7 @@ def reconcile(state: AgentState, now: float, handle: Handler) -> Decision:
     resize = state.resize
     may_hold = _is_training(state) and now < resize.held_until
     if resize.held and not may_hold:
-        return _release(state, now, handle)
+        return _handle_held_events(state, now, handle)
 
     plan = resize.plan
     if plan is None:
@@ -133,10 +138,11 @@ def reconcile(state: AgentState, now: float, handle: Handler) -> Decision:
 
 
 def _on_planned(state: AgentState, plan: ResizePlanned, now: float, handle: Handler) -> Decision:
+    """Prepare standbys for a new plan, or handle the held events if the plan is ready."""
     if plan.ready:
         if plan.generation != state.attempt:
             return Decision(state)
-        return _release(state, now, handle)
+        return _handle_held_events(state, now, handle)
 
     nodes = tuple(node for node, count in plan.layout for _ in range(count))
     resize = Resize(
@@ -159,7 +165,10 @@ def _is_training(state: AgentState) -> bool:
 def _future_workers(
     state: AgentState, events: tuple[EventReceived, ...], handle: Handler
 ) -> tuple[str, ...]:
-    """Return the workers that the node would have after some events."""
+    """Return the workers that the node would have after some events.
+
+    This is a dry run: `handle` is pure, and its actions are discarded.
+    """
     for received in events:
         state = handle(state, received).state
     if state.is_exiting:
@@ -167,7 +176,7 @@ def _future_workers(
     return tuple(record.worker for record in state.wanted_records)
 
 
-def _release(state: AgentState, now: float, handle: Handler) -> Decision:
+def _handle_held_events(state: AgentState, now: float, handle: Handler) -> Decision:
     decision = Decision(replace(state, resize=replace(state.resize, held=())))
     for received in state.resize.held:
         decision = decision.chain(handle, replace(received, now=now))

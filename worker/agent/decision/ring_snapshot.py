@@ -23,15 +23,23 @@ _RECENT_STEP = 2.0
 
 @dataclass(frozen=True, slots=True)
 class RingSaveStatus:
-    """What an agent knows about the run's checkpoints, and whether its workers can write one."""
+    """What an agent knows about the run's checkpoints, and whether its workers can write one.
 
-    step: int = 0  # The number of steps in the latest checkpoint.
-    # The latest restore, which can invalidate a snapshot.
+    Attributes:
+        step: The number of steps in the latest checkpoint.
+        restored: The latest restore, which can invalidate a snapshot.
+        done: The number of steps in a state that the script has loaded itself.
+        committed: The highest number of committed steps in a local worker's heartbeats.
+        committed_at: The monotonic time at which that number last increased.
+        finishing: The workers that have left the training loop.
+    """
+
+    step: int = 0
     restored: CheckpointRestored | None = None
-    done: int = 0  # The number of steps in a state that the script has loaded itself.
-    committed: int = 0  # The highest number of committed steps in a local worker's heartbeats.
-    committed_at: float | None = None  # The monotonic time at which that number last increased.
-    finishing: frozenset[str] = frozenset()  # The workers that have left the training loop.
+    done: int = 0
+    committed: int = 0
+    committed_at: float | None = None
+    finishing: frozenset[str] = frozenset()
 
 
 def observe(saved: RingSaveStatus, event: Event, run: str) -> RingSaveStatus:
@@ -45,6 +53,11 @@ def observe(saved: RingSaveStatus, event: Event, run: str) -> RingSaveStatus:
 
 
 def _on_restored(saved: RingSaveStatus, event: CheckpointRestored) -> RingSaveStatus:
+    """Record a restore.
+
+    A restore from memory does not show what is on disk. Any other restore without a checkpoint
+    ID means that the script has provided the state itself.
+    """
     if event.memory:
         return replace(saved, restored=event)
     saved = replace(saved, step=event.step, restored=event)

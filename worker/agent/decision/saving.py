@@ -19,7 +19,12 @@ system that hangs.
 
 
 def note_event(state: AgentState, event: Event) -> AgentState:
-    """Record checkpoint durations, and the events that determine how a snapshot is saved."""
+    """Record checkpoint durations, and the events that determine how a snapshot is saved.
+
+    The snapshot is discarded in two cases. After a completed run, ring workers have already saved,
+    and a spare node has no current snapshot. After a worker's failure, the snapshot is not trusted
+    if a resume check has found a difference.
+    """
     saving = state.saving
     match event:
         case CheckpointCommitted() if event.seconds:
@@ -92,6 +97,7 @@ def _may_workers_save(state: AgentState, exiting_since: float, now: float) -> bo
 
 
 def _deadline(state: AgentState, exiting_since: float) -> float:
+    """Return when to abandon the save. Only a drain or a signal limits it to the grace period."""
     if state.mode == "draining":
         return exiting_since + state.grace
     if state.signals:

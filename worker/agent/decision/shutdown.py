@@ -240,6 +240,7 @@ def request_exit_all(state: AgentState, now: float, seconds: float, reason: str)
 
 
 def _give_up(state: AgentState, record: WorkerRecord, now: float) -> Decision:
+    """Mark a worker as failed if its fork hangs, or its process survives SIGKILL."""
     if record.phase == "forking":
         return Decision(state.with_record(replace(record, phase="empty", result="failed")))
     # The worker is not restarted, because the process may still hold its device.
@@ -251,6 +252,11 @@ def _give_up(state: AgentState, record: WorkerRecord, now: float) -> Decision:
 
 
 def _end(state: AgentState) -> Decision:
+    """Publish `node.left` and exit.
+
+    An agent that is still in mode `running` was never stopped, so code 1 means that it has given up
+    on its workers.
+    """
     done = state.mode != "draining" and state.code == 0
     gave_up = state.mode == "running" and state.code == 1
     left = AgentLeft(

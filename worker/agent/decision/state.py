@@ -42,49 +42,79 @@ and scripts may run to their end. `failing`: the run failed.
 
 @dataclass(frozen=True, slots=True)
 class WorkerRecord:
-    """The agent's bookkeeping for one worker, which persists across restarts of its process."""
+    """The agent's bookkeeping for one worker, which persists across restarts of its process.
 
-    worker: str  # The worker ID, `<node>-<index>`.
+    Attributes:
+        worker: The worker ID, `<node>-<index>`.
+        wanted: False after this worker was drained or removed by a scale-down.
+        due: Monotonic time of the next fork, in phase `waiting`.
+        deadline: Monotonic time of the next escalation, in phases `forking` and `ending`.
+        killed_at: Monotonic time of the SIGKILL, in phase `killed`.
+        attempt: Number of processes forked so far.
+        failures: Number of consecutive failures.
+        incarnation: Incarnation of the current or most recent process.
+        pid: PID of the current or most recent process.
+        device: The device index that the process leases while it is living.
+        forked_at: Monotonic time of the latest fork.
+        registered: Whether the current process has requested admission.
+        ever_registered: Whether any process with this ID has requested admission.
+        leasing: Whether the process works on leased shards, which other workers retry if it fails.
+        member: Whether the process is in the latest membership.
+        spare: Whether the process is a member with the role of a spare.
+        finished: Whether the process left the training loop after applying the last step.
+        leaving: Whether the process is leaving gracefully.
+        dying: Whether the process is terminating, but its exit status is not available yet.
+        evicted_at: Monotonic time at which the running process was evicted.
+        stall: How long the process has not been running.
+        step: Latest reported step; -1 if there is none.
+        successor: The worker that replaces this one. This worker leaves once the successor is a
+            member.
+        refused: Why the job rejected this worker.
+        error: One-line summary of the exception that the script raised.
+        stop_reason: Why the agent is stopping the process.
+        respawn: Whether to start a new process after the agent has killed this one.
+        tail: The last stderr lines of the latest failure.
+        log: Path of the worker's log file.
+        result: Outcome of the most recent process.
+        address: The port reserved for a rank process; empty if the process was forked as a ring
+            worker.
+        rank: The rank that the process was started with; None while it is idle.
+        rank_error: Why the agent killed the rank, if that counts as its failure.
+    """
+
+    worker: str
     phase: Phase = "waiting"
-    wanted: bool = True  # False after this worker was drained or removed by a scale-down.
-    due: float = 0.0  # Monotonic time of the next fork, in phase `waiting`.
-    # Monotonic time of the next escalation, in phases `forking` and `ending`.
+    wanted: bool = True
+    due: float = 0.0
     deadline: float = 0.0
-    killed_at: float = 0.0  # Monotonic time of the SIGKILL, in phase `killed`.
-    attempt: int = 0  # Number of processes forked so far.
-    failures: int = 0  # Number of consecutive failures.
-    incarnation: int = 0  # Incarnation of the current or most recent process.
-    pid: int = 0  # PID of the current or most recent process.
-    device: int = 0  # The device index that the process leases while it is living.
-    forked_at: float = 0.0  # Monotonic time of the latest fork.
-    registered: bool = False  # Whether the current process has requested admission.
-    ever_registered: bool = False  # Whether any process with this ID has requested admission.
-    # Whether the process works on leased shards, which other workers retry if it fails.
+    killed_at: float = 0.0
+    attempt: int = 0
+    failures: int = 0
+    incarnation: int = 0
+    pid: int = 0
+    device: int = 0
+    forked_at: float = 0.0
+    registered: bool = False
+    ever_registered: bool = False
     leasing: bool = False
-    member: bool = False  # Whether the process is in the latest membership.
-    spare: bool = False  # Whether the process is a member with the role of a spare.
-    # Whether the process left the training loop after applying the last step.
+    member: bool = False
+    spare: bool = False
     finished: bool = False
-    leaving: bool = False  # Whether the process is leaving gracefully.
-    # Whether the process is terminating, but its exit status is not available yet.
+    leaving: bool = False
     dying: bool = False
-    evicted_at: float | None = None  # Monotonic time at which the running process was evicted.
-    # How long the process has not been running.
+    evicted_at: float | None = None
     stall: StallState = field(default_factory=StallState)
-    step: int = -1  # Latest reported step; -1 if there is none.
-    # The worker that replaces this one. This worker leaves once the successor is a member.
+    step: int = -1
     successor: str | None = None
-    refused: str | None = None  # Why the job rejected this worker.
-    error: str | None = None  # One-line summary of the exception that the script raised.
-    stop_reason: str | None = None  # Why the agent is stopping the process.
-    respawn: bool = False  # Whether to start a new process after the agent has killed this one.
-    tail: str = ""  # The last stderr lines of the latest failure.
-    log: str | None = None  # Path of the worker's log file.
-    result: Literal["ok", "failed"] | None = None  # Outcome of the most recent process.
-    # The port reserved for a rank process; empty if the process was forked as a ring worker.
+    refused: str | None = None
+    error: str | None = None
+    stop_reason: str | None = None
+    respawn: bool = False
+    tail: str = ""
+    log: str | None = None
+    result: Literal["ok", "failed"] | None = None
     address: str = ""
-    rank: int | None = None  # The rank that the process was started with; None while it is idle.
-    # Why the agent killed the rank, if that counts as its failure.
+    rank: int | None = None
     rank_error: events.RankError | None = None
 
     @property
@@ -105,15 +135,23 @@ class WorkerRecord:
 
 @dataclass(frozen=True, slots=True)
 class Resize:
-    """The node's preparations for a planned resize in restart mode. See `resize.py`."""
+    """The node's preparations for a planned resize in restart mode. See `resize.py`.
 
-    # The events that would resize this node, and have been postponed.
+    Attributes:
+        held: The events that would resize this node, and have been postponed.
+        held_until: When the postponed events are handled even if the plan is not ready.
+        plan: The latest plan, if it includes this node.
+        stage: The progress of the standbys. It is meaningful only if `plan` is set.
+        deadline: When the node stops waiting for its standbys.
+        is_joining: Whether the node had no ranks when the plan arrived.
+    """
+
     held: tuple[EventReceived, ...] = ()
     held_until: float = 0.0
-    plan: events.ResizePlanned | None = None  # The latest plan, if it includes this node.
+    plan: events.ResizePlanned | None = None
     stage: Literal["importing", "imported", "reported"] = "importing"
-    deadline: float = 0.0  # When the node stops waiting for its standbys.
-    is_joining: bool = False  # Whether the node had no ranks when the plan arrived.
+    deadline: float = 0.0
+    is_joining: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,13 +159,20 @@ class Health:
     """The state of the node's health check in restart mode. See `health.py`.
 
     A check is dated with the generation of the latest attempt that had started before it.
+
+    Attributes:
+        latest_attempt: The generation of the job's latest attempt, even if this node is not in it.
+        required: The latest attempt whose failure this node has caused.
+        passed: The date of the last successful check. The initial -1 makes the first check due.
+        running: The date of the check that is running.
+        retry_at: When the check is repeated, if the latest one has failed.
     """
 
-    latest_attempt: int = 0  # That of the whole job, even if this node does not take part in it.
-    required: int = 0  # The latest attempt whose failure this node has caused.
-    passed: int = -1  # The date of the last successful check.
-    running: int | None = None  # The date of the check that is running.
-    retry_at: float | None = None  # When the check is repeated, if the latest one has failed.
+    latest_attempt: int = 0
+    required: int = 0
+    passed: int = -1
+    running: int | None = None
+    retry_at: float | None = None
 
     def is_due(self, now: float) -> bool:
         """Return whether a new check should start."""
@@ -143,17 +188,27 @@ class Saving:
     """What an agent knows about the snapshot that must be saved before it exits.
 
     See `saving.py`.
+
+    Attributes:
+        may_be_unsaved: The snapshots may have changed since the latest `SaveSnapshot`.
+        is_running: A `SaveSnapshot` action is in progress.
+        is_discarded: The agent exits without saving.
+        ranks_are_saving: The workers are writing a checkpoint, so the agent does not start one.
+        after_failure: A rank has made the run fail, so the snapshot may contain the cause.
+        resume_differed: A resume check of this run has found a difference.
+        is_spare: The latest attempt was started without this node.
+        checkpoint_seconds: The duration of the job's latest checkpoint.
+        exiting_since: When the agent started to exit. The save's timeouts count from here.
     """
 
-    may_be_unsaved: bool = False  # The snapshots may have changed since the latest `SaveSnapshot`.
-    is_running: bool = False  # That action has not ended yet.
+    may_be_unsaved: bool = False
+    is_running: bool = False
     is_discarded: bool = False
     ranks_are_saving: bool = False
-    # A rank has made the run fail, so the snapshot may contain the cause.
     after_failure: bool = False
     resume_differed: bool = False
-    is_spare: bool = False  # The latest attempt was started without this node.
-    checkpoint_seconds: float | None = None  # The duration of the job's latest checkpoint.
+    is_spare: bool = False
+    checkpoint_seconds: float | None = None
     exiting_since: float | None = None
 
     @property
@@ -166,56 +221,95 @@ class Saving:
 
 @dataclass(frozen=True, slots=True)
 class AgentState:
-    """The state of the agent's reducer: the status of the node and of each local worker."""
+    """The state of the agent's reducer: the status of the node and of each local worker.
 
-    node: str  # Name of the node.
-    job: str  # Name of the job.
-    run: str  # Unique ID of the run.
-    grace: float  # Seconds between SIGTERM and SIGKILL.
-    evict_grace: float  # Seconds that an evicted worker has to rejoin.
-    records: tuple[WorkerRecord, ...]  # The node's workers, ordered by index.
+    Attributes:
+        node: Name of the node.
+        job: Name of the job.
+        run: Unique ID of the run.
+        grace: Seconds between SIGTERM and SIGKILL.
+        evict_grace: Seconds that an evicted worker has to rejoin.
+        records: The node's workers, ordered by index.
+        joined: Sequence number of this agent's `node.joined` event; 0 until it is published.
+        submitted: Whether the run's submission has been read from the event log.
+        host: Address of this agent, used to detect a second agent with the same node name.
+        pid: PID of this agent.
+        training: Ring mode: whether the latest membership has the status `running`.
+        quarantined_until: When the node's quarantine ends.
+        target: The latest worker count that was set for this node.
+        target_reason: Why that count was set.
+        exit_reason: Why the node is draining, or how the run ended.
+        code: The agent's exit code so far.
+        root_cause: The first failure, for the agent's final message.
+        skip_grace: Whether workers are killed without a grace period.
+        signals: Number of stop signals received.
+        signaled_at: Monotonic time of the first stop signal.
+        linger_until: Monotonic time until which an agent without workers waits for the run to end.
+        stop_signal: The signal with which ranks are asked to stop.
+        join_timeout: Seconds without a broker and without a step; 0 means no limit.
+        ring_step: The number of committed steps at the latest tick without a broker.
+        stalled_since: Since when there has been neither a broker nor a step.
+        node_rank: The value of `NodeReady.node_rank`.
+        allow_remote: torch's unauthenticated connections may span hosts.
+        announced: The processes in the latest `node.ready`.
+        announcements: The number of those events, which makes their message IDs unique.
+        attempt: Generation of the attempt that this node takes part in.
+        stopping: The ranks of that attempt have been asked to stop.
+        attempt_failed: A rank or a node of that attempt has failed.
+        untrusted: That attempt spans hosts, although `allow_remote` is not set.
+        is_job_running: Whether the latest membership has the status `running`.
+        depends_on_rank: Whether the standbys may have read their rank or the world size.
+        unresponsive_timeout: Seconds for which a rank may be suspended.
+        failure_grace: Replaces `grace` after a failure.
+        health: None without `--health-check`.
+    """
+
+    node: str
+    job: str
+    run: str
+    grace: float
+    evict_grace: float
+    records: tuple[WorkerRecord, ...]
     mode: Mode = "starting"
-    joined: int = 0  # Sequence number of this agent's `node.joined` event; 0 until it is published.
-    submitted: bool = False  # Whether the run's submission has been read from the event log.
-    host: str = ""  # Address of this agent, used to detect a second agent with the same node name.
-    pid: int = 0  # PID of this agent.
-    training: bool = False  # Ring mode: whether the latest membership has the status `running`.
-    quarantined_until: float | None = None  # When the node's quarantine ends.
-    target: int | None = None  # The latest worker count that was set for this node.
-    target_reason: str | None = None  # Why that count was set.
-    exit_reason: str = ""  # Why the node is draining, or how the run ended.
-    code: int = 0  # The agent's exit code so far.
-    root_cause: str | None = None  # The first failure, for the agent's final message.
-    skip_grace: bool = False  # Whether workers are killed without a grace period.
-    signals: int = 0  # Number of stop signals received.
-    signaled_at: float = 0.0  # Monotonic time of the first stop signal.
-    # Monotonic time until which an agent without workers waits for the run to end.
+    joined: int = 0
+    submitted: bool = False
+    host: str = ""
+    pid: int = 0
+    training: bool = False
+    quarantined_until: float | None = None
+    target: int | None = None
+    target_reason: str | None = None
+    exit_reason: str = ""
+    code: int = 0
+    root_cause: str | None = None
+    skip_grace: bool = False
+    signals: int = 0
+    signaled_at: float = 0.0
     linger_until: float | None = None
-    stop_signal: int = signal.SIGTERM  # The signal with which ranks are asked to stop.
+    stop_signal: int = signal.SIGTERM
     training_mode: events.Mode = "ring"
     saving: Saving = Saving()
 
     # These fields limit how long a ring waits for the broker. See `shutdown.leave_if_stalled`.
-    join_timeout: float = 0.0  # Seconds without a broker and without a step; 0 means no limit.
-    ring_step: int = 0  # The number of committed steps at the latest tick without a broker.
-    stalled_since: float | None = None  # Since when there has been neither a broker nor a step.
+    join_timeout: float = 0.0
+    ring_step: int = 0
+    stalled_since: float | None = None
 
     # The remaining fields are only used in restart mode. See `ranks.py`.
-    node_rank: int = -1  # The value of `NodeReady.node_rank`.
-    allow_remote: bool = True  # torch's unauthenticated connections may span hosts.
-    announced: tuple[events.Member, ...] = ()  # The processes in the latest `node.ready`.
-    announcements: int = 0  # The number of those events, which makes their message IDs unique.
-    attempt: int = NO_ATTEMPT  # Generation of the attempt that this node takes part in.
-    stopping: bool = False  # The ranks of that attempt have been asked to stop.
-    attempt_failed: bool = False  # A rank or a node of that attempt has failed.
-    untrusted: bool = False  # That attempt spans hosts, although `allow_remote` is not set.
-    is_job_running: bool = False  # Whether the latest membership has the status `running`.
-    # Whether the standbys may have read their rank or the world size.
+    node_rank: int = -1
+    allow_remote: bool = True
+    announced: tuple[events.Member, ...] = ()
+    announcements: int = 0
+    attempt: int = NO_ATTEMPT
+    stopping: bool = False
+    attempt_failed: bool = False
+    untrusted: bool = False
+    is_job_running: bool = False
     depends_on_rank: bool = False
     resize: Resize = Resize()
-    unresponsive_timeout: float = 60.0  # Seconds for which a rank may be suspended.
-    failure_grace: float = 5.0  # Replaces `grace` after a failure.
-    health: Health | None = None  # None without `--health-check`.
+    unresponsive_timeout: float = 60.0
+    failure_grace: float = 5.0
+    health: Health | None = None
 
     @property
     def healthy(self) -> bool:
@@ -360,12 +454,17 @@ def next_incarnation(wall_ms: int, attempt: int, last: int) -> int:
 
 @dataclass(frozen=True, slots=True)
 class EventReceived:
-    """Reducer input: an event of the job was received from the event log."""
+    """Reducer input: an event of the job was received from the event log.
+
+    Attributes:
+        seq: Sequence number in the event log.
+        now: Monotonic time of receipt, in seconds.
+        ahead: The broker's clock (Unix time) minus the agent's monotonic clock, in seconds.
+    """
 
     event: Event
-    seq: int  # Sequence number in the event log.
-    now: float  # Monotonic time of receipt, in seconds.
-    # The broker's clock (Unix time) minus the agent's monotonic clock, in seconds.
+    seq: int
+    now: float
     ahead: float = 0.0
 
 
@@ -419,27 +518,43 @@ class Dying:
 
 @dataclass(frozen=True, slots=True)
 class Exited:
-    """Reducer input: a worker process has exited and was reaped."""
+    """Reducer input: a worker process has exited and was reaped.
+
+    Attributes:
+        code: Exit status, or the negated signal number.
+        now: Monotonic time at which the exit was detected.
+        out_of_memory: Whether the OOM kill counter of the agent's cgroup increased.
+        machine_short: Whether the machine-wide OOM kill counter increased.
+        orphaned: Whether the worker died because the forkserver was killed.
+        stderr_tail: The last lines that the process wrote to stderr.
+        step: Latest step in the worker's heartbeats, or in a rank's step counter; -1 if there is
+            none.
+        log: Path of the worker's log file.
+        error: The exception that a rank reported.
+        stack: The latest Python stack that a rank reported.
+        idle_seconds: See `WorkerExited`, which also describes `in_first_accumulation`,
+            `queued_steps`, `worked_seconds` and `stall`.
+        unsaved_result: Why the final checkpoint of `reknit.State` is not durable.
+    """
 
     worker: str
     pid: int
-    code: int  # Exit status, or the negated signal number.
-    now: float  # Monotonic time at which the exit was detected.
-    out_of_memory: bool = False  # Whether the OOM kill counter of the agent's cgroup increased.
-    machine_short: bool = False  # Whether the machine-wide OOM kill counter increased.
-    orphaned: bool = False  # Whether the worker died because the forkserver was killed.
-    stderr_tail: str = ""  # The last lines that the process wrote to stderr.
-    # Latest step in the worker's heartbeats, or in a rank's step counter; -1 if there is none.
+    code: int
+    now: float
+    out_of_memory: bool = False
+    machine_short: bool = False
+    orphaned: bool = False
+    stderr_tail: str = ""
     step: int = -1
-    log: str = ""  # Path of the worker's log file.
-    error: RankError | None = None  # The exception that a rank reported.
-    stack: str = ""  # The latest Python stack that a rank reported.
-    idle_seconds: float | None = None  # This field and the next four are those of `WorkerExited`.
+    log: str = ""
+    error: RankError | None = None
+    stack: str = ""
+    idle_seconds: float | None = None
     in_first_accumulation: bool = False
     queued_steps: int = 0
     worked_seconds: float = 0.0
     stall: Stall | None = None
-    unsaved_result: str | None = None  # Why the final checkpoint of `reknit.State` is not durable.
+    unsaved_result: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -515,12 +630,15 @@ class Ticked:
     """Reducer input: the 250 ms timer fired.
 
     Includes a sample of the process state of each running worker.
+
+    Attributes:
+        connected: Whether the broker is reachable.
+        ring_step: The number of steps that the local ring workers have committed, if it is known.
     """
 
     now: float
     samples: Mapping[str, ProcessSample]
-    connected: bool = True  # Whether the broker is reachable.
-    # The number of steps that the local ring workers have committed, if it is known.
+    connected: bool = True
     ring_step: int | None = None
 
 
@@ -558,16 +676,19 @@ Input = (
 
 @dataclass(frozen=True, slots=True)
 class Fork:
-    """Action: fork a worker's process once the children of its previous process have exited."""
+    """Action: fork a worker's process once the children of its previous process have exited.
+
+    Attributes:
+        device: The device index that the process leases.
+        low_priority: Whether to run at lower CPU priority until admitted, because other workers are
+            already training.
+    """
 
     worker: str
     attempt: int
     last_incarnation: int
-    device: int  # The device index that the process leases.
+    device: int
     low_priority: bool = False
-    """Whether to run at lower CPU priority until admitted, because other workers are already
-    training.
-    """
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,14 +17,18 @@ from reknit.worker.ring.collective.step_agreement import NEVER, Committed, busy_
 
 
 class DataQueries(NamedTuple):
-    """The callbacks through which the ring protocol obtains information about the training data."""
+    """The callbacks through which the ring protocol obtains information about the training data.
 
-    used_slots: Callable[[int], int]  # The number of slots of a step that contain samples.
-    # The sample IDs, for error messages.
+    Attributes:
+        used_slots: The number of slots of a step that contain samples.
+        samples: The sample IDs, for error messages.
+        order: The epoch and its custom sampler's digest.
+        auditable: Whether other workers' slots of a step are cheap to fetch.
+    """
+
+    used_slots: Callable[[int], int]
     samples: Callable[[int, int], tuple[int, ...]] = lambda _step, _slot: ()
-    # The epoch and its custom sampler's digest.
     order: Callable[[int], tuple[int, int] | None] = lambda _step: None
-    # Whether other workers' slots of a step are cheap to fetch.
     auditable: Callable[[int], bool] = lambda _step: True
 
 
@@ -52,39 +56,62 @@ class _Reference(NamedTuple):
 
 
 class AuditState:
-    """Tracks the micro-batches that this worker computes redundantly, and their digests."""
+    """Tracks the micro-batches that this worker computes redundantly, and their digests.
+
+    A worker can have three roles:
+
+    - In an audited step, a member computes the slots from `next_slot`, passes their digests to
+      `record`, and sends them with `report`. If the digests differ, `contest` makes it repeat the
+      slot. Otherwise `committed` and then `follow` end the step.
+    - After `state_copied`, a member also attaches the digests of one of its own slots to some
+      steps, as a `reference` for the joining worker.
+    - A joining worker recomputes those references (`next_replay`) while it catches up. If they
+      match, they count as its first checks, which then do not delay the ring.
+    """
 
     def __init__(self, view: StepView, data: DataQueries, *, enabled: bool) -> None:
+        # Whether this worker takes part in the scheduled checks.
         self.enabled = enabled
         # This worker has received its state, and none of its slots was compared since.
         self.unproven = False
         # The first step of the worker that has computed slots for the shortest time.
         self.start_step = NEVER
-        self.last_compared = NO_STEP  # The latest step in which slots were compared.
+        # The latest step in which slots were compared.
+        self.last_compared = NO_STEP
         # The latest error that the script has caught instead of producing a gradient.
         self.caught: str | None = None
         # This worker has published that the run is not bitwise reproducible.
         self.reported_inexact = False
+
         self._view = view
         self._data = data
         # All workers have caught these errors, so the data causes them.
         self._common_errors: set[str] = set()
-        self._agreed_order: tuple[int, int] | None = None  # The generation and the epoch.
-        self._first_steps: dict[str, int] = {}  # The step since which each worker has had slots.
-        self._owners: tuple[Range, ...] = ()  # The assignment that `_first_steps` reflects.
-        self._step: int | None = None  # The step that the next two attributes belong to.
+        # The generation and epoch for which the workers have compared their sample order.
+        self._agreed_order: tuple[int, int] | None = None
+        # The step since which each worker has had slots.
+        self._first_steps: dict[str, int] = {}
+        # The assignment that `_first_steps` reflects.
+        self._owners: tuple[Range, ...] = ()
+        # The step that `_attempts` and `_contested` belong to.
+        self._step: int | None = None
+        # The digests that this worker has computed in that step.
         self._attempts: list[AuditAttempt] = []
+        # The slot whose digests have differed in that step.
         self._contested: int | None = None
-        self._checked_start = NO_STEP  # The value of `start_step` at the latest comparison.
+        # The value of `start_step` at the latest comparison.
+        self._checked_start = NO_STEP
         # The step before which this worker has last copied its state for a joining worker.
         self._copied_step = NEVER
         # The latest reference that this worker has provided.
         self._reference: _Reference | None = None
         # The latest reference that this worker has recomputed.
         self._replay: _Reference | None = None
-        self._replayed_step = NO_STEP  # The latest step for which that computation has finished.
+        # The latest step for which that computation has finished.
+        self._replayed_step = NO_STEP
         # The step of the copy whose references this worker has reproduced.
         self._reproduced_since = NO_STEP
+        # A replay did not match its reference, so none follows until the next sync.
         self._replay_differed = False
 
     def covers(self, step: int, slot: int) -> bool:
@@ -159,6 +186,7 @@ class AuditState:
             self._record_replay(step, self._replay.attempt, batch, gradient)
 
     def _record_replay(self, step: int, reference: AuditAttempt, batch: int, gradient: int) -> None:
+        """Compare a replayed slot with its reference. A mismatch voids the earlier matches."""
         self._replayed_step = step
         if (batch, gradient) != (reference.batch, reference.gradient):
             # Two workers cannot decide which of them is wrong, so the ring's own checks have to
@@ -262,6 +290,7 @@ class AuditState:
         return max(self.last_compared, first_computed - 1)
 
     def _move_to(self, step: int) -> None:
+        """Discard the digests and the contested slot if they belong to a different step."""
         if self._step != step:
             self._step = step
             self._attempts = []
@@ -277,6 +306,7 @@ class AuditState:
         return redundant_computation.is_audit_due(step, start_step) and self._data.auditable(step)
 
     def _reference_slot(self) -> int | None:
+        """Return the slot that serves as the current step's reference, if one is due."""
         steps_since_copy = self._view.step - self._copied_step
         if not 0 <= steps_since_copy <= redundant_computation.REFERENCE_STEPS:
             return None

@@ -8,9 +8,9 @@ import math
 from reknit.checkpoint.policy import CheckpointSchedule
 from reknit.worker.ring.collective.step_agreement import Committed, SaveActivity, SaveStatus
 
-# The parts of the grace period after which a leaving worker stops waiting for the ring, and for the
-# storage.
+# The fraction of the grace period for which a leaving worker waits for the ring.
 _AGREEMENT_SHARE = 0.5
+# The fraction of the grace period for which it waits for the storage.
 _WRITE_SHARE = 0.9
 
 
@@ -23,6 +23,10 @@ class _LeaveRequest:
 class CheckpointRequests:
     """One worker's knowledge of the run's checkpoints, which each control message updates.
 
+    A checkpoint is identified by the number of steps that it contains. It is *taken* when the ring
+    decides to write it, and *saved* once it is durable. In each step, `status` supplies this
+    worker's view, and `follow` adopts the ring's decision.
+
     Args:
         schedule: The run's intervals, or None if it has no checkpoints.
         grace: The seconds from a request to leave until the worker is killed.
@@ -32,12 +36,17 @@ class CheckpointRequests:
         self.grace = grace
         # The number of steps in the latest checkpoint that is known to be committed.
         self.saved = 0
+
         self._schedule = schedule
-        self._taken = 0  # The number of steps in the latest checkpoint that was started.
+        # The number of steps in the latest checkpoint that was started.
+        self._taken = 0
+        # When `_taken` last changed. The time interval counts from here.
         self._taken_at = now
+        # The highest number of steps for which a checkpoint was requested.
         self._requested = 0
         # The step after which the ring took an unfinished checkpoint.
         self._in_progress: Committed | None = None
+        # When this worker was asked to leave. It stays None in a run without checkpoints.
         self._leave: _LeaveRequest | None = None
         # The checkpoint for which this leaving worker waits cannot be written.
         self._has_failed = False
@@ -102,9 +111,11 @@ class CheckpointRequests:
             self._taken_at = now
 
     def _conclude(self, start: Committed, end: Committed) -> None:
-        """Repeat a failed checkpoint if it may have lost a writer.
+        """Handle the end of the checkpoint that the ring took in the step `start`.
 
-        After a storage error, the interval applies.
+        If it failed and the writers have changed, a lost writer may be the cause, so a new one is
+        requested. With the same writers, the storage is assumed to be faulty: the next attempt
+        follows the normal schedule, and a leaving worker stops waiting.
         """
         self._in_progress = None
         step = start.step + 1

@@ -131,7 +131,7 @@ class DivergenceHandler:
             audit.enabled = False
         elif verdict.cause != "kernels" or audit.reported_inexact:
             return
-        if config.worker != verdict.right:
+        if config.worker != verdict.right:  # Only one worker publishes the finding.
             return
 
         audit.reported_inexact = True
@@ -147,7 +147,19 @@ class DivergenceHandler:
         )
 
     def handle_failed_audit(self, step: int, verdict: AuditVerdict) -> None:
-        """Repeat a failed comparison on all workers, or evict the workers that are faulty."""
+        """Repeat a failed comparison on all workers, or evict the workers that are faulty.
+
+        Every member receives the same verdict, and acts on its cause:
+
+        - `contested`: the first comparison differed, so the step is repeated with more attempts.
+        - `unknown`: the faulty worker cannot be identified, so every worker fails.
+        - `left out`: a script has skipped a micro-batch. Its worker fails, and the rest end the
+          ring.
+        - Otherwise the workers in `verdict.wrong` fail, `verdict.right` reports them, and the rest
+          end the ring.
+
+        A synthetic `LinkFailed` ends the ring, so that the usual recovery follows.
+        """
         stages = self._stages
         worker = self._config.worker
         if verdict.cause == "contested":

@@ -38,12 +38,17 @@ Phase = Literal[
 
 
 class Observations(msgspec.Struct, frozen=True):
-    """The state of the ledger, checkpoints and joining workers, which is reported in each step."""
+    """The state of the ledger, checkpoints and joining workers, which is reported in each step.
 
-    ledger_stored: int = -1  # The latest step whose ledger record is known to be stored.
+    Attributes:
+        ledger_stored: The latest step whose ledger record is known to be stored.
+        open_streams: The number of catch-up streams that this worker serves.
+        interrupted_streams: The number of its catch-up streams that have ever ended prematurely.
+    """
+
+    ledger_stored: int = -1
     saving: SaveActivity = SaveActivity.IDLE
-    open_streams: int = 0  # The number of catch-up streams that this worker serves.
-    # The number of its catch-up streams that have ever ended prematurely.
+    open_streams: int = 0
     interrupted_streams: int = 0
 
 
@@ -125,10 +130,13 @@ class Initialized(Event, frozen=True):
     """The script has built its initial state.
 
     Workers with equal digests need no state transfer.
+
+    Attributes:
+        digest: 0 if the initial state must not be compared.
+        restorable: The number of steps in the latest state that this worker can restore, or -1.
     """
 
-    digest: int  # 0 if the initial state must not be compared.
-    # The number of steps in the latest state that this worker can restore, or -1.
+    digest: int
     restorable: int = -1
 
 
@@ -208,12 +216,16 @@ class StateLoaded(Event, frozen=True):
 
 
 class StateRestored(Event, frozen=True):
-    """A `Restore` task has finished, and that the run continues from this worker's state."""
+    """A `Restore` task has finished, and the run continues from this worker's state.
+
+    Attributes:
+        saved: The state is also on disk.
+        announcement: Published only if the protocol still needs this state.
+    """
 
     step: int
     chain: int
-    saved: bool = True  # The state is also on disk.
-    # Published only if the protocol still needs this state.
+    saved: bool = True
     announcement: CheckpointRestored | None = None
 
 
@@ -324,6 +336,8 @@ class AllReduceFinished(Event, frozen=True):
     """Delivers the result of an all-reduce.
 
     The protocol takes ownership of the buffer only if the step commits.
+
+    See `Result` for `link` and `ticket`.
     """
 
     decision: StepDecision
@@ -354,14 +368,21 @@ class OperationCancelled(Event, frozen=True):
 
 
 class LinkFailed(Event, frozen=True):
-    """A network operation failed because a connection to a ring neighbor broke."""
+    """A network operation failed because a connection to a ring neighbor broke.
 
-    side: str  # The neighbor whose connection broke: "previous" or "next".
+    Attributes:
+        side: The neighbor whose connection broke: "previous" or "next".
+        orderly: The neighbor closed the connection because the run is complete.
+        unmade: The connection was never established.
+        diverged: The workers' digests differ.
+        invalidated: The reason if this worker broke the link to retract chunks of a partial slot.
+        send_error: The error of the outgoing link, which also interrupts the incoming link.
+    """
+
+    side: str
     reason: str
-    orderly: bool = False  # The neighbor closed the connection because the run is complete.
-    unmade: bool = False  # The connection was never established.
-    diverged: bool = False  # The workers' digests differ.
-    # The reason if this worker broke the link to retract chunks of a partial slot.
+    orderly: bool = False
+    unmade: bool = False
+    diverged: bool = False
     invalidated: str | None = None
-    # The error of the outgoing link, which also interrupts the incoming link.
     send_error: str | None = None

@@ -14,7 +14,12 @@ from .verification import WeightsCheck
 
 
 class Finishing:
-    """Ends a run whose last step has been committed."""
+    """Ends a run whose last step has been committed.
+
+    The stages are `FINISHING`, `FINAL_CHECK`, `CLOSING` and `STOPPED`. The method named after a
+    stage returns the ring thread's operation, or None to wait or after changing the stage. The
+    `on_` methods handle the replies.
+    """
 
     def __init__(
         self,

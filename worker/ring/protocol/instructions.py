@@ -33,7 +33,7 @@ class StartCatchUp(msgspec.Struct, frozen=True):
 class FinishCatchUp(msgspec.Struct, frozen=True):
     """Stop catching up.
 
-    With `wait`, it first receives the remaining results.
+    With `wait`, first receive the remaining results.
     """
 
     members: tuple[Member, ...]
@@ -42,7 +42,7 @@ class FinishCatchUp(msgspec.Struct, frozen=True):
 
 
 class Connect(msgspec.Struct, frozen=True):
-    """Close its connections and connect to its two neighbors in a new membership."""
+    """Close the ring connections, and connect to both neighbors in a new membership."""
 
     world: WorldChanged  # Its members do not include the bypassed workers.
     incarnation: int
@@ -58,7 +58,7 @@ class Handshake(msgspec.Struct, frozen=True):
 
 
 class PrepareRestore(msgspec.Struct, frozen=True):
-    """Cancel any state transfer and, optionally, to find the latest checkpoint."""
+    """Cancel any state transfer and, optionally, find the latest checkpoint."""
 
     list_checkpoints: bool
 
@@ -78,14 +78,14 @@ class SendResult(msgspec.Struct, frozen=True):
 
 
 class ReceiveResult(msgspec.Struct, frozen=True):
-    """Receive a resent all-reduce result and, with `forward`, to pass it on."""
+    """Receive a resent all-reduce result and, with `forward`, pass it on."""
 
     step: int
     forward: bool
 
 
 class AllReduce(msgspec.Struct, frozen=True):
-    """All-reduce the gradients of one step and to exchange its control message."""
+    """All-reduce the gradients of one step and exchange its control message."""
 
     step: int
     generation: int
@@ -121,7 +121,7 @@ class SendGoodbye(msgspec.Struct, frozen=True):
 
 
 class Stop(msgspec.Struct, frozen=True):
-    """Abort its connections and exit."""
+    """Abort the ring connections, and stop the ring thread."""
 
 
 Operation = (

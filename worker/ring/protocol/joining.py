@@ -22,27 +22,47 @@ class _ReceivedState(NamedTuple):
 
 
 class Joining:
-    """Tracks whether this worker has the state of the run, and its progress in obtaining it."""
+    """Tracks whether this worker has the state of the run, and its progress in obtaining it.
+
+    A worker starts with all flags cleared, and obtains the state in one of two ways:
+
+    - Restore: if no member is up to date, one of them calls `provide_state`. Unless the state in
+      its memory is the latest, its training thread restores one, and `accept_restored` follows.
+    - Sync: `start_syncing` sets `syncing`. `on_state_received` sets `has_state` and `up_to_date`,
+      but `syncing` lasts until the training thread has loaded the copy (`on_state_loaded`).
+
+    `up_to_date` implies `has_state`. An eviction clears only `up_to_date`, and a corruption clears
+    both. `catching_up` is independent: results then arrive from a stream instead of the ring.
+    """
 
     def __init__(
         self, output: ProtocolOutput, log: StepLog, weights: WeightsCheck, audit: AuditState
     ) -> None:
         # The weights and the results reach the step in progress. An eviction keeps this.
         self.has_state = False
-        self.up_to_date = False  # In addition, that state is known to be the state of the run.
-        self.syncing = False  # The weights are invalid until a copy of the state is loaded.
-        self.catching_up = False  # This worker follows the run from outside the ring.
+        # In addition, that state is known to be the state of the run.
+        self.up_to_date = False
+        # The weights are invalid until a copy of the state is loaded.
+        self.syncing = False
+        # This worker follows the run from outside the ring.
+        self.catching_up = False
+        # A received copy that the training thread has not loaded yet.
         self.pending_load: StateCopy | None = None
-        self.initial_digest = 0  # 0 once the initial state has been replaced by a received one.
-        # The number of steps in the latest saved state that this worker can restore.
+        # The digest of the untrained state, or 0 once a received state has replaced it.
+        self.initial_digest = 0
+        # The number of steps in the latest saved state that this worker can restore, or -1.
         self.restorable = -1
+
         self._output = output
         self._log = log
         self._weights = weights
         self._audit = audit
-        self._first_step = 0  # The step at which the training thread starts.
+        # The step at which the training thread starts.
+        self._first_step = 0
+
         self._restore_requested = False
-        self._sync_from = 0  # The first result that was queued while syncing.
+        # The first result that was queued while syncing.
+        self._sync_from = 0
         # Identifies a copy that was received since the last handshake.
         self._received: _ReceivedState | None = None
 

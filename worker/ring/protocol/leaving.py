@@ -17,7 +17,19 @@ from .step_log import StepLog
 
 
 class Leaving:
-    """Tracks which members are leaving, and decides when this worker may exit."""
+    """Tracks which members are leaving, and decides when this worker may exit.
+
+    A member normally leaves in three steps:
+
+    - A request to leave sets `reason`. The worker keeps training, and requests in the control
+      message that its slots be reassigned.
+    - Once the ring no longer needs the worker, it sets `drained` and publishes that it is idle.
+    - A generation without the worker arrives, and `exit` sets `exit_reason`, which ends the
+      training loop.
+
+    A `break` in the script starts with `left_loop` instead of a request. If the whole run is
+    `stopping`, a commit drains no worker.
+    """
 
     def __init__(
         self,
@@ -161,6 +173,7 @@ class Leaving:
         return self._checkpoint.is_unsaved(self._output.now, self._log.step)
 
     def _report_drained(self) -> None:
+        """Flush the ledger and publish, only once, that this worker can be removed."""
         if self.drained:
             return
 

@@ -15,7 +15,15 @@ from .output import ProtocolOutput
 
 
 class Membership:
-    """One worker's view of the job's membership."""
+    """One worker's view of the job's membership.
+
+    A generation passes through up to three attributes. A graceful change waits in `pending_world`
+    for a step boundary. It then becomes `world`, as any other change does immediately, which makes
+    the current ring `outdated`. `enter_ring` finally makes it `ring_world`.
+
+    Failures that agents report directly take the same path within one generation: they appear in
+    `dead` first, and in `bypassed` once the ring is rebuilt.
+    """
 
     def __init__(self, config: Config, output: ProtocolOutput, incarnation: int) -> None:
         self.incarnation = incarnation
@@ -25,11 +33,13 @@ class Membership:
         self.pending_world: WorldChanged | None = None
         # The members of `world` that agents have reported as failed.
         self.dead: tuple[str, ...] = ()
-        self.generation = 0  # The generation of the current ring.
+        # The generation of the current ring, or 0 before the first one.
+        self.generation = 0
         # The members of that generation that the current ring excludes.
         self.bypassed: tuple[str, ...] = ()
+        # The membership of the current ring, without the bypassed workers.
         self.ring_world = WorldChanged(generation=0, run=config.run, status="running", members=())
-        # The names of the members of `ring_world`, which omits bypassed workers.
+        # The worker IDs of `ring_world`, in ring order.
         self.ring: tuple[str, ...] = ()
         # The nodes of the members of the latest ring that has recovered.
         self.nodes: dict[str, str] = {}
@@ -37,10 +47,13 @@ class Membership:
         self.evicted = False
         # The latest generation in which this worker was found to have no part.
         self.examined_generation = 0
+
         self.closed = False
         self._config = config
         self._output = output
-        self._admitted = False  # Some generation has included this incarnation.
+        # Some generation has included this incarnation.
+        self._admitted = False
+
         self._deaths: set[ConfirmedExit] = set()
 
     @property

@@ -25,7 +25,21 @@ from .verification import Diverged, Mismatch, WeightsCheck
 
 
 class Recovery:
-    """Rebuilds the ring for each generation, and brings its members to the same step."""
+    """Rebuilds the ring for each generation, and brings its members to the same step.
+
+    The method named after a `RingStage` returns the ring thread's operation, or None to wait or
+    after changing the stage. The `on_` methods handle the replies.
+
+    A recovery starts with `JOINING` (only after a catch-up), `CONNECTING` and `HANDSHAKE`. All
+    members then compute the same plan, which has one of three outcomes:
+
+    - No member is up to date. The leader passes through `PREPARING_RESTORE` and `RESTORING`, and
+      the handshake is repeated.
+    - A vote is undecided. The missing voters pass through `AWAITING_DIGEST`, and the handshake is
+      repeated.
+    - The plan is final. Members without the state pass through `STARTING_SYNC`, and all pass
+      through `RESENDING`, after which `Stepping` takes over.
+    """
 
     def __init__(
         self,
@@ -43,7 +57,9 @@ class Recovery:
         audit: AuditState,
         reporter: RecoveryReporter,
     ) -> None:
-        self.connections = 0  # The number of rings that this worker has started to connect.
+        # The number of rings that this worker has started to connect.
+        self.connections = 0
+
         self._config = config
         self._output = output
         self._membership = membership
@@ -56,7 +72,8 @@ class Recovery:
         self._weights = weights
         self._audit = audit
         self._reporter = reporter
-        self._plan = RecoveryPlan(step=0)  # The outcome of the latest handshake.
+        # The outcome of the latest handshake.
+        self._plan = RecoveryPlan(step=0)
         # In the current ring, one member had to restore the state for all.
         self._cold_start = False
 
@@ -106,6 +123,7 @@ class Recovery:
         return op.Handshake(self._membership.rank, len(self._membership.ring), self._report())
 
     def _report(self) -> HandshakeReport:
+        """Build this worker's handshake report, in which an unavailable digest is 0."""
         log = self._log
         joining = self._joining
         weights = self._weights
@@ -215,6 +233,7 @@ class Recovery:
             self._stages.enter(RingStage.HANDSHAKE)
 
     def _adopt(self, plan: RecoveryPlan) -> None:
+        """Apply a final plan: keep this worker's state if it is up to date, or start a sync."""
         weights = self._weights
         this_worker = self._config.worker
         weights.requested = False
@@ -346,7 +365,8 @@ class Recovery:
     def _finish(self) -> None:
         self._reporter.recovered(self._plan)
         self._membership.ring_recovered()
-        # All members start here together.
+        # In a worker's first ring, the audit schedule starts at the plan's step, unless a graceful
+        # change has added the worker to a ring that is already training.
         if self.connections == 1 and not self._membership.ring_world.planned:
             self._audit.start_step = self._plan.step
         self._stepping.start(self._plan)

@@ -33,34 +33,54 @@ class HandshakeReport:
     """One worker's progress, as shared in the recovery handshake.
 
     The field names are part of the wire format.
+
+    Attributes:
+        role: "active" or "spare".
+        held: The latest step whose result the member has, or -1.
+        current: It is up to date: it has the run's state, and all results up to `held`.
+        result: It still has the bytes of that result, and can resend them.
+        owners: The assignment of step `held + 1`, if the member knows it.
+        computed: The slots of that step that it has computed.
+        plan: The latest plan that it has received for this generation.
+        chain: The rolling hash after step `held`.
+        digest: The digest of its untrained state, or 0. Equal untrained states need no transfer.
+        memory: The latest step in its memory, even if it was evicted, or -1 if it has no trained
+            state.
+        restorable: The number of steps in the latest checkpoint that it can restore, or -1.
+        leaving: The worker is leaving.
+        finished: Its script has finished the last step.
+        weights: The digest of its weights for step `held + 1`, or 0 if it has not taken one.
+        sketch: The sketch of those weights.
+        state: The digest of its optimizer state, or 0 if it has not taken one.
+        verified: See `Ballot.verified`.
+        total: See `StepLog.total`.
+        ended_by: The workers whose scripts have ended the run before step `total`, if the ring has
+            agreed on that.
+        interrupted: See `StepLog.interrupted`.
     """
 
     worker: str
     incarnation: int
-    role: str  # "active" or "spare".
-    held: int  # The latest step whose result the member has, or -1.
-    current: bool  # It is up to date: it has the run's state, and all results up to `held`.
-    result: bool = False  # It still has the bytes of that result, and can resend them.
-    owners: tuple[Range, ...] = ()  # The assignment of step `held + 1`, if the member knows it.
-    computed: tuple[int, ...] = ()  # The slots of that step that it has computed.
-    plan: SlotPlan | None = None  # The latest plan that it has received for this generation.
-    chain: int = 0  # The rolling hash after step `held`.
-    # The digest of its untrained state, or 0. Equal untrained states need no transfer.
+    role: str
+    held: int
+    current: bool
+    result: bool = False
+    owners: tuple[Range, ...] = ()
+    computed: tuple[int, ...] = ()
+    plan: SlotPlan | None = None
+    chain: int = 0
     digest: int = 0
-    # The latest step in its memory, even if it was evicted, or -1 if it has no trained state.
     memory: int = -1
-    restorable: int = -1  # The number of steps in the latest checkpoint that it can restore, or -1.
-    leaving: bool = False  # The worker is leaving.
-    finished: bool = False  # Its script has finished the last step.
-    weights: int = 0  # The digest of its weights for step `held + 1`, or 0 if it has not taken one.
-    sketch: int = 0  # The sketch of those weights.
-    state: int = 0  # The digest of its optimizer state, or 0 if it has not taken one.
-    verified: bool = True  # See `Ballot.verified`.
-    total: int = 0  # See `StepLog.total`.
-    # The workers whose scripts have ended the run before step `total`, if the ring has agreed on
-    # that.
+    restorable: int = -1
+    leaving: bool = False
+    finished: bool = False
+    weights: int = 0
+    sketch: int = 0
+    state: int = 0
+    verified: bool = True
+    total: int = 0
     ended_by: tuple[str, ...] = ()
-    interrupted: bool = False  # See `StepLog.interrupted`.
+    interrupted: bool = False
 
     @property
     def accepts_slots(self) -> bool:
@@ -70,26 +90,39 @@ class HandshakeReport:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class RecoveryPlan:
-    """How a rebuilt ring resumes: its step, its assignment, and the workers that must sync."""
+    """How a rebuilt ring resumes: its step, its assignment, and the workers that must sync.
 
-    step: int  # The step in progress, which follows `furthest`.
-    description: str = ""  # A summary for logs and traces.
-    furthest: int = -1  # The furthest step whose result an up-to-date member has.
-    chain: int = 0  # The rolling hash after that step.
-    donor: str | None = None  # The member that resends that result, if any member lacks it.
-    lacking: tuple[str, ...] = ()  # The members that lack it.
-    owners: tuple[Range, ...] = ()  # The assignment of `step`, in ring order.
-    orphans: int = 0  # The number of slots that have changed owners, and must be recomputed.
-    kept: int = 0  # The number of computed slots that are kept.
-    # Each member that needs the state, and a source for it.
+    Attributes:
+        step: The step in progress, which follows `furthest`.
+        description: A summary for logs and traces.
+        furthest: The furthest step whose result an up-to-date member has.
+        chain: The rolling hash after that step.
+        donor: The member that resends that result, if any member lacks it.
+        lacking: The members that lack it.
+        owners: The assignment of `step`, in ring order.
+        orphans: The number of slots that have changed owners, and must be recomputed.
+        kept: The number of computed slots that are kept.
+        syncing: Each member that needs the state, and a source for it.
+        leader: If no member is up to date, the member that provides the state. The handshake is
+            then repeated.
+        diverged: The members with a wrong result or wrong weights. They have to resync.
+        need_digest: The members whose digests are needed to decide a vote. The handshake is then
+            repeated.
+    """
+
+    step: int
+    description: str = ""
+    furthest: int = -1
+    chain: int = 0
+    donor: str | None = None
+    lacking: tuple[str, ...] = ()
+    owners: tuple[Range, ...] = ()
+    orphans: int = 0
+    kept: int = 0
     syncing: tuple[tuple[str, str], ...] = ()
-    # If no member is up to date, the member that provides the state. The handshake is then
-    # repeated.
     leader: str | None = None
     up_to_date: frozenset[str] = frozenset()
-    # The members with a wrong result or wrong weights. They have to resync.
     diverged: tuple[Mismatch, ...] = ()
-    # The members whose digests are needed to decide a vote. The handshake is then repeated.
     need_digest: tuple[str, ...] = ()
 
     def step_of(self, mismatch: Mismatch) -> int:

@@ -1,6 +1,6 @@
 """Measures each recovery of the ring, and emits its spans and events.
 
-It does not affect the protocol.
+The protocol's decisions depend only on `awaits_first_commit`.
 """
 
 from __future__ import annotations
@@ -15,19 +15,29 @@ from .recovery_plan import RecoveryPlan
 
 
 class RecoveryReporter:
-    """Times the phases of a recovery, from the stall to the first commit of the new ring."""
+    """Times the phases of a recovery, from the stall to the first commit of the new ring.
+
+    The usual order of calls is `stalled`, `entered_ring`, `connecting`, `connected`, `recovered`
+    and `committed`. If a new ring fails too, the sequence repeats but keeps the first stall's time.
+    """
 
     def __init__(self, worker: str, output: ProtocolOutput, membership: Membership) -> None:
-        self.latest_trace = ""  # The trace of the latest membership change.
+        # The trace of the latest membership change.
+        self.latest_trace = ""
+        # The ring has recovered, but has not committed a step yet.
         self.awaits_first_commit = False
+
         self._worker = worker
         self._output = output
         self._membership = membership
-        self._trace = ""  # The trace of the current ring.
+        # The trace of the current ring.
+        self._trace = ""
+
         self._connect_start = 0.0
         self._connect_end = 0.0
         # The time and the cause of a break that was reported.
         self._last_break: tuple[float, str] | None = None
+
         self._stalled_since: float | None = None
 
     def membership_changed(self, trace: str) -> None:

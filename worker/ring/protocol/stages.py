@@ -95,6 +95,7 @@ class Stages:
         self.end_ring()
 
     def _report_broken_link(self, failure: ev.LinkFailed) -> None:
+        """Publish `RingBroken`, preferring a known local cause to the connection's error."""
         membership = self._membership
         mismatch = self._weights.mismatch
         # In the first two cases, this worker has aborted the link itself.

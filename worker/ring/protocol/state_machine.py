@@ -198,6 +198,7 @@ class RingProtocol:
     # -------------------------------------------------------------------------------------- Routing
 
     def _select_task(self) -> tasks.Task | None:
+        """Choose a task by priority: rejoin, replace the state, run a step, leave, or start."""
         joining = self.joining
         exit_reason = self.leaving.exit_reason
         if self.membership.evicted and exit_reason is None:
@@ -302,6 +303,7 @@ class RingProtocol:
         return operation
 
     def _react_to_generation(self, world: WorldChanged) -> op.StartCatchUp | None:
+        """Exit, start a recovery, or stay outside the ring of a generation."""
         is_new = world.generation > self.membership.examined_generation
         has_finished = is_new and world.status == "finished"
         if has_finished or self.leaving.may_exit(world):
@@ -318,6 +320,7 @@ class RingProtocol:
         return self._stay_outside(world)
 
     def _stay_outside(self, world: WorldChanged) -> op.StartCatchUp | None:
+        """Record an eviction, or start to catch up if this worker is waiting for admission."""
         if self.membership.stay_outside(world):
             # The training thread has to request the return, so that a script that hangs is not
             # admitted again.

@@ -12,12 +12,17 @@ interrupted.
 
 
 class StateSource:
-    """The open requests for a copy of this worker's state, and its catch-up streams."""
+    """The open requests for a copy of this worker's state, and its catch-up streams.
+
+    A request is answered in place: this class sets its `copy` or `error` and removes it from
+    `requests`. The server thread that created the request waits for those fields.
+    """
 
     def __init__(self) -> None:
         self.requests: list[CopyRequest] = []
+        # The latest total from `Observations`. An increase means a new interruption.
         self._interrupted_streams = 0
-        # A time and a step, both of which must have passed.
+        # A joining worker may reconnect until both this time and this step have passed.
         self._reconnect_deadline: tuple[float, int] | None = None
 
     def is_copy_due(self, step: int) -> bool:
@@ -25,7 +30,10 @@ class StateSource:
         return any(not request.started and step >= request.min_step for request in self.requests)
 
     def is_needed(self, observed: ev.Observations, now: float, step: int) -> bool:
-        """Return whether a joining worker is catching up from this worker, or may reconnect."""
+        """Return whether a joining worker is catching up from this worker, or may reconnect.
+
+        A newly observed interruption starts the period in which the worker may reconnect.
+        """
         if observed.interrupted_streams > self._interrupted_streams:
             self._interrupted_streams = observed.interrupted_streams
             self._reconnect_deadline = now + RECONNECT_GRACE, step + 1

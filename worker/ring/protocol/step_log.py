@@ -29,6 +29,11 @@ class StepLog:
     """The position of one worker in the sequence of steps.
 
     It owns the buffers of the results and of the slots.
+
+    The ring and the training thread advance separately. A commit advances `step`, and its result
+    stays in `results` until `training_step` has passed it. A slot of `step` is free until
+    `start_slot`, and is `computed` from `add_slots` until the step commits or the slot is
+    reassigned.
     """
 
     def __init__(
@@ -47,26 +52,37 @@ class StepLog:
         self.step = 0
         # The training thread's step, or None before it has a state.
         self.training_step: int | None = None
-        self.total = total  # The run ends with the state before this step.
+        # The run ends with the state before this step.
+        self.total = total
         # The workers whose scripts have ended the run early.
         self.ended_by: frozenset[str] = frozenset()
+
         self.data_exhausted = False
         # The ring ends at `total` only because its workers were asked to leave.
         self.interrupted = False
-        self.chain = 0  # The rolling hash of all results before `step`.
-        self.owners: tuple[Range, ...] = ()  # The slot assignment of `step`.
-        self.shape = shape  # The shape of the latest result.
-        self.slot_shape = shape  # The shape of the slots that the training thread computes.
+        # The rolling hash of all results before `step`.
+        self.chain = 0
+        # The slot assignment of `step`.
+        self.owners: tuple[Range, ...] = ()
+        # The shape of the latest result.
+        self.shape = shape
+        # The shape of the slots that the training thread computes.
+        self.slot_shape = shape
         # This worker's finished slots of `step`, and the sum that has each.
         self.computed: dict[int, SlotSum] = {}
+
         self.notes: dict[int, SlotNote] = {}
         # The results that are not applied yet, and always the latest one.
         self.results: dict[int, Result] = {}
+
         self._output = output
         self._membership = membership
         self._plan: SlotPlan | None = None
+        # The slots that the training thread has started but not submitted.
         self._computing: set[int] = set()
-        self._orphans: set[int] = set()  # The slots that this worker took over in a recovery.
+        # The slots that this worker took over in a recovery.
+        self._orphans: set[int] = set()
+
         self._own_slots = _CachedSlots(self.step, self.owners, slots=[])
 
     # -------------------------------------------------------------------------------------- Queries
@@ -107,7 +123,8 @@ class StepLog:
 
     def own_slots(self) -> list[int]:
         """Return the indices of this worker's nonempty micro-batches in the current step."""
-        # The result is cached, because each step needs it about ten times.
+        # The result is cached, because each step needs it about ten times. `owners` is immutable,
+        # so its identity is a cheap proof that it has not changed.
         cached = self._own_slots
         if cached.step != self.step or cached.owners is not self.owners:
             cached = _CachedSlots(self.step, self.owners, self.slots_of(self.step))

@@ -31,7 +31,13 @@ from .verification import WeightsCheck
 
 
 class Stepping:
-    """Runs one step after another, from the end of a recovery until the ring ends."""
+    """Runs one step after another, from the end of a recovery until the ring ends.
+
+    In each step, the training thread polls `task` to compute its slots and digests. Meanwhile
+    `reducing` issues the all-reduce, which calls back into `computed_slots`, `requests` and, on one
+    worker, `decide`. `on_all_reduce_finished` commits the result, and `task` then returns it for
+    the training thread to apply.
+    """
 
     def __init__(
         self,
@@ -63,13 +69,16 @@ class Stepping:
         self._weights = weights
         self._audit = audit
         self._reporter = reporter
-        self._all_reduce: op.AllReduce | None = None  # The latest all-reduce.
+        # The latest all-reduce.
+        self._all_reduce: op.AllReduce | None = None
+
         self._all_reduce_start = 0.0
         # The members that had the state in the latest handshake.
         self._up_to_date: frozenset[str] = frozenset()
         # The number of slots of the step in progress that changed owners in the recovery.
         self._recomputed = 0
-        self._switch_to = 0  # The generation of the latest graceful change that was agreed on.
+        # The generation of the latest graceful change that was agreed on.
+        self._switch_to = 0
 
     def start(self, plan: RecoveryPlan) -> None:
         """Start to train in a ring that has recovered."""
@@ -100,6 +109,7 @@ class Stepping:
         return self._slot_task(step)
 
     def _result_task(self, step: int, result: Result) -> tasks.Audit | tasks.Apply | None:
+        """Apply a result after any replay that is due. Return None if the weights are wrong."""
         if not self._divergence.check_weights(step, result):
             return None
         slot = self._audit.next_replay(result.commit)
@@ -108,6 +118,7 @@ class Stepping:
         return tasks.Apply(step, result)
 
     def _slot_task(self, step: int) -> tasks.Compute | tasks.Audit | None:
+        """Start one of this worker's slots, or else a redundant one, unless a digest is awaited."""
         is_in_progress = step == self._log.step and step < self._log.total
         if not is_in_progress or self._weights.requested:
             return None
@@ -120,6 +131,7 @@ class Stepping:
         return None
 
     def _needs_digest(self, step: int, result: Result | None) -> bool:
+        """Return whether the weights must be hashed for a result, a handshake or this step."""
         weights = self._weights
         log = self._log
         if not weights.enabled or weights.step == step:
@@ -208,6 +220,8 @@ class Stepping:
         pending_world = self._membership.pending_world
         switch = 0 if pending_world is None else pending_world.generation
 
+        # `recovery_plan.decide_step` compares when the exited and the running scripts entered the
+        # loop, to decide whether a `break` ends the run.
         left_loop: frozenset[str] = frozenset()
         left_since = NEVER
         runs_since = NEVER

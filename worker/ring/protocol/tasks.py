@@ -29,19 +29,28 @@ class SendProgress(Protocol):
 
 @dataclasses.dataclass(slots=True)
 class Result:
-    """The all-reduce result of one committed step."""
+    """The all-reduce result of one committed step.
 
-    buffer: Buffer  # The sum over all slots, not yet divided.
+    Attributes:
+        buffer: The sum over all slots, not yet divided.
+        link: This link reads the buffer until `link.done >= ticket`.
+        ticket: The sequence number of the last frame on `link` that may read the buffer.
+        on_device: The bytes of the gradient sections, if the transport has left them on the device.
+            They are only copied into `buffer` when a peer needs the result.
+        downloaded: `on_device` has been copied into `buffer`.
+        holds: The number of catch-up streams that still have to send the buffer.
+        released: The protocol no longer needs the buffer.
+    """
+
+    buffer: Buffer
     commit: Committed
     shape: Shape
-    link: SendProgress | None = None  # This link reads the buffer until `link.done >= ticket`.
+    link: SendProgress | None = None
     ticket: int = 0
-    # The bytes of the gradient sections, if the transport has left them on the device. They are
-    # only copied into `buffer` when a peer needs the result.
     on_device: torch.Tensor | None = None
     downloaded: bool = False
-    holds: int = 0  # The number of catch-up streams that still have to send the buffer.
-    released: bool = False  # The protocol no longer needs the buffer.
+    holds: int = 0
+    released: bool = False
 
     @property
     def sending(self) -> bool:
@@ -67,18 +76,23 @@ class StateCopy:
 
 @dataclasses.dataclass(slots=True, eq=False)
 class CopyRequest:
-    """A syncing worker's request for a copy of the state. The protocol fills in the reply."""
+    """A syncing worker's request for a copy of the state. The protocol fills in the reply.
+
+    Attributes:
+        started: The training thread is making the copy.
+        error: Why this worker cannot provide a copy.
+        permanent: The state cannot be serialized, so no other worker can provide a copy either.
+    """
 
     min_step: int
-    started: bool = False  # The training thread is making the copy.
+    started: bool = False
     copy: StateCopy | None = None
-    error: str | None = None  # Why this worker cannot provide a copy.
-    # The state cannot be serialized, so no other worker can provide a copy either.
+    error: str | None = None
     permanent: bool = False
 
 
 class Begin(msgspec.Struct, frozen=True):
-    """Start training at `step` and to reply with `StepStarted`."""
+    """Start training at `step`, and reply with `StepStarted`."""
 
     step: int
 
@@ -105,7 +119,7 @@ class Audit(msgspec.Struct, frozen=True):
 
 
 class Verify(msgspec.Struct, frozen=True):
-    """Compute the digest of its weights and to reply with `DigestComputed`."""
+    """Compute the digest of the weights, and reply with `DigestComputed`."""
 
     step: int
 
@@ -118,7 +132,7 @@ class Apply(msgspec.Struct, frozen=True):
 
 
 class Copy(msgspec.Struct, frozen=True):
-    """Copy its training state for the workers that are syncing from it."""
+    """Copy the training state for the workers that are syncing from this one."""
 
     step: int
 
@@ -141,7 +155,7 @@ class Rejoin(msgspec.Struct, frozen=True):
 
 
 class Leave(msgspec.Struct, frozen=True):
-    """Exit its loop, because this worker was drained or the run was stopped."""
+    """Exit the training loop, because this worker was drained or the run was stopped."""
 
     reason: str
 

@@ -17,11 +17,12 @@ from reknit._utils.errors import ReknitError
 
 # ------------------------------------------------------------------------------------ Majority vote
 
+# What a digest covers: a step's result, the parameters and buffers, or the optimizer's tensors.
 Subject = Literal["result", "weights", "state"]
-"""What a digest covers: a step's result, the parameters and buffers, or the optimizer's tensors."""
 
 # The number of differing sketch bytes, out of eight, that a bit flip cannot explain.
 _SCRIPT_THRESHOLD = 5
+
 _PLURAL: dict[Subject, str] = {"result": "results", "weights": "weights", "state": "states"}
 _DIFFERENT: dict[Subject, str] = {
     "result": "a different result",
@@ -29,12 +30,12 @@ _DIFFERENT: dict[Subject, str] = {
     "state": "a different state",
 }
 
+# Explains the cause of different weights that neither a resync nor a restart removes.
 UPDATE_HINT = (
     "the optimizer step and gradient clipping must give bitwise identical results on all "
     "workers; if the weights differ repeatedly, use a single GPU or CPU model and call "
     "torch.use_deterministic_algorithms(True)"
 )
-"""Explains the cause of different weights that neither a resync nor a restart removes."""
 
 
 class Diverged(ReknitError):
@@ -43,26 +44,35 @@ class Diverged(ReknitError):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Ballot:
-    """One worker's digest, which counts as its vote when the workers' states are compared."""
+    """One worker's digest, which counts as its vote when the workers' states are compared.
+
+    Attributes:
+        digest: 0 if the member has not computed it.
+        verified: False if the member has received its state and has not compared it since.
+        sketch: One byte from each of eight regions of the data, or 0 if unknown.
+    """
 
     worker: str
-    digest: int  # 0 if the member has not computed it.
-    # False if the member has received its state and has not compared it since.
+    digest: int
     verified: bool = True
-    sketch: int = 0  # One byte from each of eight regions of the data, or 0 if unknown.
+    sketch: int = 0
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Mismatch:
-    """Describes a worker whose state digest differs from the correct digest."""
+    """Describes a worker whose state digest differs from the correct digest.
+
+    Attributes:
+        right: The correct digest.
+        by: The evidence. "majority": the member was outvoted. "script": it was outvoted, and its
+            data differs almost everywhere, which indicates the script. "own": it found that a
+            result had changed in its own memory.
+    """
 
     worker: str
     what: Subject
     digest: int
-    right: int  # The correct digest.
-    # The evidence. "majority": the member was outvoted. "script": it was outvoted, and its data
-    # differs almost everywhere, which indicates the script. "own": it found that a result had
-    # changed in its own memory.
+    right: int
     by: Literal["majority", "own", "script"]
 
     def describe(self, step: int) -> str:
@@ -77,11 +87,15 @@ class Mismatch:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class VoteResult:
-    """The outcome of `majority_vote`."""
+    """The outcome of `majority_vote`.
 
-    right: int = 0  # The correct digest, or 0 if it is not known.
+    Attributes:
+        right: The correct digest, or 0 if it is not known.
+        need_digest: If not empty, the vote is undecided until these members have voted.
+    """
+
+    right: int = 0
     wrong: tuple[Mismatch, ...] = ()
-    # If not empty, the vote is undecided until these members have voted.
     need_digest: tuple[str, ...] = ()
 
 
@@ -155,24 +169,35 @@ def _cause(wrong: Ballot, right: int, ballots: Sequence[Ballot]) -> Literal["maj
 
 @dataclasses.dataclass(slots=True)
 class WeightsCheck:
-    """The latest digest of this worker's weights, and the outcomes of comparing it with peers."""
+    """The latest digest of this worker's weights, and the outcomes of comparing it with peers.
 
-    enabled: bool = False  # This is the same on all workers of a run.
-    step: int | None = None  # The step that the digest belongs to, if there is a valid digest.
-    digest: int = 0  # The digest of the parameters and buffers.
-    sketch: int = 0  # See `WeightsDigest.sketch`.
-    # The digest of the optimizers' tensors. It is only taken at checkpoints and after the last
-    # step.
+    Attributes:
+        enabled: This is the same on all workers of a run.
+        step: The step that the digest belongs to, if there is a valid digest.
+        digest: The digest of the parameters and buffers.
+        sketch: See `WeightsDigest.sketch`.
+        state: The digest of the optimizers' tensors. It is only taken at checkpoints and after the
+            last step.
+        verified: See `Ballot`.
+        requested: The handshake waits for a digest, which must be taken before the next slot.
+        mismatch: Describes a mismatch that this worker has detected itself, until it starts to
+            resync.
+        corrupted: The weights are known to be wrong, and no state was received since.
+        self_detected: How often this worker has found that its weights differ from the agreed ones.
+        script_mismatches: How often a mismatch was attributed to this worker's script.
+    """
+
+    enabled: bool = False
+    step: int | None = None
+    digest: int = 0
+    sketch: int = 0
     state: int = 0
-    verified: bool = True  # See `Ballot`.
-    # The handshake waits for a digest, which must be taken before the next slot.
+    verified: bool = True
     requested: bool = False
-    # Describes a mismatch that this worker has detected itself, until it starts to resync.
     mismatch: str = ""
-    corrupted: bool = False  # The weights are known to be wrong, and no state was received since.
-    # How often this worker has found that its weights differ from the agreed ones.
+    corrupted: bool = False
     self_detected: int = 0
-    script_mismatches: int = 0  # How often a mismatch was attributed to this worker's script.
+    script_mismatches: int = 0
 
     def digest_of(self, step: int) -> int:
         """Return the digest of the weights in `step`, or 0 if it has not been computed."""

@@ -18,6 +18,10 @@ _RESERVE = 2
 class BufferPool:
     """A pool of reusable gradient buffers with the size of the most recently requested layout.
 
+    A result's buffer has two kinds of users. The protocol calls `release` when it has finished with
+    it, and each catch-up stream calls `sent`. Only a call that finds the buffer unused recycles it.
+    A buffer that is not recycled is left to the garbage collector.
+
     Args:
         shared: Allocates the buffers in shared memory. Without it, the layout allocates them.
     """

@@ -52,6 +52,8 @@ class Network:
     """The interface through which the ring protocol controls connections.
 
     Only `all_reduce` may block.
+
+    The defaults do nothing. They apply until a `RingThread` installs itself in the driver.
     """
 
     def abort_links(self, before: int | None) -> None:
@@ -74,6 +76,10 @@ class Network:
 
 class RingDriver:
     """The thread-safe wrapper of one worker's `RingProtocol`.
+
+    At most one operation is outstanding. It waits in `_next_operation` for the ring thread, or in
+    `_lent` for the training thread, which sets `_borrower` while it runs it. If the training thread
+    has to wait, or the links are aborted, a lent operation moves to `_next_operation`.
 
     Args:
         shape: The shape of the flat buffer for the parameters that the script trains at the start.
@@ -109,6 +115,7 @@ class RingDriver:
             data = DataQueries(schedule.used)
         # Both threads query the same step many times.
         data = data._replace(used_slots=functools.lru_cache(maxsize=8)(data.used_slots))
+
         config = _config(
             context, schedule.slots, block_size, deterministic_kernels=deterministic_kernels
         )
@@ -120,8 +127,9 @@ class RingDriver:
         self.terms: Terms | None = None
 
         mutex = threading.RLock()
-        self.lock = threading.Condition(mutex)  # It also guards the pool and the partial slot.
-        # Only the ring thread waits for it, while it has lent its work.
+        # Guards the protocol, the buffer pool and the partial slot.
+        self.lock = threading.Condition(mutex)
+        # The ring thread waits for this condition while its work is lent.
         self._returned = threading.Condition(mutex)
         # An all-reduce that the training thread has not started yet.
         self._lent: op.AllReduce | None = None
@@ -142,6 +150,7 @@ class RingDriver:
         self.network = Network()
         # Returns what this worker is doing for the checkpoints in progress. It must not block.
         self.save_activity: Callable[[], SaveActivity] = lambda: SaveActivity.IDLE
+
         self.pool = BufferPool(shape, self.lock, shared)
         self.ledger = LedgerQueue(context.run, schedule.slots, sink, on_stored=self.notify)
         self.partial_slot = PartialSlot(self.protocol, self.lock, self._abort_links)
@@ -223,6 +232,10 @@ class RingDriver:
         return not self.state.interrupted and self.network.can_lend(operation)
 
     def _run_lent_operation(self, operation: op.AllReduce) -> None:
+        """Run an all-reduce on the training thread without the lock, and issue what follows.
+
+        The protocol receives a reply and the loan ends even if an exception interrupts the call.
+        """
         # A signal handler, such as that of a DataLoader whose worker has died, can raise an
         # exception at any point.
         reply: ev.Event = ev.LinkFailed(
@@ -248,6 +261,7 @@ class RingDriver:
                         self._returned.notify()
 
     def _return_lent_operation(self) -> None:
+        """Pass an unstarted all-reduce back to the ring thread. The lock must be held."""
         if self._lent is not None:
             self._next_operation = self._lent
             self._lent = None

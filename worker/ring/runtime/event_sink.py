@@ -87,12 +87,16 @@ class BusEventSink(EventSink):
         self._run = context.run
         # The trace of this worker's join, which ends with its first commit.
         self._join_trace = context.trace
+
         self._join_start = join_start
         self._registered = False
-        # The events that describe the current incarnation.
+        # The latest event of each registration type, which `register_again` repeats.
         self._registration: dict[type[Event], Event] = {}
+
         self._registration_lock = threading.Lock()
+        # The queue of the ledger thread. None stops the thread.
         self._records: queue.SimpleQueue[_PendingRecord | None] = queue.SimpleQueue()
+
         self._closed = False
         self._thread = threading.Thread(target=self._store, name="ledger", daemon=True)
         self._thread.start()
@@ -214,6 +218,7 @@ class BusEventSink(EventSink):
         self._thread.join(_CLOSE_TIMEOUT)
 
     def _store(self) -> None:
+        """Publish the queued records in order. Retry during an outage, until the sink closes."""
         while (item := self._records.get()) is not None:
             record, stored = item
             steps = f"{record.first}-{record.last}"

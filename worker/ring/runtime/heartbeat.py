@@ -59,7 +59,7 @@ class HeartbeatMeter:
         self._samples += samples
         self._steps.append((time.monotonic(), self._samples))
         self._loss = loss
-        # Earlier nonfinite steps no longer count.
+        # Only the latest loss counts, so that the heartbeat shows a recovery from a NaN.
         self._finite = loss is None or math.isfinite(loss)
 
     def heartbeat(self) -> WorkerHeartbeat:

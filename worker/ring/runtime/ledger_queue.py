@@ -42,6 +42,9 @@ class Record(msgspec.Struct, frozen=True):
 class LedgerQueue:
     """A thread-safe queue of the ledger records that the event log has not acknowledged yet.
 
+    Two step numbers divide the records: those up to `stored` are discarded, those up to `_sent`
+    await their acknowledgment, and later ones await a `flush`. Both are -1 before the first step.
+
     Args:
         on_stored: Called on any thread after the broker has stored some records.
     """
@@ -49,7 +52,9 @@ class LedgerQueue:
     def __init__(
         self, run: str, slots: int, sink: EventSink, *, on_stored: Callable[[], None] = lambda: None
     ) -> None:
-        self.stored = -1  # The latest step whose record the event log has stored.
+        # The latest step whose record the event log has stored.
+        self.stored = -1
+
         self._run = run
         self._slots = slots
         self._sink = sink
@@ -57,9 +62,11 @@ class LedgerQueue:
         self._records: list[Record] = []
         # The key is the step whose record includes the order.
         self._orders: dict[int, OrderDrawn] = {}
-        self._sent = -1  # The latest step whose record was published.
+        # The latest step whose record was published.
+        self._sent = -1
         # Whether any record did not cover each slot exactly once, even if it is stored by now.
         self._invalid = False
+
         self._last_flush = time.monotonic()
         self._previous: Record | None = None
         self._lock = threading.Lock()

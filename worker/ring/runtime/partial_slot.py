@@ -33,17 +33,27 @@ class PartialSlot:
     def __init__(
         self, protocol: RingProtocol, lock: threading.Condition, abort_links: Callable[[int], None]
     ) -> None:
-        self.invalidated: str | None = None  # Why the all-reduce in progress is wrong.
+        # Why the all-reduce in progress is wrong.
+        self.invalidated: str | None = None
+
         self._protocol = protocol
         self._lock = lock
         self._abort_links = abort_links
+        # The step of the latest partial slot.
         self._step: int | None = None
+        # The partial slot, or None after `end` or `invalidate`.
         self._slot: int | None = None
+        # The buffer that the backward pass is filling.
         self._sum: SlotSum | None = None
+        # The length of the prefix of `_sum` that is complete.
         self._ready_bytes = 0
+        # The generation of the all-reduce in progress.
         self._generation = 0
-        self._handed_out = False  # The all-reduce in progress has used chunks of the partial slot.
+        # The all-reduce in progress has used chunks of the partial slot.
+        self._handed_out = False
+        # Lets the ring thread wait for chunks and for its sockets at the same time.
         self._eventfd: io.FileIO | None = None
+        # `_eventfd` is readable, so a further write is unnecessary.
         self._signaled = False
 
     # ------------------------------------------------------------------------------ Training thread
@@ -153,6 +163,10 @@ class PartialSlot:
         return self._eventfd.fileno()
 
     def _ready(self, end: int) -> Sequence[SlotSum] | None:
+        """Implement `ready` with the lock held, and record whether partial data was handed out.
+
+        Raises `MembershipChangedError` or `LinkBroken` if the all-reduce must be abandoned.
+        """
         protocol = self._protocol
         log = self._protocol.log
         if protocol.membership.interrupted:

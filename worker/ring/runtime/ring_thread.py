@@ -53,6 +53,10 @@ _route = functools.lru_cache(maxsize=16)(all_reduce.route)
 class RingThread(Network):
     """Performs the ring protocol's network operations, and owns the connections to peers.
 
+    The thread takes one operation at a time from the driver, performs it without the driver's lock,
+    and sends the reply as an event. The training thread runs the same code through `all_reduce`
+    when an operation is lent to it (see ``driver``), and the ring thread sleeps meanwhile.
+
     Args:
         transport: Performs the all-reduce. By default it uses the ring's own links.
         prepare_copy: See `StateServer`.
@@ -217,6 +221,7 @@ class RingThread(Network):
             self.links.abort()
 
     def _reply_to(self, operation: op.Operation) -> ev.Event | None:
+        """Perform an operation, and convert its cancellation or a broken link into an event."""
         try:
             return self._perform(operation)
         except MembershipChangedError:
@@ -226,6 +231,7 @@ class RingThread(Network):
             is_training_thread = threading.current_thread() is not self._thread
             is_exiting = state.error is not None or state.exit_reason is not None
             if is_training_thread and is_exiting:
+                # `RingDriver.send` aborts the links in this case, so the neighbor is not at fault.
                 return ev.OperationCancelled()
             return self._link_failed(error)
 
@@ -233,6 +239,7 @@ class RingThread(Network):
         """Copy the results that are queued for joining workers to the host, to free the device."""
         with self._driver.lock:
             queued = [result for result in self._driver.state.results.values() if result.holds]
+            # The extra hold keeps the buffer out of the pool while the lock is released.
             for result in queued:
                 result.holds += 1
         for result in queued:
@@ -299,6 +306,7 @@ class RingThread(Network):
         return ev.CatchUpFinished(complete)
 
     def _all_reduce(self, operation: op.AllReduce) -> ev.AllReduceFinished:
+        """Reduce one step. Unless it commits, its result buffer is kept until the links close."""
         driver = self._driver
         state = self._driver.state
         following = self.links.following
@@ -401,6 +409,7 @@ class RingThread(Network):
         return ev.ResultReceived(Result(buffer, committed, shape, following, ticket))
 
     def _store_ledger(self) -> None:
+        """Publish the remaining records, and wait until they are stored or the wait times out."""
         driver = self._driver
         start = time.monotonic()
         driver.ledger.flush()

@@ -58,6 +58,9 @@ class StepTimeline:
     """Times the phases of the training steps that are sampled for tracing.
 
     Other steps have almost no overhead.
+
+    The training thread calls `fetched` and `computed` around each micro-batch, and `result` once
+    per step, which also decides whether the next step is traced.
     """
 
     def __init__(self, record: Callable[[StepTrace], None], optimizers: Iterable[Any] = ()) -> None:

@@ -31,15 +31,19 @@ from reknit.worker.ring.runtime.driver import RingDriver
 from .catch_up_server import BacklogLimit, default_backlog_limit
 from .state_transfer import MAX_FAILURES_KEPT, MAX_REQUEST_BYTES, StateFetcher
 
+# Generations are numbered from 1.
+_NO_GENERATION = 0
+
 _RETRY_DELAY = 0.1
+# The number of workers that are asked to resume the stream of results before the client starts
+# over.
 _MAX_GAPS = 4
-"""The number of workers that are asked to resume the stream of results before the client starts
-over.
-"""
+
 _MIN_BACKOFF = 0.5
 _MAX_BACKOFF = 30.0
+# Seconds after which a restart of the catch-up no longer increases the backoff delay.
 _BACKOFF_RESET = 60.0
-"""Seconds after which a restart of the catch-up no longer increases the backoff delay."""
+
 _POLL_INTERVAL = 0.05
 _log = log.get("candidate")
 
@@ -65,6 +69,11 @@ class CatchUpClient:
 
     Only `invalidate_state` may be called while the driver's lock is held.
 
+    The ring thread calls `follow` for each generation that excludes this worker, which starts the
+    client thread. Once a generation admits the worker, it may call `wait_for_end`, and then calls
+    `stop`. The two threads synchronize through `_condition`. See ``catch_up_server`` for the
+    messages.
+
     Args:
         limit: Limits the results that wait to be applied. By default it depends on the free memory
             at each restart.
@@ -73,14 +82,20 @@ class CatchUpClient:
     def __init__(self, driver: RingDriver, *, limit: BacklogLimit | None = None) -> None:
         self._driver = driver
         self._given_limit = limit
-        self._limit = BacklogLimit(0)  # `follow` sets the actual limit.
+        # `follow` sets the actual limit.
+        self._limit = BacklogLimit(0)
+
         self._condition = threading.Condition()
         self._members: tuple[Member, ...] = ()
         self._generation = 0
-        self._last_step: int | None = None  # See `follow`.
+        # The step of the latest result, or None if a new copy of the state is needed.
+        self._last_step: int | None = None
+
         self._shape = driver.state.shape
-        self._chain = 0  # The rolling hash after `_last_step`.
-        self._first = 0  # The step of the first result since the latest restart.
+        # The rolling hash after `_last_step`.
+        self._chain = 0
+        # The step of the first result since the latest restart.
+        self._first_step = 0
 
         self._running = False
         self._source: Member | None = None
@@ -88,15 +103,22 @@ class CatchUpClient:
         self._sock: socket.socket | None = None
         self._thread: threading.Thread | None = None
 
-        # These three are generations, which are numbered from 1.
-        self._ending = 0  # It admits this worker, so the ring thread waits for the stream to end.
-        self._ended = 0  # All results before it have arrived.
-        self._abandoned = 0  # No member can provide the results before it.
+        # The generation that admits this worker, once `wait_for_end` has been called.
+        self._admitted_in = _NO_GENERATION
+        # All results before this generation have arrived.
+        self._complete_before = _NO_GENERATION
+        # No member can provide the results before this generation.
+        self._unavailable_before = _NO_GENERATION
 
-        self._turn = 0  # Rotates the order in which the members are contacted.
+        # Rotates the order in which the members are contacted.
+        self._turn = 0
+
         self._restart_times: list[float] = []
-        self.failures: list[str] = []  # The latest errors, for diagnostics.
-        self.restarts = 0  # How often the client has started with a new copy of the state.
+        # The latest errors, for diagnostics.
+        self.failures: list[str] = []
+        # How often the client has started with a new copy of the state.
+        self.restarts = 0
+
         self._state_invalid = False
         self._fetcher = StateFetcher(driver, on_mismatch=self.invalidate_state)
 
@@ -115,7 +137,7 @@ class CatchUpClient:
         """
         with self._condition:
             self._generation = generation
-            self._ending = 0
+            self._admitted_in = _NO_GENERATION
             if not self._running:
                 self._start(last_step)
             self._set_members(members)
@@ -125,10 +147,10 @@ class CatchUpClient:
         self._running = True
         self._last_step = last_step
         self._chain = self._driver.state.chain
-        self._first = 0 if last_step is None else last_step + 1
+        self._first_step = 0 if last_step is None else last_step + 1
         self._update_limit()
-        self._ended = 0
-        self._abandoned = 0
+        self._complete_before = _NO_GENERATION
+        self._unavailable_before = _NO_GENERATION
         self._turn = 0
         self._restart_times = []
         self._state_invalid = False
@@ -151,13 +173,17 @@ class CatchUpClient:
             False if some results are unavailable or the wait was interrupted.
         """
         with self._condition:
-            self._ending = generation
+            self._admitted_in = generation
             self._set_members(members)
-            while self._running and self._ended < generation and self._abandoned < generation:
+            while (
+                self._running
+                and self._complete_before < generation
+                and self._unavailable_before < generation
+            ):
                 if interrupted():
                     return False
                 self._condition.wait(_POLL_INTERVAL)
-            return self._ended >= generation
+            return self._complete_before >= generation
 
     def stop(self) -> None:
         """Stop catching up, and close all connections to peers.
@@ -202,6 +228,11 @@ class CatchUpClient:
     # -------------------------------------------------------------------------------- Client thread
 
     def _run(self) -> None:
+        """Read streams until the client is stopped, trying the next member after a failure.
+
+        The client restarts with a new copy of the state if its backlog is too large, if its state
+        is invalid, or if several members cannot continue the stream before this worker is admitted.
+        """
         lower_thread_priority()
         failed = 0
         gaps = 0
@@ -256,21 +287,27 @@ class CatchUpClient:
                 self._condition.wait()
             if not self._running:
                 return None
-            ending = self._ending
+            admitted_in = self._admitted_in
             cannot_resume = failed >= len(self._members) or self._last_step is None
-            if ending and cannot_resume:
-                self._abandoned = ending
+            if admitted_in and cannot_resume:
+                self._unavailable_before = admitted_in
                 self._condition.notify_all()
-                self._condition.wait_for(lambda: self._is_stopped() or self._ending != ending)
+                self._condition.wait_for(
+                    lambda: self._is_stopped() or self._admitted_in != admitted_in
+                )
                 return _StreamTask([], self._generation, is_admitted=False)
 
             sources = peer_connection.spread(self._members, self._driver.worker, self._turn)
-            return _StreamTask(sources, self._generation, is_admitted=ending > 0)
+            return _StreamTask(sources, self._generation, is_admitted=admitted_in > _NO_GENERATION)
 
     def _is_idle(self) -> bool:
-        if not self._members and not self._ending:
+        """Return whether there is no member to contact, or all needed results have arrived."""
+        if not self._members and not self._admitted_in:
             return True
-        return self._ended > 0 and self._ended >= max(self._generation, self._ending)
+        has_stream_ended = self._complete_before > _NO_GENERATION
+        return has_stream_ended and self._complete_before >= max(
+            self._generation, self._admitted_in
+        )
 
     def _is_stopped(self) -> bool:
         return not self._running
@@ -300,7 +337,7 @@ class CatchUpClient:
             try:
                 self._request_stream(sock, is_admitted=is_admitted)
                 self._streaming = True
-                while self._take(sock, peer_connection.receive(sock)):
+                while self._handle_message(sock, peer_connection.receive(sock)):
                     pass
             finally:
                 with self._condition:
@@ -333,10 +370,11 @@ class CatchUpClient:
                 peer_connection.shutdown(sock)
 
     def _start_over(self, first: int, chain: int) -> None:
+        """Adopt the start of a new stream, and fetch a state from step `first` or later."""
         with self._condition:
             self._last_step = first - 1
             self._chain = chain
-            self._first = first
+            self._first_step = first
             self._update_limit()
             self.restarts += 1
 
@@ -345,13 +383,13 @@ class CatchUpClient:
         self._driver.send(ev.CatchUpRestarted(first, chain))
         self._fetcher.fetch(first, chain)
 
-    def _take(self, sock: socket.socket, message: dict[str, Any]) -> bool:
+    def _handle_message(self, sock: socket.socket, message: dict[str, Any]) -> bool:
         """Handle one message from the peer that this worker catches up from.
 
         Return False after the last one.
         """
         if "result" in message:
-            self._take_result(sock, message)
+            self._receive_result(sock, message)
         elif "end" in message:
             if int(message["end"]) != self._last_step:
                 raise peer_connection.Broken(
@@ -359,7 +397,7 @@ class CatchUpClient:
                     f"{self._last_step}"
                 )
             with self._condition:
-                self._ended = int(message["generation"])
+                self._complete_before = int(message["generation"])
                 self._condition.notify_all()
             return False
         elif "cut" in message:
@@ -368,7 +406,7 @@ class CatchUpClient:
             )
         return True
 
-    def _take_result(self, sock: socket.socket, message: dict[str, Any]) -> None:
+    def _receive_result(self, sock: socket.socket, message: dict[str, Any]) -> None:
         committed: Committed = msgpack_codec.decode(message["result"], Committed)
         if "shape" in message:
             self._shape = Shape.decode(bytes(message["shape"]))
@@ -399,10 +437,11 @@ class CatchUpClient:
         self._check_backlog(size)
 
     def _check_backlog(self, size: int) -> None:
+        """Raise `_Behind` if too many results of `size` bytes wait to be applied."""
         driver = self._driver
         with driver.lock:
             is_syncing = driver.state.syncing
-            applied = self._first
+            applied = self._first_step
             if not is_syncing and driver.state.training_step is not None:
                 applied = max(applied, driver.state.training_step)
             waiting = driver.state.step - applied
@@ -443,10 +482,10 @@ class CatchUpClient:
     def _pause(self, seconds: float) -> None:
         """Sleep for `seconds`, or until the client is stopped or the membership changes."""
         with self._condition:
-            generations = (self._generation, self._ending)
+            generations = (self._generation, self._admitted_in)
 
             def has_changed() -> bool:
-                return self._is_stopped() or (self._generation, self._ending) != generations
+                return self._is_stopped() or (self._generation, self._admitted_in) != generations
 
             self._condition.wait_for(has_changed, seconds)
 

@@ -190,6 +190,11 @@ class _Stream:
     """The stream of all-reduce results to one joining worker.
 
     The driver's lock guards all attributes.
+
+    The stream accepts results once `_begin` has chosen its first step. It ends normally through
+    `end_if_member`, after which the queued results are still sent, or prematurely through
+    `terminate`, which drops them. Each queued result counts in `Result.holds` until it is sent or
+    dropped.
     """
 
     def __init__(
@@ -202,15 +207,23 @@ class _Stream:
         self._limit = limit
         self._queue: collections.deque[Result] = collections.deque()
         self._changed = threading.Event()
-        self._has_started = False  # The first step of the stream has been chosen.
-        self._next = 0  # The step of the next result to queue.
+        # The first step of the stream has been chosen.
+        self._has_started = False
+        # The step of the next result to queue.
+        self._next = 0
+        # The last queued result, which `offer` must not queue twice.
         self._latest: Result | None = None
+        # The last shape that was sent to the client.
         self._shape: Shape | None = None
         # The last step of the stream, and the generation that admits the joining worker.
         self._end: tuple[int, int] | None = None
-        self._termination: str | None = None  # The reason why the stream was terminated.
+        # The reason why the stream was terminated.
+        self._termination: str | None = None
+
         self._ended_cleanly = False
+        # After a termination, the time at which a send in progress is abandoned.
         self._deadline = float("inf")
+
         self._world: WorldChanged | None = None
         self._thread: threading.Thread | None = None
 
@@ -281,6 +294,10 @@ class _Stream:
             peer_connection.shutdown(self._sock)
 
     def _hold(self, result: Result) -> bool:
+        """Queue a result and pin its buffer, or terminate the stream and return False.
+
+        A result that the protocol no longer stores may already have had its buffer reused.
+        """
         if self._driver.state.results.get(result.commit.step) is not result:
             self.terminate(f"the result of step {result.commit.step} is no longer available")
             return False

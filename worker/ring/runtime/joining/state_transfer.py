@@ -34,8 +34,10 @@ from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.protocol.tasks import CopyRequest, StateCopy
 from reknit.worker.ring.runtime.driver import RingDriver
 
-MAX_REQUEST_BYTES = 4096  # The size limit of a message that carries no state.
-MAX_FAILURES_KEPT = 16  # The number of errors that a client keeps for diagnostics.
+# The size limit of a message that carries no state.
+MAX_REQUEST_BYTES = 4096
+# The number of errors that a client keeps for diagnostics.
+MAX_FAILURES_KEPT = 16
 
 
 class _Unavailable(Exception):
@@ -57,6 +59,7 @@ class StateServer(SideServer):
         super().__init__("state", self._serve_copy)
         self._driver = driver
         self._prepare = prepare
+        # The copies that are still in use, which further clients can share.
         self._copies: weakref.WeakSet[StateCopy] = weakref.WeakSet()
 
     def _serve_copy(self, sock: socket.socket) -> None:
@@ -163,10 +166,10 @@ def _require_bytes(value: object) -> bytes:
 _RETRY_DELAY = 0.1
 # The header includes serialized values, which may be as large as the model.
 _MAX_HEADER_BYTES = 1 << 31
+# Seconds that a peer has to reach the requested step, before the state is requested from another
+# peer.
 _SOURCE_TIMEOUT = 20.0
-"""Seconds that a peer has to reach the requested step, before the state is requested from another
-peer.
-"""
+
 _log = log.get("learning")
 
 
@@ -176,6 +179,11 @@ class StateNotSerializable(Broken):
 
 class StateFetcher:
     """Fetches the training state in the background, trying each peer until a copy is accepted.
+
+    The thread works from `fetch` until a copy is accepted or `cancel` is called. If `fetch` was
+    given a rolling hash, the copy must match the hashes that `chain_after` supplies. A copy that is
+    ahead of them waits in `_early_copy`. `_condition` guards the state, and is acquired before the
+    driver's lock.
 
     Args:
         on_mismatch: Called if a copy does not match the rolling hash. Locks are held, so it must
