@@ -52,7 +52,7 @@ WINDOW = 8
 """If this many chunks are queued for sending, the first worker prefers receiving results to
 producing more chunks.
 """
-_TAIL = 16 << 10
+_TAIL_BYTES = 16 << 10
 """Small chunks within this many bytes of the end are sent in one system call with the control
 message.
 """
@@ -136,38 +136,61 @@ class GradientChunkSource(Protocol):
 
 @dataclasses.dataclass(slots=True)
 class Reduction:
-    """The inputs and the progress of one step's all-reduce."""
+    """The inputs and the progress of one step's all-reduce.
+
+    An instance serves one attempt at a step, on one thread. A transport uses it in one of three
+    ways:
+
+    * `run` performs the whole all-reduce over the ring's links.
+    * A process group or the reduction servers add the gradients between `assemble` and `conclude`.
+    * `SlicedTransport` only reads the inputs, and writes `result` itself.
+
+    Each chunk arrives as up to three frames, in this order: `OPEN_BLOCK` has the sum of a block of
+    slots that earlier workers have left incomplete, `REDUCE` has the partial sum, and `FINAL` has
+    the result. The control message has the index ``len(chunks)``. It is sent as `REDUCE` while it
+    collects requests, and as `FINAL` once it holds the decision.
+    """
 
     step: int
-    slots: int  # The number of slots of the step.
-    shape: Shape  # The shape of the previous step, until place 0 announces another one.
+    # The number of slots of the step.
+    slots: int
+    # The shape of the previous step, until place 0 announces another one.
+    shape: Shape
     route: RingRoute
-    previous: Link | None  # Both links are None if this is the only worker.
+    # Both links are None if this is the only worker.
+    previous: Link | None
     following: Link | None
-    chain: int  # The rolling hash of all earlier results.
+    # The rolling hash of all earlier results.
+    chain: int
     # Blocks until this worker's nonempty slots are computed, and returns their sums in order.
     own: Callable[[], Sequence[SlotSum]]
     # Blocks until this worker can contribute to the control message.
     requests: Callable[[], StepRequests]
-    decide: Callable[[StepRequests], StepDecision]  # Called only on the owner of the last slot.
+    # Called only on the owner of the last slot.
+    decide: Callable[[StepRequests], StepDecision]
     blocks: Blocks = dataclasses.field(default_factory=Blocks)
     # Blocks until a worker without slots has a digest of its weights, and returns it (0 if it has
     # no weights). This is only called if a single worker owns all slots, because no other worker
     # would check its weights.
     weights_digest: Callable[[], int] = lambda: 0
-    arrivals: GradientChunkSource | None = None  # If None, only complete slots are used.
+    # If None, only complete slots are used.
+    arrivals: GradientChunkSource | None = None
     # Returns the shape of this worker's slots. By default it is `shape`.
     own_shape: Callable[[], Shape] | None = None
-    take: Callable[[Shape], Buffer] = Shape.empty  # Allocates a buffer.
-    announce_shape: bool = False  # Place 0 sends the shape even if it has not changed.
+    # Allocates a buffer.
+    take: Callable[[Shape], Buffer] = Shape.empty
+    # Place 0 sends the shape even if it has not changed.
+    announce_shape: bool = False
     # The gradients of the result, if the transport leaves them on the device.
     on_device: torch.Tensor | None = None
     # A buffer from `take` for a block that is divided among workers.
     open_block: Buffer | None = None
+    # The division of the buffer into frames. It is derived from `shape`.
     chunks: tuple[BufferChunk, ...] = ()
 
     _result: Buffer | None = dataclasses.field(default=None, init=False)
-    _in_shared_memory: bool = dataclasses.field(default=False, init=False)
+    # Whether `_reserve_buffer` has reserved shared memory that `_forward` must send next.
+    _has_reservation: bool = dataclasses.field(default=False, init=False)
     # The digests of the partial sums that have left and reached this worker.
     _sent: xxhash.xxh3_64 = dataclasses.field(default_factory=xxhash.xxh3_64, init=False)
     _received: xxhash.xxh3_64 = dataclasses.field(default_factory=xxhash.xxh3_64, init=False)
@@ -175,8 +198,11 @@ class Reduction:
     _frames: dict[Kind, int] = dataclasses.field(default_factory=dict, init=False)
     # The index of the next chunk to add. The control message counts as the chunk after the last.
     _reduced: int = dataclasses.field(default=0, init=False)
+    # The encoded requests of the earlier workers, until this worker adds its own.
     _incoming_requests: bytes = dataclasses.field(default=b"", init=False)
-    _checked: bool = dataclasses.field(default=False, init=False)
+    # Whether `_check_shape` has passed.
+    _has_checked_shape: bool = dataclasses.field(default=False, init=False)
+    # This worker's sums, once all of their bytes are ready.
     _complete_slots: Sequence[SlotSum] | None = dataclasses.field(default=None, init=False)
     _step_decision: StepDecision | None = dataclasses.field(default=None, init=False)
 
@@ -226,6 +252,7 @@ class Reduction:
         return True
 
     def _receive_shape(self, header: Header) -> None:
+        """Adopt and forward the first worker's layout, which must precede all chunks."""
         assert self.previous is not None
         payload = self.previous.receive_payload(header)
         has_started = any(self._frames.values()) or self._reduced > 0
@@ -249,7 +276,7 @@ class Reduction:
         own = self.local_shape()
         if not own.matches(self.shape):
             raise SchemaMismatch(self.step, own.schema, self.shape.schema)
-        self._checked = True
+        self._has_checked_shape = True
 
     def assemble(self) -> None:
         """Wait until all workers have their first chunk, and agree on the buffer layout.
@@ -325,17 +352,22 @@ class Reduction:
             elif self._reduced < len(self.chunks):
                 self._add(None, own, digest)
             else:
-                self._conclude(digest.intdigest())
+                self._send_control_message(digest.intdigest())
         assert self._step_decision is not None
         return self._step_decision, digest.intdigest()
 
     def _is_done(self) -> bool:
+        """Return whether this worker has made or received the step's decision."""
         if self.route.is_last:
             return self._reduced > len(self.chunks)
         return self._frames[Kind.FINAL] > len(self.chunks)
 
     def _next_local_buffers(self) -> Sequence[SlotSum] | None:
-        """Return this worker's sums for the next chunk, or None to receive a frame first."""
+        """Return this worker's sums for the next chunk, or None to receive a frame first.
+
+        The worker blocks on its backward pass only if no frame can arrive. Otherwise it waits for
+        both, so that it does not stall its neighbors.
+        """
         route = self.route
         frames = self._frames
         # The first worker needs no partial sums, so all of them count as received.
@@ -348,7 +380,7 @@ class Reduction:
 
             expects_frames = expects_sums or expects_results
             own = self._local_buffers(self._next_end, blocking=not expects_frames)
-            if own is not None or self._link_is_readable():
+            if own is not None or self._wait_for_frame_or_chunk():
                 return own
         return None
 
@@ -389,7 +421,7 @@ class Reduction:
             return False
         return bool(_readable(0, self.previous))
 
-    def _link_is_readable(self) -> bool:
+    def _wait_for_frame_or_chunk(self) -> bool:
         """Wait for a frame or a local gradient chunk, and return whether a frame has arrived."""
         assert self.previous is not None
         assert self.arrivals is not None
@@ -435,13 +467,16 @@ class Reduction:
         The partial sum is read from `link` if that is given, and otherwise from the result buffer.
         """
         route = self.route
-        if own and not self._checked:  # A worker whose slots are all empty has nothing to compare.
+        if (
+            own and not self._has_checked_shape
+        ):  # A worker whose slots are all empty has nothing to compare.
             self._check_shape()
 
         chunk = self.chunks[self._reduced]
         stored = self.result[chunk.start : chunk.end]
-        # A reservation must be followed by its own frame, and the only sum of the first worker is
-        # sent without a copy.
+        # Adding directly into the link's shared memory saves a copy, except in three cases. The
+        # last worker must keep the sum as its result. An open block's frame would be sent between
+        # the reservation and the frame that must follow it. A single term needs no addition.
         is_only_term = route.is_first and len(own) == 1
         reserves = not (route.is_last or self.sends_open_block or is_only_term)
         out = self._reserve_buffer(stored) if reserves else stored
@@ -492,8 +527,11 @@ class Reduction:
             self.open_block = self.take(self.shape)
         return self.open_block[chunk.start : chunk.end]
 
-    def _conclude(self, after: int) -> None:
-        """Add this worker's requests to the control message. The last active worker decides."""
+    def _send_control_message(self, after: int) -> None:
+        """Add this worker's requests to the control message. The last active worker decides.
+
+        `after` is the rolling hash that includes this step's result.
+        """
         route = self.route
         number = len(self.chunks)
         requests = self.requests()
@@ -528,6 +566,7 @@ class Reduction:
         self._reduced += 1
 
     def _take_step_decision(self, payload: bytes, after: int) -> StepDecision:
+        """Verify the decision against this worker's digests, and forward it."""
         decision = decode_control(payload, StepDecision)
         weights = self.weights_digest() if self.route.last == 0 else 0
         compare_digests(decision, self.step, chain=self.chain, weights=weights)
@@ -564,14 +603,15 @@ class Reduction:
         reserved = self.following.reserve(otherwise.nbytes)
         if reserved is None:
             return otherwise
-        self._in_shared_memory = True
+        self._has_reservation = True
         return reserved
 
     def _forward(self, kind: Kind, chunk: int, coverage: int, values: Buffer) -> None:
+        """Send a chunk to the next worker. `coverage` is the number of slots in its sum."""
         if self.following is None:
             return
-        if self._in_shared_memory:
-            self._in_shared_memory = False
+        if self._has_reservation:
+            self._has_reservation = False
             self.following.send_reserved(kind, self.step, chunk, coverage, values.nbytes)
         elif self._is_in_tail(chunk):
             self.following.send_with_next(kind, self.step, chunk, coverage, values.data)
@@ -582,7 +622,7 @@ class Reduction:
         """Return whether a chunk is one of the few small ones before the control message."""
         remaining_chunks = len(self.chunks) - chunk
         remaining_bytes = self.chunks[-1].end - self.chunks[chunk].start
-        return remaining_chunks <= len(self.shape.sections) and remaining_bytes < _TAIL
+        return remaining_chunks <= len(self.shape.sections) and remaining_bytes < _TAIL_BYTES
 
     def _send(self, kind: Kind, chunk: int, coverage: int, payload: bytes) -> None:
         if self.following is not None:
@@ -605,6 +645,7 @@ class Reduction:
             )
 
     def _accepts_payload(self, header: Header, size: int | None) -> bool:
+        """Return whether a frame's payload is valid. `size` is None for the control message."""
         if size is None:
             return header.kind is not Kind.OPEN_BLOCK
         # A chunk of the open block must precede the same chunk of the partial sum.

@@ -66,7 +66,7 @@ EXCHANGE_TIMEOUT = 60.0
 
 The all-reduce as a whole has no time limit.
 """
-_SETTINGS = {
+_NCCL_ENVIRONMENT = {
     # The watchdog thread would terminate the process when a peer dies.
     "TORCH_NCCL_BLOCKING_WAIT": "1",
     "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
@@ -127,7 +127,7 @@ class NcclGroup:
     """
 
     def __init__(self, store: Store, rank: int, size: int, device: torch.device) -> None:
-        for name, value in _SETTINGS.items():
+        for name, value in _NCCL_ENVIRONMENT.items():
             os.environ.setdefault(name, value)
         backend_class: Any = dist.ProcessGroupNCCL  # A build without NCCL does not have this class.
         options = backend_class.Options()
@@ -357,6 +357,10 @@ class ProcessGroupUnusable(ReknitError):
 class GroupTransport:
     """Runs the all-reduce over a torch process group, which is recreated for each new ring.
 
+    The first `reduce` on a ring creates the group, and a failure of the ring or of the group
+    destroys it. `_previous`, `_watch` and `_group` are set and cleared together. They are all None
+    in a ring of one worker, which needs no group.
+
     Args:
         device: The device that adds the gradients.
         interrupted: Returns whether the membership has changed.
@@ -370,6 +374,7 @@ class GroupTransport:
         self._device = device
         self._make = make
         self._interrupted = interrupted
+        # A rebuilt ring has new `Link` objects, so this one identifies the ring of the group.
         self._previous: Link | None = None
         self._watch: LinkMonitor | None = None
         self._group: NeighborGroup | None = None
@@ -380,7 +385,9 @@ class GroupTransport:
         # On a separate stream, a transfer that waits for a peer does not block the script's
         # kernels.
         self._stream = torch.Stream(device)
+        # The threads that abort earlier groups, for which `close` waits.
         self._aborting: list[threading.Thread] = []
+        # The number of consecutive failures without a known cause. See `MAX_FAILURES`.
         self._failures = 0
         _keep_garbage_in_forked_children()
 

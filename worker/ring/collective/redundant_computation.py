@@ -87,9 +87,12 @@ class AuditAttempt:
 
     slot: int
     worker: str
-    batch: int  # The digest of the micro-batch as it was fetched, or 0 if it has none.
-    gradient: int  # The digest of the gradient, or `NO_GRADIENT`.
-    left_out: bool = False  # The script has caught an error and produced no gradient.
+    # The digest of the micro-batch as it was fetched, or 0 if it has none.
+    batch: int
+    # The digest of the gradient, or `NO_GRADIENT`.
+    gradient: int
+    # The script has caught an error and produced no gradient.
+    left_out: bool = False
     # The worker has received its state, and none of its slots was compared since.
     new: bool = False
     # The step of the copy that a reference follows, or whose references a new worker has
@@ -105,10 +108,14 @@ class AuditVerdict:
     """
 
     cause: Cause = ""
-    slot: int = -1  # The contested slot, or -1.
-    wrong: tuple[str, ...] = ()  # The workers whose slots must not be used.
-    right: str = ""  # A correct worker, if one is known. It reports the verdict.
-    in_batch: bool = False  # The micro-batches already differ before the script receives them.
+    # The contested slot, or -1.
+    slot: int = -1
+    # The workers whose slots must not be used.
+    wrong: tuple[str, ...] = ()
+    # A correct worker, if one is known. It reports the verdict.
+    right: str = ""
+    # The micro-batches already differ before the script receives them.
+    in_batch: bool = False
     # The number of slots that several workers have computed, and that have passed the comparison.
     checked: int = 0
     # The latest `AuditAttempt.since` of the new workers, or `NO_STEP` if one of them has none.
@@ -146,6 +153,7 @@ def select_checks(
     """Choose, in rotation, the micro-batch of a peer that each worker recomputes in a step."""
     if not is_audit_due(step, start_step):
         return ()
+    # The second term varies the choice between regular checks, in which the first is 0.
     turn = step % INTERVAL + step // INTERVAL
     busy = [owner for owner in owners if owner.first < min(owner.end, used)]
     distance = 0  # A single worker checks itself.
@@ -193,6 +201,12 @@ def _without_gradient_value(attempt: AuditAttempt) -> AuditAttempt:
 
 
 def _compare(attempts: Iterable[AuditAttempt], voters: Sequence[str]) -> AuditVerdict:
+    """Return the verdict for attempts that are expected to be bitwise identical.
+
+    Sample orders are compared first, because a different order explains any other difference. A
+    slot whose attempts differ remains "contested" until every voter has computed it `ATTEMPTS`
+    times.
+    """
     by_slot: dict[int, list[AuditAttempt]] = collections.defaultdict(list)
     for attempt in attempts:
         by_slot[attempt.slot].append(attempt)
@@ -232,6 +246,7 @@ def _agreement(attempts_by_slot: Iterable[Sequence[AuditAttempt]]) -> AuditVerdi
 
 
 def _is_contested(attempts: Sequence[AuditAttempt], voters: Sequence[str]) -> bool:
+    """Return whether a slot's digests differ, or it was skipped and not all voters tried it."""
     was_skipped = any(attempt.left_out for attempt in attempts)
     workers = {attempt.worker for attempt in attempts}
     if was_skipped and not workers.issuperset(voters):

@@ -59,6 +59,7 @@ class _RingPeers:
         return all(self.all_gather(condition, bool))
 
     def rotate(self, size: int) -> None:
+        """Send `size` bytes of zeros to the next worker, and receive as many from the previous."""
         assert self.previous is not None
         assert self.following is not None
         zeros = bytes(PIECE)
@@ -89,9 +90,10 @@ class ServerTransport:
         self._exchange = exchange
         self._interrupted = interrupted
         self._peers: _RingPeers | None = None
-        # Both follow from the control messages on the current links, so they are the same on all
-        # workers.
+        # The next step's assignment, or empty if it is unknown. It is taken from the control
+        # messages on the current links, so it is the same on all workers.
         self._owners: tuple[Range, ...] = ()
+        # Whether the next all-reduce starts by agreeing on the servers. It has the same source.
         self._must_agree = False
 
     @property
@@ -106,6 +108,7 @@ class ServerTransport:
     def reduce(self, work: Reduction) -> tuple[StepDecision, int]:
         """All-reduce one step, and return the step's decision and the new rolling hash."""
         exchange = self._exchange
+        # A rebuilt ring has new `Link` objects, and its workers have not agreed on anything yet.
         if self._peers is None or self._peers.previous is not work.previous:
             self._peers = _RingPeers(work.previous, work.following, work.route.size)
             self._owners = ()
@@ -133,6 +136,7 @@ class ServerTransport:
         return decision, chain
 
     def _flag_changed_servers(self, requests: Callable[[], StepRequests]) -> StepRequests:
+        """Return this worker's requests, with a flag if its server connections have changed."""
         if self._exchange.is_outdated:
             return replace(requests(), servers=True)
         return requests()
@@ -153,7 +157,11 @@ class ServerTransport:
 
     @np.errstate(invalid="ignore", over="ignore")  # Nonfinite values are reduced like others.
     def _reduce_gradients(self, work: Reduction) -> bool:
-        """Write the sum of the gradients to the result, or return False if no servers are left."""
+        """Write the sum of the gradients to the result, or return False if no servers are left.
+
+        If a server fails, the workers agree on a plan without it, and transfer only its chunks
+        again.
+        """
         exchange = self._exchange
         work.assemble()
         slots = range(work.route.before, work.route.before + work.route.own)

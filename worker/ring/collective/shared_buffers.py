@@ -62,6 +62,7 @@ class SharedBuffers:
         pages = max(1, math.ceil(size / _ALIGNMENT))
         aligned = pages * _ALIGNMENT
         with self._lock:
+            # Use the first gap that is large enough. `_free` can remove entries, hence the copy.
             offset = 0
             for start, length in sorted(self._extents.copy().values()):
                 if start - offset >= aligned:
@@ -82,8 +83,9 @@ class SharedBuffers:
         return offset
 
     def _free(self, key: int) -> None:
-        # The garbage collector can call this while the lock is held. A forked child must not free
-        # its parent's memory.
+        """Return a collected buffer's pages to the kernel, and make its range available."""
+        # This method takes no lock, because the garbage collector can call it inside `allocate`. A
+        # forked child shares the pages, and must not free them for its parent.
         if os.getpid() == self.address.pid:
             offset, length = self._extents[key]
             self._memory.madvise(mmap.MADV_REMOVE, offset, length)

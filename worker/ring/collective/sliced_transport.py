@@ -67,6 +67,9 @@ class _Offer(msgspec.Struct, frozen=True, array_like=True):
 class SlicedTransport:
     """Adds the gradients in shared memory if all workers can map it, or else over the ring.
 
+    The workers make that choice together in the first all-reduce of each ring. A step still uses
+    the ring if a single worker owns all slots, or if the layout must be announced.
+
     Args:
         buffers: The allocator of this worker's sums and results, or None if they are not in shared
             memory.
@@ -75,11 +78,12 @@ class SlicedTransport:
     def __init__(self, buffers: SharedBuffers | None) -> None:
         self._buffers = buffers
         self._cpus = usable_cores()
-        self._link: Link | None = None  # It identifies the current ring.
+        # A rebuilt ring has new `Link` objects, so this one identifies the ring of `_memories`.
+        self._link: Link | None = None
         # The buffers of all workers by name, or empty if some are unreachable.
         self._memories: dict[str, Buffer] = {}
-        # The mappings of the previous ring are kept until the second step.
-        self._retired: dict[str, Buffer] = {}
+        # The previous ring's mappings. Unmapping is slow, so it waits until the second step.
+        self._retired_memories: dict[str, Buffer] = {}
 
     @property
     def needs_complete_slots(self) -> bool:
@@ -89,11 +93,11 @@ class SlicedTransport:
     def reduce(self, work: Reduction) -> tuple[StepDecision, int]:
         """All-reduce one step, and return the step's decision and the new rolling hash."""
         if work.previous is self._link:
-            self._retired = {}
+            self._retired_memories = {}
         else:
             # This step ends a recovery, so it must not wait until a dead worker's memory is freed.
             self._link = work.previous
-            self._retired = self._memories
+            self._retired_memories = self._memories
             self._memories = self._agree(work)
         if not self._memories or work.route.last == 0:
             return work.run()
@@ -119,7 +123,7 @@ class SlicedTransport:
         """
         self._link = None
         self._memories = {}
-        self._retired = {}
+        self._retired_memories = {}
 
     def _agree(self, work: Reduction) -> dict[str, Buffer]:
         """Map the buffers of all workers, and return them if every worker has succeeded."""
@@ -160,6 +164,7 @@ class SlicedTransport:
         return memories
 
     def _offer(self, work: Reduction) -> _Offer:
+        """Wait for this worker's sums, and describe where its peers can read them."""
         buffers = self._buffers
         assert buffers is not None
         own = work.complete_sums() if work.route.own else ()
@@ -173,6 +178,7 @@ class SlicedTransport:
 
     @np.errstate(invalid="ignore", over="ignore")  # Nonfinite values are reduced like others.
     def _reduce(self, work: Reduction, offers: Sequence[_Offer]) -> tuple[StepDecision, int]:
+        """Add this worker's slice, copy the other slices, and agree on the step's decision."""
         result = work.result
         place = work.route.place
         memories = self._memories

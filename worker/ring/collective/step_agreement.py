@@ -63,7 +63,8 @@ class SlotNote:
     # The global mean is the total of the sums divided by the total of the weights, both in slot
     # order.
     metrics: Sums = dataclasses.field(default_factory=dict)
-    nonfinite: tuple[int, ...] = ()  # The slot's sample IDs if its gradient or loss is not finite.
+    # The slot's sample IDs if its gradient or loss is not finite.
+    nonfinite: tuple[int, ...] = ()
     # The progress of the slot's stream partition, if it needs reporting.
     lane: LaneNote | None = None
     # The optimizer step accumulates another round of slots after this one.
@@ -84,8 +85,10 @@ class SaveActivity(enum.IntEnum):
 class SaveStatus(msgspec.Struct, frozen=True, omit_defaults=True):
     """What some workers know about the run's checkpoints, identified by their step counts."""
 
-    taken: int = 0  # The latest checkpoint that was started.
-    saved: int = 0  # The latest checkpoint that was committed.
+    # The latest checkpoint that was started.
+    taken: int = 0
+    # The latest checkpoint that was committed.
+    saved: int = 0
     # A leaving worker waits until this many steps are saved, in case too few nodes remain.
     awaited: int = 0
     is_due: bool = False
@@ -109,25 +112,32 @@ class SaveStatus(msgspec.Struct, frozen=True, omit_defaults=True):
 class StepRequests(msgspec.Struct, frozen=True, omit_defaults=True):
     """The requests and digests that the workers add to the control message."""
 
-    plan: SlotPlan | None = None  # The latest plan that a worker has received.
-    leaving: frozenset[str] = frozenset()  # The workers that want no slots from the next step on.
+    # The latest plan that a worker has received.
+    plan: SlotPlan | None = None
+    # The workers that want no slots from the next step on.
+    leaving: frozenset[str] = frozenset()
     saving: SaveStatus = SaveStatus()
-    ledger: int = -1  # The latest step whose ledger record is known to be stored.
+    # The latest step whose ledger record is known to be stored.
+    ledger: int = -1
     # The first owner's rolling hash before this step. Each worker compares it with its own.
     chain: int = 0
     # The first owner's digest of the weights, or 0.
     weights: int = 0
-    notes: tuple[SlotNote, ...] = ()  # In slot order.
+    # In slot order.
+    notes: tuple[SlotNote, ...] = ()
     # The generation of a graceful change that all of these workers have received, or 0.
     switch: int = 0
     # A worker outside the ring is syncing from one of these workers.
     has_joining_worker: bool = False
-    stopping: bool = False  # The job was asked to stop.
+    # The job was asked to stop.
+    stopping: bool = False
     # The first owner's digest of the optimizers' tensors if a checkpoint was taken before this
     # step, or 0.
     state: int = 0
-    sent: int = 0  # The digest of the partial sums that the previous worker has sent.
-    attempts: tuple[AuditAttempt, ...] = ()  # The results of the redundant computation.
+    # The digest of the partial sums that the previous worker has sent.
+    sent: int = 0
+    # The results of the redundant computation.
+    attempts: tuple[AuditAttempt, ...] = ()
     # All of these workers expect bitwise identical gradients in `attempts`.
     exact_gradients: bool = True
     # The workers whose scripts have left the loop. Their slots are empty.
@@ -135,8 +145,10 @@ class StepRequests(msgspec.Struct, frozen=True, omit_defaults=True):
     # The earliest step at which one of the scripts that have left on their own had entered the
     # loop.
     left_since: int = NEVER
-    runs_since: int = NEVER  # The same for the scripts that are still in the loop.
-    servers: bool = False  # A worker's connections to the reduction servers have changed.
+    # The earliest step at which a script that is still in the loop had entered it.
+    runs_since: int = NEVER
+    # A worker's connections to the reduction servers have changed.
+    servers: bool = False
     # The digests of a micro-batch, for a joining worker to reproduce.
     reference: AuditAttempt | None = None
 
@@ -151,15 +163,21 @@ class StepDecision(msgspec.Struct, frozen=True, omit_defaults=True):
     owners: tuple[Range, ...]
     # The workers whose request to leave is granted. They have no slots.
     leaving: frozenset[str] = frozenset()
-    checkpoint: bool = False  # The owners of this step save the state after it.
-    saving: SaveStatus = SaveStatus()  # Copied from the requests.
-    ledger: int = -1  # The ledger records up to this step are stored.
-    stop: bool = False  # All workers leave after this step.
+    # The owners of this step save the state after it.
+    checkpoint: bool = False
+    # Copied from the requests.
+    saving: SaveStatus = SaveStatus()
+    # The ledger records up to this step are stored.
+    ledger: int = -1
+    # All workers leave after this step.
+    stop: bool = False
     # `chain`, `weights` and `state` are copied from the requests.
     chain: int = 0
     weights: int = 0
-    switch: int = 0  # The generation that the workers switch to after this step, or 0.
-    metrics: Mapping[str, float] = {}  # The global means of the slots' metrics.
+    # The generation that the workers switch to after this step, or 0.
+    switch: int = 0
+    # The global means of the slots' metrics.
+    metrics: Mapping[str, float] = {}
     # The index and the sample IDs of each slot whose gradient or loss is not finite.
     nonfinite: tuple[tuple[int, tuple[int, ...]], ...] = ()
     # The last owner's rolling hash after this step. It detects a result that was corrupted in
@@ -173,14 +191,16 @@ class StepDecision(msgspec.Struct, frozen=True, omit_defaults=True):
     left_loop: frozenset[str] = msgspec.field(default=frozenset(), name="away")
     # The run ends with the state before this step.
     ends_run: bool = msgspec.field(default=False, name="over")
-    lanes: tuple[tuple[int, LaneNote], ...] = ()  # Each slot's note on its stream partition.
+    # Each slot's note on its stream partition.
+    lanes: tuple[tuple[int, LaneNote], ...] = ()
     # The total weight of each metric, in the order of `metrics`.
     weights_of_metrics: tuple[float, ...] = ()
     # The optimizer does not step yet. This gradient is added to the next one.
     accumulates: bool = msgspec.field(default=False, name="goes_on")
     # The workers agree on the reduction servers again before the next all-reduce.
     servers: bool = False
-    reference: AuditAttempt | None = None  # See `StepRequests`.
+    # See `StepRequests`.
+    reference: AuditAttempt | None = None
 
     @property
     def commits(self) -> bool:
@@ -206,7 +226,7 @@ class Committed(msgspec.Struct, frozen=True):
 def merge(left: StepRequests, right: StepRequests) -> StepRequests:
     """Combine the control message contributions of two workers.
 
-    The order of the arguments does not matter.
+    `left` must be from the earlier workers in the ring, because the result keeps its digests.
     """
     plans = [plan for plan in (left.plan, right.plan) if plan is not None]
     references = [attempt for attempt in (left.reference, right.reference) if attempt is not None]
@@ -219,9 +239,8 @@ def merge(left: StepRequests, right: StepRequests) -> StepRequests:
         weights=left.weights,
         state=left.state,
         notes=tuple(sorted((*left.notes, *right.notes), key=lambda note: note.slot)),
-        switch=min(
-            left.switch, right.switch
-        ),  # All active workers must have received the generation.
+        # All active workers must have received the generation.
+        switch=min(left.switch, right.switch),
         has_joining_worker=left.has_joining_worker or right.has_joining_worker,
         stopping=left.stopping or right.stopping,
         attempts=(*left.attempts, *right.attempts),
@@ -261,6 +280,8 @@ def decide(
     if requests.plan is not None and is_applicable(requests.plan, slots, generation, ring, ring):
         ranges = requests.plan.ranges
 
+    # Find the workers that take the slots. Up-to-date idle ones replace the busy ones if those all
+    # leave.
     remaining = [worker for worker in ring if worker not in requests.leaving]
     busy = busy_workers(ranges)
     staying = [worker for worker in busy if worker not in requests.leaving]
@@ -282,6 +303,7 @@ def decide(
     if stop:
         ranges = ()
     elif not staying or must_save_first:
+        # Defer all leaves, and start the checkpoint that a leaving worker waits for.
         leaving = frozenset()
         if saving.awaited > saving.taken:
             is_due = True

@@ -56,7 +56,8 @@ class Fetched(msgspec.Struct, frozen=True):
     size: int
     # Warning to print if the loss is weighted by `size`, or None if the size is certain.
     size_warning: str | None = None
-    metadata: Any = None  # Additional information from the source, such as a position in a stream.
+    # Additional information from the source, such as a position in a stream.
+    metadata: Any = None
 
 
 class Fetch:
@@ -107,6 +108,10 @@ class _SlotSamples(NamedTuple):
 
 
 def _size_warning(size: int | None, samples: int, missing: int) -> str | None:
+    """Return a warning if a batch may contain fewer samples than were requested.
+
+    ``size`` is None if it is unknown, and ``missing`` counts the samples that were None.
+    """
     if size == samples:
         return None
     if size is not None:
@@ -134,6 +139,10 @@ class Batches:
 
     This is also the base class for the other sources of micro-batches: data loaders, iterable
     datasets, and scripts that generate their own data.
+
+    In each step, the training thread calls `begin`, then `fetch` for each of its slots, and after
+    the all-reduce `applied` and `seed_after_micro_batches`. Other threads may call only the methods
+    that are marked as thread-safe.
     """
 
     def __init__(
@@ -329,6 +338,11 @@ def _parts(batch: Any) -> list[Any]:
 
 
 def _length(part: Any, samples: int, shapes: set[tuple[int, ...]]) -> int | None:
+    """Return the number of samples in one field of a batch, or None if it has no length.
+
+    ``shapes`` contains the shapes in the uncollated samples. They distinguish a batch of stacked
+    samples from one whose second dimension is the batch dimension.
+    """
     shape = getattr(part, "shape", None)
     if shape is None:
         if hasattr(part, "__len__") and not isinstance(part, (str, bytes, Mapping)):

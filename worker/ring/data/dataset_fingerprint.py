@@ -31,6 +31,7 @@ Its node's data was already checked.
 WALL_TIME_FACTOR = 4.0
 """Wall time limit for the dataset fingerprint, as a multiple of its CPU time budget."""
 _CHUNK = 64
+"""The number of samples whose indices are computed together, and that share one seed."""
 
 
 def compute(
@@ -56,6 +57,8 @@ def compute(
 
     cpu_deadline = time.thread_time() + seconds
     wall_deadline = time.monotonic() + WALL_TIME_FACTOR * seconds
+    # Workers hash different numbers of samples in their time. Sums at fixed counts (tiers) make
+    # their fingerprints comparable nevertheless.
     tier_sizes = {*TIERS, samples}
     digests: list[tuple[int, int]] = []
     sums: dict[str, tuple[int, ...]] = {}

@@ -52,15 +52,24 @@ _SMALL_SHARD = 8
 _INFINITE_FACTOR = 4
 """A sampler without a length is infinite if it exceeds this multiple of the dataset's size."""
 _INFINITE_MARGIN = 1000
+"""Added to that limit, so that oversampling a tiny dataset does not count as infinite."""
 _MAX_NESTED_SAMPLERS = 16
-_UNKNOWN_COUNT = -1  # The value of `EpochOrder.distinct` for keys that are not hashable.
+"""Bounds the search for a sampler's datasets, because samplers can refer to each other."""
+_UNKNOWN_COUNT = -1
+"""The value of `EpochOrder.distinct` for keys that are not hashable."""
 _COPIED_CONTAINERS = (list, dict, tuple, np.ndarray, torch.Tensor)
+"""Indexable types that count as a sampler's own state, and not as a shared dataset."""
 
 
 class SamplerOrder:
     """Groups the indices from a sampler into the micro-batches of each epoch.
 
     Only `cached` is thread-safe.
+
+    The constructor draws the first epoch, which fixes the number of micro-batches in all epochs. A
+    finite sampler is copied for each epoch, so epochs can be drawn in any order. An infinite one is
+    consumed continuously, and is replayed from its start if an epoch is skipped or repeated. The
+    batches of a distributed sampler's ranks are interleaved.
 
     Args:
         sampler: A sampler that yields single indices, or a batch sampler that yields lists of them.
@@ -90,7 +99,9 @@ class SamplerOrder:
         self._drop_last = drop_last
         self._seed = seed
         self._seed_all = seed_all
+        # `draw` replaces this cache instead of modifying it, because other threads read it.
         self._epochs: dict[int, EpochOrder] = {}
+        # The number of micro-batches per epoch, or 0 while the first epoch is being drawn.
         self._count = 0
         self._samples = samples
         self._batch_size = size or 1
@@ -98,7 +109,7 @@ class SamplerOrder:
         self._iterators: list[Iterator[Any]] = []
         self._iterator_epoch: int | None = None
 
-        self.is_infinite = not _has_length(sampler) and self._exceeds_limit()
+        self.is_infinite = not _has_length(sampler) and self._probe_whether_infinite()
         self._count = len(self.draw(0).batches)
         if not self._count:
             raise UsageError(
@@ -158,7 +169,7 @@ class SamplerOrder:
         yields_indices = distributed is sampler and self._size is not None
         if yields_indices and type(sampler).__iter__ is DistributedSampler.__iter__:
             _set_epoch(sampler, epoch)
-            return self._distributed(sampler)
+            return self._draw_all_ranks(sampler)
 
         by_rank = []
         for rank in range(distributed.num_replicas):
@@ -170,7 +181,7 @@ class SamplerOrder:
         self._check_ranks(by_rank)
         return interleave(by_rank)
 
-    def _exceeds_limit(self) -> bool:
+    def _probe_whether_infinite(self) -> bool:
         """Return whether the sampler appears infinite, and record a batch sampler's batch size."""
         limit = _INFINITE_FACTOR * self._samples + _INFINITE_MARGIN
         with preserve_rng():
@@ -191,13 +202,14 @@ class SamplerOrder:
         batches_per_rank = math.ceil(self._samples / (self._batch_size * len(self._iterators)))
         by_rank = []
         for iterator in self._iterators:
-            self._seed_for(epoch)
+            self._seed_generators_for(epoch)
             by_rank.append(self._take_batches(iterator, batches_per_rank))
         self._iterator_epoch = epoch + 1
         self._check_ranks(by_rank)
         return interleave(by_rank)
 
     def _restart_iterators(self) -> None:
+        """Rewind an infinite sampler to epoch 0, with a separate copy for each rank."""
         template = _copy_sampler(self._sampler)
         ranks = template.num_replicas if _has_ranks(template) else 1
         samplers = [_copy_sampler(template) for _ in range(ranks)]
@@ -244,18 +256,19 @@ class SamplerOrder:
                 ),
             )
 
-    def _seed_for(self, epoch: int) -> int:
+    def _seed_generators_for(self, epoch: int) -> int:
+        """Seed the global generators for drawing an epoch, and return the seed."""
         seed = xxhash.xxh3_64_intdigest(f"sampler/{self._seed}/{epoch}".encode()) >> 1
         self._seed_all(seed)
         return seed
 
     def _iterate(self, sampler: Any, epoch: int) -> list[Batch]:
-        ReachableGenerators(sampler=sampler).seed(self._seed_for(epoch))
+        ReachableGenerators(sampler=sampler).seed(self._seed_generators_for(epoch))
         if self._size is None:
             return [list(batch) for batch in sampler]
         return split_batches(list(sampler), self._size, drop_last=self._drop_last)
 
-    def _distributed(self, sampler: DistributedSampler[Any]) -> list[Batch]:
+    def _draw_all_ranks(self, sampler: DistributedSampler[Any]) -> list[Batch]:
         """Draw the samples of all ranks in one pass.
 
         Each rank's samples are a strided slice of the result.
@@ -328,6 +341,7 @@ def _has_ranks(sampler: Any) -> bool:
 
 
 def _summarize_order(batches: list[Batch]) -> EpochOrder:
+    """Return an epoch's batches with a nonzero digest and the number of distinct samples."""
     flat = list(itertools.chain.from_iterable(batches))
     sizes = np.fromiter(map(len, batches), np.int64, len(batches)).tobytes()
     # The sampler may yield names or (index, size) pairs instead of integers.

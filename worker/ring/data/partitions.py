@@ -50,6 +50,10 @@ class ResumePoint:
 class PartitionReader:
     """Reads one partition, and reopens it to seek to an earlier or much later position.
 
+    The first call of `samples` opens the partition. The iterator only moves forward, so the reader
+    buffers the consecutive samples that precede its position. A request for an earlier sample
+    reopens the partition, from a `ResumePoint` if possible.
+
     Args:
         open_partition: Opens the partition from a saved state, or from the start for None.
         seed: Seeds the random number generators for the sample at a position.
@@ -67,10 +71,13 @@ class PartitionReader:
         self._saves_state_at = saves_state_at
         # Number of samples in the partition; None until its end has been reached.
         self.length: int | None = None
+        # The dataset's `state_dict()` by position, for the positions that `saves_state_at` selects.
         self._states: dict[int, Any] = {}
+        # Whether resuming has yielded wrong samples. Resume points are ignored from then on.
         self._resume_differs = False
         self._iterator: Iterator[Any] | None = None
         self._get_state: Callable[[], Any] | None = None
+        # The position of the sample that the iterator yields next.
         self._next = 0
         self._buffer: collections.deque[_Sample] = collections.deque()
 
@@ -117,6 +124,7 @@ class PartitionReader:
         return [sample.value for sample in self._buffer if begin <= sample.position < end]
 
     def _must_reopen(self, begin: int, mark: ResumePoint | None) -> bool:
+        """Return whether ``begin`` precedes the buffer, or ``mark`` can skip unread samples."""
         first_available = self._buffer[0].position if self._buffer else self._next
         if self._iterator is None or begin < first_available:
             return True
@@ -147,6 +155,7 @@ class PartitionReader:
         self._iterator, self._get_state = self._open_partition(state)
 
     def _read(self) -> bool:
+        """Append the next sample to the buffer. Return False at the end of the partition."""
         assert self._iterator is not None
         if self.length is not None:
             return False
@@ -265,6 +274,7 @@ class Partitioner:
         return _ProbeResult(digest, info.read_num_workers)
 
     def _open(self, part: int, epoch: int, state: Any, info: WorkerInfoProbe) -> Opened:
+        """Set up a copy of the dataset as a loader process would, and iterate over it."""
         data = self.dataset
         with suppress(TypeError):  # An object that cannot be copied is iterated directly.
             data = copy.copy(data)
@@ -313,6 +323,7 @@ def _split_by_node(dataset: Any) -> Any:
 
 
 def _read(iterator: Iterator[Any], info: WorkerInfoProbe | None) -> Iterator[Any]:
+    """Yield the samples, with ``get_worker_info()`` patched only while the dataset's code runs."""
     while True:
         with torch_internals.worker_info(info):
             try:

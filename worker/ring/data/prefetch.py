@@ -38,10 +38,13 @@ _log = log.get("loader")
 _MAX_STEPS_AHEAD = 64
 """Maximum number of steps for which micro-batches are prefetched."""
 _WARN_AFTER_CHANGES = 5
-# Size in bytes up to which a tensor is sent by value: half of a pipe's buffer.
+"""Number of changes to the dataset after which the cost of the restarts is reported."""
 _MAX_BY_VALUE_BYTES = 32 << 10
+"""Size in bytes up to which a tensor is sent by value: half of a pipe's buffer."""
 _MAX_DEPTH = 3
+"""Nesting depth up to which `_dataset_signature` inspects a dataset."""
 _MAX_OBJECTS = 500
+"""Maximum number of objects that `_dataset_signature` inspects."""
 _MAX_HASHED_BYTES = 1 << 16
 """Maximum size in bytes of an array that is hashed.
 
@@ -100,6 +103,12 @@ class LoaderFetch:
 
     It uses ``num_workers``, ``prefetch_factor`` and ``pin_memory``. This class is not thread-safe.
 
+    The internal ``DataLoader`` calls `next_request` whenever it can prefetch another micro-batch.
+    That key is in ``_requested`` while it is loaded, and then in ``_prefetched`` until the caller
+    takes it or its step has passed. A key that is needed but was not predicted first waits in
+    ``_urgent``, which has priority. The loader processes start on the first call, and again after
+    `close`.
+
     Args:
         loader: The script's data loader.
         fetch: Loads the micro-batch for a request.
@@ -121,18 +130,22 @@ class LoaderFetch:
         self._make_request = make_request
         self._upcoming_keys = upcoming_keys
         self._process_of = process_of
+        # The number of requests that the current iterator has taken. It determines whose turn is
+        # next.
         self._sent = 0
         self._roots = {"dataset": loader.dataset, "collate": loader.collate_fn}
         self._restarts_each_epoch = loader.num_workers > 0 and not loader.persistent_workers
+        # The key that the caller needed last, from which the upcoming keys are predicted.
         self._current = BatchKey(0, 0, 0)
         self._urgent: list[BatchKey] = []
         self._requested: set[BatchKey] = set()
         # Each value is a `Fetched` or a wrapped exception.
         self._prefetched: dict[BatchKey, Any] = {}
         self._iterator: Iterator[Any] | None = None
+        # The dataset's signature and the epoch at the previous call. See `_restart_if_changed`.
         self._signature: object = None
         self._epoch: int | None = None
-        self._changes = 0
+        self._dataset_changes = 0
 
         processes: dict[str, Any] = {}
         if loader.num_workers > 0:
@@ -160,9 +173,8 @@ class LoaderFetch:
     def __call__(self, key: BatchKey) -> Fetched:
         """Return a micro-batch, or re-raise the exception that occurred while loading it."""
         if not self._loader.num_workers and not self._loader.pin_memory:
-            return self._fetch(
-                self._make_request(key)
-            )  # A DataLoader would only add overhead here.
+            # A DataLoader would only add overhead here.
+            return self._fetch(self._make_request(key))
 
         self._restart_if_changed(key.epoch)
         self._current = key
@@ -220,8 +232,8 @@ class LoaderFetch:
         signature = _dataset_signature(self._roots)
         has_changed = signature != self._signature
         if has_changed and self._signature is not None:
-            self._changes += 1
-            if self._changes == _WARN_AFTER_CHANGES:
+            self._dataset_changes += 1
+            if self._dataset_changes == _WARN_AFTER_CHANGES:
                 _log.warning(
                     "the script changes its dataset frequently, and each change restarts the "
                     "data loader processes"

@@ -58,9 +58,11 @@ class BatchPosition:
     """The position of one micro-batch in an iterable dataset."""
 
     epoch: int
-    step_in_epoch: int  # Number of steps since the start of the epoch.
+    # Number of steps since the start of the epoch.
+    step_in_epoch: int
     slot: int
-    is_last_epoch: bool  # Whether this is the last epoch of the run.
+    # Whether this is the last epoch of the run.
+    is_last_epoch: bool
     # The latest known state of the partition, as stored in `StreamPosition`.
     state: tuple[int, bytes] | None = None
     # Whether the position was inferred from the step number, and may be past the end.
@@ -122,6 +124,7 @@ class StreamReader:
         return msgspec.structs.replace(self._collator.collate(items), metadata=metadata)
 
     def _reader(self, epoch: int, lane: int) -> PartitionReader:
+        """Return a partition's reader. A new one evicts the readers before the previous epoch."""
         if (epoch, lane) not in self._readers:
             for old_epoch, old_lane in list(self._readers):
                 if old_epoch < epoch - 1:
@@ -130,6 +133,12 @@ class StreamReader:
         return self._readers[epoch, lane]
 
     def _read_items(self, position: BatchPosition) -> tuple[list[Any], _ReadRange]:
+        """Return a micro-batch's samples and their range in the partition.
+
+        This also reads the start of the slot's next micro-batch, so that the workers learn in this
+        step whether the epoch ends. The range has a note only if the micro-batch is not full, is
+        the slot's last one, or has a resume point.
+        """
         layout = self._layout
         step_in_epoch = position.step_in_epoch
         lane = layout.lane(position.slot)
@@ -214,6 +223,9 @@ def _pack_resume_point(mark: ResumePoint | None) -> bytes:
 class StreamBatches(Batches):
     """Provides the micro-batches of an iterable dataset, and tracks each partition's position.
 
+    Fetching never moves the run's position. Only `applied` advances it, from the notes of a
+    committed step, so all workers have the same position regardless of what they have read.
+
     Args:
         loader: The dataset's data loader. If it has worker processes, they do the reading.
         schedule: The sample schedule, which gives the maximum number of steps.
@@ -234,12 +246,16 @@ class StreamBatches(Batches):
         super().__init__(loader.dataset, schedule, collate)
         self._layout = layout
         self._position = StreamPosition()
+        # The previous epoch's position, because the script can still use that epoch's last step.
         self._previous_epoch = self._position
-        self._counts: dict[int, int] = {}  # The samples of the last committed step, by its index.
-        self._ranges: dict[tuple[int, int], _ReadRange] = {}  # By step and slot.
+        # The samples of the last committed step, by its index.
+        self._counts: dict[int, int] = {}
+        # By step and slot.
+        self._ranges: dict[tuple[int, int], _ReadRange] = {}
         # By epoch and lane: the step of the epoch up to which this worker has read.
         self._reached: dict[tuple[int, int], int] = {}
-        self._guessed_step: int | None = None  # A step that was resumed without a saved position.
+        # A step that was resumed without a saved position.
+        self._guessed_step: int | None = None
 
         first = reader.first()
         if not any(first):

@@ -72,6 +72,7 @@ class GradientSum:
         Raises:
             UnsupportedInRingMode: If this round trains other parameters than the earlier rounds.
         """
+        # The loss statistics are empty until the first round of a step has been stored.
         if not self._loss_stats:
             if self.is_last_round:
                 return values, counts, loss_stats
@@ -146,6 +147,9 @@ class AccumulatedStep(msgspec.Struct, frozen=True):
 class Accumulation:
     """Counts the rounds of each optimizer step, sums their results, and scales the learning rate.
 
+    The step loop calls `add` after each round, and `end` after the last one. `end` also sets the
+    factor that the hooks from `register_hooks` apply during the next ``optimizer.step()``.
+
     Args:
         slots: The number of slots per round.
         accumulate: The number of rounds per step. See :meth:`Ring.steps`.
@@ -182,10 +186,11 @@ class Accumulation:
         else:
             self.schedule = accumulation_schedule.parse_schedule(accumulate)
 
-        self.rounds_done = 0  # The number of committed rounds of the current step.
+        # The number of committed rounds of the current step.
+        self.rounds_done = 0
         self.gradients = GradientSum(measures_norm=self.measures_noise)
         self.noise = NoiseEstimate()
-        self._factor = 1.0
+        self._lr_factor = 1.0
         self._rule = None if lr_rule is None else _RULES[lr_rule]
         # For each running call of `step()`, outermost first: the groups that it has scaled, with
         # their unscaled rates.
@@ -249,7 +254,7 @@ class Accumulation:
                 largest=self._adaptive.largest,
             )
         if self._rule is not None:
-            self._factor = self._rule(self.rounds_done)
+            self._lr_factor = self._rule(self.rounds_done)
 
         metrics = {name: mean for name, (mean, _) in sorted(self.metrics.items())}
         noise = self.noise.scale * self.samples / count if count else 0.0
@@ -298,11 +303,11 @@ class Accumulation:
         # optimizer inside it.
         scaled = {id(group) for call in self._scaled for group, _ in call}
         groups = []
-        if self._factor != 1.0:
+        if self._lr_factor != 1.0:
             groups = [group for group in optimizer.param_groups if id(group) not in scaled]
         self._scaled.append([(group, group["lr"]) for group in groups])
         for group in groups:
-            group["lr"] = group["lr"] * self._factor
+            group["lr"] = group["lr"] * self._lr_factor
 
     def _restore_learning_rates(self, *_: object) -> None:
         for group, lr in self._scaled.pop():

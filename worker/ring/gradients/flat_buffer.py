@@ -127,6 +127,14 @@ class FlatLayout:
     :meth:`update_layout` checks for such changes after each slot, and :meth:`adopt_layout` switches
     to the layout of a result that other workers computed.
 
+    The training thread calls these methods in each step:
+
+    1. :meth:`commit_buffers`, before the first slot.
+    2. For each slot, :meth:`begin_slot`. After its backward pass, :meth:`check_unchanged`,
+       :meth:`update_layout`, :meth:`copy_gradients` or :meth:`add_gradients`, and
+       :meth:`make_trailer`.
+    3. :meth:`adopt_layout` and :meth:`apply`, with the result of the all-reduce.
+
     Args:
         tracked: The tracked objects.
         slots: The number of slots per step.
@@ -146,8 +154,10 @@ class FlatLayout:
         self, tracked: Tracked, *, slots: int = 1, gradient_dtype: GradientDtype = "fp32"
     ) -> None:
         self._tracked = tracked
-        self._first_dtype = torch.bfloat16 if gradient_dtype == "bf16" else torch.float32
+        self._first_section_dtype = torch.bfloat16 if gradient_dtype == "bf16" else torch.float32
+        # For each trainable parameter, its version counter at the start of the slot.
         self._versions: list[int] = []
+        # For each trainable parameter, whether it had a gradient in the latest slot that had any.
         self._had_gradient: list[bool] = []
         self._structure = tracked.structure()
         self._trainable = tracked.trainable()
@@ -156,7 +166,10 @@ class FlatLayout:
         self._build_layout(tracked.trained())
 
     def _build_layout(self, trained: list[tuple[str, torch.nn.Parameter]]) -> None:
-        """Compute the layout for the given trained parameters and the current module buffers."""
+        """Compute the layout for the given trained parameters and the current module buffers.
+
+        This always assigns a new ``shape`` object, by which `SlotRunner` detects the change.
+        """
         kept = {id(parameter) for _, parameter in trained}
         for parameter in self.parameters:
             if id(parameter) not in kept:
@@ -178,12 +191,12 @@ class FlatLayout:
         self._sizes = {section: _lengths(self._cells, section) for section in _DTYPES}
 
         # The size of the first section without its padding.
-        self._first_bytes = self._first_dtype.itemsize * sum(self._sizes["f4"])
-        self._f8_start = _aligned(self._first_bytes)
+        self._first_section_bytes = self._first_section_dtype.itemsize * sum(self._sizes["f4"])
+        self._f8_start = _aligned(self._first_section_bytes)
         end = self._f8_start + 8 * sum(self._sizes["f8"])
         self._trailer = _Trailer(self.buffers, len(self.layout), end)
         first_section: Literal["bf16", "f4"] = "f4"
-        if self._first_dtype == torch.bfloat16:
+        if self._first_section_dtype == torch.bfloat16:
             first_section = "bf16"
         sections = [
             Section(first_section, 0, self._f8_start, gradients=True),
@@ -207,6 +220,7 @@ class FlatLayout:
         if structure != self._structure:
             self._structure = structure
             self._trainable = self._tracked.trainable()
+            # The old flags describe different parameters, so they must not match below.
             self._is_trained = []
 
         has_gradient = [p.grad is not None for _, p in self._trainable]
@@ -300,7 +314,7 @@ class FlatLayout:
     def sections(self, gradients: torch.Tensor) -> list[torch.Tensor]:
         """Return the values in the bytes of each gradient section, omitting an empty section."""
         bounds = (
-            (0, self._first_bytes, self._first_dtype),
+            (0, self._first_section_bytes, self._first_section_dtype),
             (self._f8_start, gradients.numel(), torch.float64),
         )
         return [gradients[start:end].view(dtype) for start, end, dtype in bounds if end > start]
@@ -312,8 +326,8 @@ class FlatLayout:
 
     def clear_padding(self, gradients: torch.Tensor) -> None:
         """Zero the bytes between the gradient sections, because the result's hash covers them."""
-        if self._first_bytes < self._f8_start:
-            gradients[self._first_bytes : self._f8_start].zero_()
+        if self._first_section_bytes < self._f8_start:
+            gradients[self._first_section_bytes : self._f8_start].zero_()
 
     def host_views(self, buffer: Buffer) -> HostViews:
         """Return views of a flat buffer in host memory.
@@ -353,7 +367,7 @@ class FlatLayout:
         offsets = [filled]
         for cell in self._cells:
             if cell.section == "f4":
-                filled += self._first_dtype.itemsize * cell.length
+                filled += self._first_section_dtype.itemsize * cell.length
             offsets.append(filled)
         return offsets
 
@@ -516,7 +530,7 @@ class FlatLayout:
         loss_stats = trailer.loss_stats.tolist()
 
         is_on_host = on_device is None and self.device == HOST
-        if is_on_host and rounds is None and self._first_dtype == torch.float32:
+        if is_on_host and rounds is None and self._first_section_dtype == torch.float32:
             views = self.host_views(result)
             sections = views.sections
             totals = views.parameters

@@ -36,9 +36,12 @@ from reknit.worker.process.global_generators import preserve_rng
 from reknit.worker.reduction.flat_layout import TensorSpec
 from reknit.worker.ring.replica.tracked import Merge, Tracked
 
-_FLOATS = (torch.float32, torch.bfloat16, torch.float16)
-_DOUBLES = (torch.float64, torch.int64, torch.int32, torch.int16)
-_SMALL = (torch.bool, torch.uint8, torch.int8)
+_FP32_SUMMED_DTYPES = (torch.float32, torch.bfloat16, torch.float16)
+"""The dtypes that are summed in fp32."""
+_FP64_SUMMED_DTYPES = (torch.float64, torch.int64, torch.int32, torch.int16)
+"""The dtypes that are summed in fp64."""
+_BYTE_DTYPES = (torch.bool, torch.uint8, torch.int8)
+"""The dtypes of flags and masks, which are summed in fp32 if they are averaged at all."""
 _ROW_WISE_THRESHOLD = 1 << 16
 """For module buffers with more elements than this, updates are counted per row to save memory."""
 _MAX_EXACT_INTEGER = 2**50
@@ -101,15 +104,22 @@ class BufferEntry:
     name: str
     module: torch.nn.Module
     attribute: str
+    # Whether the buffer was registered with `persistent=False`.
     transient: bool
-    form: Form  # The dtype and shape after a micro-batch.
+    # The dtype and shape after a micro-batch.
+    form: Form
     # The value from which every slot starts, or None if the forward pass creates it.
     committed: torch.Tensor | None
+    # "mean", "placed", "first" or "merged", as described in the module docstring.
     strategy: str
+    # The function of the "merged" strategy, and otherwise None.
     merge: Merge | None
-    cells: list[Cell]  # The parts of the flat buffer that hold it.
-    units: int  # The number of elements or rows whose writers the `placed` strategy counts.
-    needs_declaration: bool  # Whether it is an error if a micro-batch changes the buffer.
+    # The parts of the flat buffer that hold it.
+    cells: list[Cell]
+    # The number of elements or rows whose writers the `placed` strategy counts.
+    units: int
+    # Whether it is an error if a micro-batch changes the buffer.
+    needs_declaration: bool
 
     @property
     def current(self) -> torch.Tensor | None:
@@ -164,6 +174,10 @@ class ModuleBuffers:
 
     Call ``Tracked.structure`` before :attr:`outdated` or :meth:`commit`, so that both include newly
     added modules.
+
+    A step starts with :meth:`commit`. Each slot starts with :meth:`restore`, and ends with
+    :meth:`download`, :meth:`write` and :meth:`write_merged`. After the all-reduce, :meth:`apply`
+    commits the combined values.
     """
 
     def __init__(self, tracked: Tracked, slots: int) -> None:
@@ -453,16 +467,22 @@ def _assign(entry: BufferEntry, value: torch.Tensor) -> None:
 def _choose_strategy(
     module: torch.nn.Module, form: Form, *, transient: bool, merge: Merge | None
 ) -> str:
+    """Return the strategy that combines a buffer's values.
+
+    A merge function takes precedence. Buffers of normalization layers and non-persistent buffers
+    are treated as a whole: floats are averaged, and counters are taken from slot 0. Large masks and
+    dtypes that cannot be summed are also taken from slot 0.
+    """
     dtype, shape = form
     if merge is not None:
         return "merged"
     if dtype.is_complex:
         return "mean"
-    if dtype not in (*_FLOATS, *_DOUBLES, *_SMALL):
+    if dtype not in (*_FP32_SUMMED_DTYPES, *_FP64_SUMMED_DTYPES, *_BYTE_DTYPES):
         return "first"
     if torch_internals.is_norm_layer(module) or transient:
         return "mean" if dtype.is_floating_point else "first"
-    if dtype in _SMALL and math.prod(shape) > _ROW_WISE_THRESHOLD:
+    if dtype in _BYTE_DTYPES and math.prod(shape) > _ROW_WISE_THRESHOLD:
         return "first"
     return "placed"
 
@@ -474,7 +494,7 @@ def _compute_slice_sizes(form: Form, strategy: str, slots: int) -> tuple[list[Ce
     if strategy == "first":
         return [Cell("raw", count * dtype.itemsize)], 0
 
-    section = "f8" if dtype in (*_DOUBLES, torch.complex128) else "f4"
+    section = "f8" if dtype in (*_FP64_SUMMED_DTYPES, torch.complex128) else "f4"
     if strategy == "merged":
         return [Cell(section, slots * count)], 0
     if strategy == "mean":
@@ -506,6 +526,11 @@ def _write_placed(
     *,
     changed: bool,
 ) -> None:
+    """Write the elements or rows that a slot has changed, with a count of 1 for each.
+
+    Everything else is zero, so the summed values divided by the summed counts are the mean over the
+    slots that wrote them.
+    """
     total, writers = cells
     if not changed:
         total.zero_()

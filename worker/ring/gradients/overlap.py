@@ -30,11 +30,26 @@ from .slot_sums import GradientBuffer, SlotSums
 
 DRY_RUNS = 3
 STABLE_SLOTS = 3
-_BITS = {torch.bfloat16: torch.int16, torch.float32: torch.int32, torch.float64: torch.int64}
+_SAME_SIZE_INTEGERS = {
+    torch.bfloat16: torch.int16,
+    torch.float32: torch.int32,
+    torch.float64: torch.int64,
+}
 
 
 class BackwardOverlap:
     """Copies each gradient to the flat buffer when it is ready, and releases it to the all-reduce.
+
+    For each slot, the training thread calls `begin`, autograd runs the gradient hooks, and the
+    training thread calls `end`, or `cancel` if the script has abandoned the slot. A slot is in one
+    of three modes:
+
+    * Counting (``_buffer`` is None): the hooks only count their calls.
+    * Dry run (``_buffer`` is set): they also copy the gradients, and `end` compares the copies.
+    * Sending (``_sending`` is also set): they also release the copied chunks to the ring thread.
+
+    Only a worker's last slot of a step is ever copied. A layout change restarts the warm-up, and a
+    failed comparison disables overlap for the rest of the run.
 
     Args:
         flat: The layout of the flat buffer.
@@ -61,21 +76,25 @@ class BackwardOverlap:
         # The number of slots that released chunks before their backward pass ended.
         self.overlapped_slots = 0
         self._enabled = enabled
-        self._prefix = 0  # The number of leading gradients that have been copied.
-        self._released = 0  # The number of bytes that the all-reduce may read.
+        # The number of leading gradients that have been copied.
+        self._prefix = 0
+        # The number of bytes that the all-reduce may read.
+        self._released = 0
         self._views: list[torch.Tensor] = []
         self._buffer: GradientBuffer | None = None
         self._sending = False
-        self._full = False
+        self._is_full_batch = False
         self._hooks: list[torch.utils.hooks.RemovableHandle] = []
         self._reset()
 
     def _reset(self) -> None:
         """Restart the warm-up that checks whether overlap is safe with the current layout."""
         flat = self._flat
+        # Entry n is the number of bytes that can be released once the first n gradients are copied.
         self._releasable = _round_down_to_chunks(flat.gradient_offsets(), flat.shape.chunks())
         self._dry_runs = 0
         self._stable_slots = 0
+        # For each parameter, the number of hook calls in the previous slot and in the current one.
         self._expected_calls: list[int] = []
         self._calls = [0] * len(flat.layout)
         self._copied = [False] * len(flat.layout)
@@ -98,7 +117,7 @@ class BackwardOverlap:
             return
         if not self._hooks:
             self._register_hooks()
-        self._full = full
+        self._is_full_batch = full
         self._calls = [0] * len(self._calls)
 
         if not last or self._stable_slots < STABLE_SLOTS or not self._flat.is_current:
@@ -127,7 +146,7 @@ class BackwardOverlap:
             if not times:  # This parameter received no gradient in the previous slots.
                 self._views[position].zero_()
                 self._copied[position] = True
-        self._advance()
+        self._release_copied_chunks()
 
     def end(self, *, scaled: bool = False) -> tuple[GradientBuffer | None, list[bool]]:
         """Check that the gradients that were copied during the backward pass are unchanged.
@@ -171,7 +190,7 @@ class BackwardOverlap:
 
     def _find_obstacle(self, *, scaled: bool) -> str | None:
         """Return why the copies of this micro-batch's gradients are unusable, or None."""
-        if scaled and self._full:
+        if scaled and self._is_full_batch:
             return "the script passes a weight to step.backward"
         mismatch = self._first_mismatch()
         if mismatch is None:
@@ -233,6 +252,7 @@ class BackwardOverlap:
         ]
 
     def _on_gradient(self, position: int, parameter: torch.Tensor) -> None:
+        """Count a hook call, and copy the gradient if no further call is expected for it."""
         self._calls[position] += 1
         if self._buffer is None or self._copied[position]:
             return
@@ -245,9 +265,10 @@ class BackwardOverlap:
         self._views[position].copy_(as_real(grad.detach()))
         self._copied[position] = True
         if position == self._prefix:
-            self._advance()
+            self._release_copied_chunks()
 
-    def _advance(self) -> None:
+    def _release_copied_chunks(self) -> None:
+        """Release the chunks that the leading copied gradients fill completely."""
         while self._prefix < len(self._copied) and self._copied[self._prefix]:
             self._prefix += 1
         released = self._releasable[self._prefix]
@@ -274,7 +295,7 @@ class BackwardOverlap:
 
 def _differs(grad: torch.Tensor | None, copy: torch.Tensor) -> torch.Tensor:
     """Return whether a gradient differs bitwise from its copy, as a tensor on the copy's device."""
-    bits = copy.view(_BITS[copy.dtype])
+    bits = copy.view(_SAME_SIZE_INTEGERS[copy.dtype])
     if grad is None:
         return bits.any()
     value = as_real(grad.detach()).to(copy.dtype) if grad.layout is torch.strided else None

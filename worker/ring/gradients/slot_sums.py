@@ -41,6 +41,10 @@ class _Sum:
 class SlotSums:
     """The sums of the micro-batches that this worker has not yet passed to the all-reduce.
 
+    Call `add` and `set_trailer` for each slot, and then `finish` or `discard`. Floating-point
+    addition is not associative, so two ranges of slots share a buffer only if `Blocks.can_merge`
+    allows it.
+
     Args:
         flat: The layout of the flat buffers.
         pool: Provides the flat buffers in host memory.
@@ -112,6 +116,7 @@ class SlotSums:
             self._flat.add_gradients(target.buffer.views, scale)
             target.slots = range(target.slots.start, slots.stop)
         else:
+            # Download the complete sums first, so that their device memory can be freed.
             for item in sums:
                 if not blocks.can_grow(item.slots):
                     self._move_to_host(item, shape)
@@ -122,6 +127,7 @@ class SlotSums:
 
         is_finite = self._flat.check_finite(target.buffer.gradients, self._downloads)
         self._flat.drop_gradients()
+        # The slot may have completed a block, which can now join the sum before it.
         if may_merge and self._continues_previous(index, target.slots, blocks):
             self._merge_into_previous(index)
         return is_finite

@@ -58,6 +58,17 @@ def host_copies(context: WorkerContext) -> int:
 class BackgroundSnapshots:
     """Copies the state into the node's snapshot files during a step, and loads it after a restart.
 
+    The worker that obtains the node's lock becomes the writer, and allocates the files on a
+    background thread. It has at most one pending snapshot, which passes through three calls on the
+    training thread:
+
+    1. `begin` starts the copy into the older of the two files.
+    2. `wait` blocks until the copy is complete.
+    3. `committed` starts a thread that verifies the copy and *seals* it, which makes it valid.
+
+    `discard` and `clear` cancel the pending snapshot. Snapshots are disabled if the pair has no
+    files, which is also the state after an error.
+
     Args:
         context: This worker's configuration.
         tracked: The tracked objects.
@@ -79,15 +90,21 @@ class BackgroundSnapshots:
         self._export_script = export_script
         self._pair = FilePair(context.memory)
         self._pin_for = pinning_device(tracked.items.parameters())
-        self._checked_size = 0  # The largest state that has fit into the budget.
+        # The largest state that has fit into the budget.
+        self._checked_size = 0
         self._snapshotter = Snapshotter(tracked, allocate=self._allocate)
+        # The thread that allocates the files. It stays set, and marks this worker as the writer.
         self._preparing: threading.Thread | None = None
         self._pending: _UnsealedSnapshot | None = None
-        self._lock = threading.Lock()  # Held while a snapshot is sealed or discarded.
+        # Held while a snapshot is sealed or discarded.
+        self._lock = threading.Lock()
+        # The file that the pending snapshot is copied into. The copying thread sets it.
         self._target: SnapshotFile | None = None
+        # The monotonic times at which the latest snapshot started and the next one is due.
         self._started_at = 0.0
         self._next_at = 0.0
-        self._stall = 0.0  # The CPU time that the training thread spent on the latest snapshot.
+        # The CPU time that the training thread spent on the latest snapshot.
+        self._stall = 0.0
 
     def begin(self, step: int, last: Committed) -> None:
         """Start a snapshot of the state before ``step`` if one is due.
@@ -95,7 +112,7 @@ class BackgroundSnapshots:
         ``last`` is the preceding step.
         """
         is_due = self._pending is None and time.monotonic() >= self._next_at
-        if not self._pair.files or not is_due or not self._is_prepared():
+        if not self._pair.files or not is_due or not self._try_to_become_writer():
             return
 
         self._started_at = time.monotonic()
@@ -183,7 +200,7 @@ class BackgroundSnapshots:
             )
         return snapshot, ledger
 
-    def _is_prepared(self) -> bool:
+    def _try_to_become_writer(self) -> bool:
         """Return whether this worker takes the node's snapshots and has allocated their memory.
 
         The first call that obtains the node's lock starts the allocation.
@@ -209,6 +226,7 @@ class BackgroundSnapshots:
             self._disable(error)
 
     def _check_size(self, size: int) -> None:
+        """Raise `StateError` if the copies of a state of ``size`` bytes exceed the budget."""
         if size <= self._checked_size:
             return
         context = self._context
@@ -227,6 +245,7 @@ class BackgroundSnapshots:
         return self._target.allocate(size, pin_for=self._pin_for).data
 
     def _seal(self, pending: _UnsealedSnapshot, check: SnapshotCheck) -> None:
+        """Make a snapshot valid if it passes ``check``, and schedule the next one by its cost."""
         lower_thread_priority()
         try:
             snapshot = pending.copy.result()

@@ -73,6 +73,16 @@ class _Versions(NamedTuple):
 class Checkpointer:
     """Starts the copies of the training state that are due, verifies them, and has them written.
 
+    The training thread takes a checkpoint of the state before step N with these calls:
+
+    1. `schedule` receives the decision of step N - 1.
+    2. `begin_step` starts the copy. Once it is complete, the committer starts to write it.
+    3. `before_micro_batches` detects whether the script has modified the state meanwhile.
+    4. `wait` blocks until the copy is complete, before the result of step N is applied.
+    5. `confirm` compares the copy with the digests of step N, and allows or fails the commit.
+
+    No step follows the final checkpoint, so `save_final` copies and verifies it directly.
+
     Args:
         driver: The interface to the ring protocol.
         tracked: The tracked objects.
@@ -115,11 +125,12 @@ class Checkpointer:
         self._snapshotter = snapshotter
         self._export_ledger = export_ledger
 
-        self._versions: _Versions | None = None  # From the start of the copy in progress.
+        # From the start of the copy in progress.
+        self._versions: _Versions | None = None
         # The latest step in which the script modified the state after a copy had started.
-        self._changed_at: int | None = None
+        self._changed_step: int | None = None
         # The step whose copy may be inconsistent, because the weights changed while it was taken.
-        self._torn_at: int | None = None
+        self._torn_step: int | None = None
         # Whether the script modifies weights before its micro-batch loop.
         self._changes_weights_early = False
 
@@ -176,6 +187,7 @@ class Checkpointer:
         self.checkpoint_step = committed.step + 1
 
     def _activity(self) -> SaveActivity:
+        """Return the progress of this worker's checkpoints, for the control message."""
         unfinished = self._committer.unfinished
         if any(pending.stage < Stage.REPORTED for pending in unfinished):
             return SaveActivity.WRITING
@@ -221,12 +233,12 @@ class Checkpointer:
         if current == before:
             return
 
-        self._changed_at = step
+        self._changed_step = step
         common = before.parameters.keys() & current.parameters.keys()
         weights_changed = any(before.parameters[key] != current.parameters[key] for key in common)
         if weights_changed and not self._changes_weights_early:
             self._changes_weights_early = True
-            self._torn_at = step
+            self._torn_step = step
 
     def record_evaluation(self, step: int, value: float) -> None:
         """Record the metric of ``--keep-best`` for the state before ``step``."""
@@ -268,9 +280,9 @@ class Checkpointer:
             pending, _ = self._unverified.popitem()
             self._committer.discard(pending)
         # Only the earlier copies are invalid, because the script is blocked now.
-        if self._torn_at == state.total:
+        if self._torn_step == state.total:
             self.memory.discard()
-            self._torn_at = None
+            self._torn_step = None
 
         try:
             return self._final.save(last, self._max_writers(size), partial(self._copy_final, last))
@@ -365,6 +377,7 @@ class Checkpointer:
             self._committer.cancel(pending)
 
     def _copy(self, committed: Committed, writers: Sequence[str]) -> Future[Snapshot]:
+        """Start to copy and hash this worker's share of the state after ``committed``."""
         digest = None
         if self._digests is not None:
             weights, optimizers = self._digests
@@ -406,6 +419,7 @@ class Checkpointer:
         writers: Sequence[str],
         script: bytes,
     ) -> PendingCheckpoint:
+        """Return the checkpoint that the committer writes from this worker's copy."""
         driver = self._driver
         snapshot.script = script
         chunk_bytes = self._committer.writer.chunk_bytes(snapshot.layout.total, len(writers))
@@ -445,8 +459,13 @@ class Checkpointer:
         return weights_are_finite(snapshot.layout, snapshot.memory, parameters, snapshot.first)
 
     def confirm(self, step: int, weights: int, state: int) -> None:
-        """Verify the copies of the state before ``step`` against the workers' agreed digests."""
-        if step == self._changed_at:
+        """Verify the copies of the state before ``step`` against the workers' agreed digests.
+
+        ``weights`` and ``state`` are the digests of the weights and of the optimizers.
+        """
+        # If the script changed the state after the copy started, the digests describe another
+        # state.
+        if step == self._changed_step:
             weights = NO_DIGEST
             state = NO_DIGEST
 
@@ -488,7 +507,7 @@ class Checkpointer:
         self, step: int, actual: Sequence[int], agreed: Sequence[int]
     ) -> str | None:
         """Return why the snapshot of ``step`` is invalid, or None if it is valid."""
-        if step == self._torn_at:
+        if step == self._torn_step:
             return (
                 "the script modified the weights during the snapshot; later snapshots will block "
                 "the script until they are complete"
@@ -549,7 +568,12 @@ def _digests_of(
 def verified_steps(
     step: int, terms: Terms | None, ledger: LedgerQueue, done: int, parent: Manifest | None
 ) -> int:
-    """Extend the verified steps of the previous checkpoint with the sample ledger's records."""
+    """Extend the verified steps of the previous checkpoint with the sample ledger's records.
+
+    Returns how many leading steps of a checkpoint at ``step`` the ledger accounts for. The count
+    grows only if there is no gap since ``parent``. It is 0 if the script has loaded a later state
+    itself (``done``), because those steps have no records.
+    """
     first = 0
     verified = 0
     if parent is not None:

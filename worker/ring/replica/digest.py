@@ -45,6 +45,9 @@ class _ParameterBytes(NamedTuple):
 class WeightsDigest:
     """Computes digests of parameters and buffers.
 
+    In each step, call `renew` and `start`, wait for the downloads, and then call `take` and
+    `sketch`. Without `start`, `take` downloads the checksums itself.
+
     Args:
         parameters: The (name, parameter) pairs, in the order of the serialized layout.
         names: The names of the buffers, in the order in which ``buffers`` returns them.
@@ -149,6 +152,7 @@ class WeightsDigest:
 
 
 def _digest_of(named: Sequence[Named], tensors: Tensors) -> int:
+    """Hash ``tensors`` as if they had the devices and memory formats of those in ``named``."""
     total_bytes = sum(live.nbytes for _, live in named if not live.is_cpu)
 
     def summarize(tensor: torch.Tensor, live: torch.Tensor) -> torch.Tensor:

@@ -34,15 +34,21 @@ CopyShare = Callable[[str, Sequence[str]], PendingCheckpoint]
 
 
 class FinalCheckpoint:
-    """One worker's part in saving the final state of a ring."""
+    """One worker's part in saving the final state of a ring.
+
+    `save` blocks the training thread, and polls what `on_event` records on the bus thread.
+    """
 
     def __init__(self, driver: RingDriver, committer: Committer) -> None:
         self._driver = driver
         self._committer = committer
         # The incarnations that have ended since the last step.
         self._lost: set[tuple[str, int]] = set()
-        self._previous_seconds: float | None = None  # The duration of the latest checkpoint.
+        # The duration of the latest checkpoint.
+        self._previous_seconds: float | None = None
+        # The background check of `_check_shared`, which starts at most once.
         self._unshared_check: Future[bool] | None = None
+        # Whether a worker has found that the nodes see different checkpoint directories.
         self._is_unshared = False
 
     def on_event(self, event: Event) -> None:
@@ -67,7 +73,13 @@ class FinalCheckpoint:
                 )
 
     def save(self, last: Committed, max_writers: int, copy_share: CopyShare) -> str | None:
-        """Save the state after the step ``last``. Return the reason if that fails, or else None."""
+        """Save the state after the step ``last``. Return the reason if that fails, or else None.
+
+        Each attempt has a fixed list of writers. If one of them is lost, the attempt is abandoned,
+        and the survivors start a new one after it has ended. An attempt that fails without such a
+        loss is not repeated. An unshared directory is reported as an event, so it also returns
+        None.
+        """
         state = self._driver.state
         committer = self._committer
         deadlines = {earlier: self._deadline_of(earlier) for earlier in committer.unfinished}
@@ -120,6 +132,7 @@ class FinalCheckpoint:
     def _start(
         self, last: Committed, writers: list[str], copy_share: CopyShare
     ) -> PendingCheckpoint:
+        """Start an attempt. A worker that is not among the writers only waits for the commit."""
         step = last.step + 1
         checkpoint = final_checkpoint_id(self._driver.context.run, last.generation, step, writers)
         if self._driver.worker in writers:
@@ -136,7 +149,8 @@ class FinalCheckpoint:
     def _abandon(self, pending: PendingCheckpoint) -> None:
         """End an attempt that has lost a writer.
 
-        That writer may have exited because the attempt has succeeded.
+        A writer also exits when the attempt has succeeded. An attempt in which this worker has
+        reported its files is therefore not canceled, and only stops waiting for further reports.
         """
         if pending.stage < Stage.REPORTED or pending.error is not None:
             self._committer.cancel(pending)
@@ -158,7 +172,9 @@ class FinalCheckpoint:
         return now + timeout
 
     def _cancel_overdue(self, deadlines: dict[PendingCheckpoint, float]) -> None:
-        # The stall may affect only the files of the earlier checkpoints.
+        """Cancel the periodic checkpoints that are still being written and delay the final one."""
+        # A stall may affect only their files. Canceling them halfway to the outage timeout leaves
+        # time for the final checkpoint.
         is_blocked = self._committer.seconds_until_outage() < OUTAGE_TIMEOUT / 2
         for earlier, deadline in deadlines.items():
             is_overdue = is_blocked or time.monotonic() >= deadline

@@ -46,15 +46,19 @@ class SerializabilityCheck:
         *,
         clock: Callable[[], float] = time.perf_counter,
     ) -> None:
-        self._reported: set[str] = set()  # The objects that currently cannot be serialized.
+        # The objects that currently cannot be serialized.
+        self._reported: set[str] = set()
         self._tracked = tracked
         self._warn = warn
         self._clock = clock
+        # The sizes of the optimizers' groups at the previous check, to detect added parameters.
         self._group_sizes: list[int] = []
         self._steps = 0
+        # The value of `_steps` when any optimizer first stepped.
         self._first_optimizer_step = 0
         self._seen_optimizers: dict[int, torch.optim.Optimizer] = {}
         self._hook: RemovableHandle | None = None
+        # By item name: when its next check is due, and its `_state_size` at the previous one.
         self._next_check_at: dict[str, float] = {}
         self._state_sizes: dict[str, tuple[int, ...]] = {}
 
@@ -68,6 +72,11 @@ class SerializabilityCheck:
             self._hook.remove()
 
     def _after_optimizer_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+        """Inspect an optimizer after its first step, in case it is untracked.
+
+        An untracked optimizer that runs from the start is an error if it has state. One that starts
+        later only causes a warning and prevents saving, so that a run in progress does not fail.
+        """
         if id(optimizer) in self._seen_optimizers:
             return
         if not self._seen_optimizers:
@@ -133,6 +142,7 @@ class SerializabilityCheck:
             started = self._clock()
             problem = serialization_problem(name, item)
             ended = self._clock()
+            # Each item gets an equal share of the budget, so a slow one is checked less often.
             self._next_check_at[name] = ended + (ended - started) * len(items) / _TIME_BUDGET
 
             if problem is None:

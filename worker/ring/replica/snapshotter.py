@@ -67,8 +67,11 @@ class Snapshotter:
         self._spill = spill
         self._allocate = allocate
         self._warm_up_to = warm_up_to
+        # At most one buffer, which is kept for the next checkpoint.
         self._idle: list[SnapshotMemory] = []
+        # The buffers that `ready` has reserved, for as long as its callers refer to them.
         self._ready: weakref.WeakSet[SnapshotMemory] = weakref.WeakSet()
+        # The size of the state in bytes, or 0 until it has been measured.
         self._size = 0
         # Reentrant, because a garbage collection inside `_take` can call `_keep`.
         self._lock = threading.RLock()
@@ -94,7 +97,7 @@ class Snapshotter:
             self._preparing.join()
         size = len(part(self._size))
         self._preparing = threading.Thread(
-            target=self._touch, args=(size,), name="snapshot-memory", daemon=True
+            target=self._fault_in_idle_buffer, args=(size,), name="snapshot-memory", daemon=True
         )
         self._preparing.start()
 
@@ -179,6 +182,7 @@ class Snapshotter:
             self._running.pop().join()
 
     def _reserve(self, size: int, *, for_joining_workers: bool) -> memoryview:
+        """Return the memory for a snapshot, which is released with its last reference."""
         if self._allocate is not None:
             return self._allocate(size)
 
@@ -199,7 +203,7 @@ class Snapshotter:
         finalizer.atexit = False
         return array.data
 
-    def _touch(self, size: int) -> None:
+    def _fault_in_idle_buffer(self, size: int) -> None:
         memory = self._take()
         try:
             memory.reserve(size)
@@ -213,6 +217,7 @@ class Snapshotter:
             return self._idle.pop() if self._idle else SnapshotMemory(self._spill)
 
     def _take_ready(self, size: int) -> SnapshotMemory:
+        """Take the smallest reserved buffer that is large enough, or else create a new one."""
         with self._lock:
             fitting = [memory for memory in self._ready if memory.size >= size]
             if not fitting:
@@ -222,6 +227,7 @@ class Snapshotter:
             return smallest
 
     def _keep(self, memory: SnapshotMemory) -> None:
+        """Keep a buffer for the next checkpoint if none is idle and the state is small enough."""
         with self._lock:
             if not self._idle and 0 < self._size <= self._warm_up_to:
                 self._idle.append(memory)

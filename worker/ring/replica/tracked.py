@@ -120,9 +120,9 @@ class Tracked:
         self.modules: dict[str, torch.nn.Module] = {}
         # The objects with a `state_dict()` that are not modules.
         self.others: dict[str, Stateful] = {}
-        # They are reseeded for each slot instead of being saved.
+        # The random generators in the `State`, which are reseeded for each slot instead of saved.
         self.generators: dict[str, object] = {}
-        # These generators, and those of the modules and the dataset.
+        # All reseeded generators: `generators`, and those of the modules and the dataset.
         self.reseeded: list[object] = []
         # Names of buffers that are caches, and are not compared between workers.
         self.caches: set[str] = set()
@@ -130,8 +130,11 @@ class Tracked:
         self.obstacle: str | None = None
         # The trainable parameters and optimizer groups before the first step.
         self.initial_setup = InitialSetup({}, {})
+        # The glob pattern and the function of each call of `merge`. None stands for "mean".
         self._merges: list[tuple[str, Merge | None]] = []
+        # All modules as of the latest scan by `structure`. An empty list forces a new scan.
         self._all_modules: list[torch.nn.Module] = []
+        # Their submodules and parameters at that time, which are compared by identity.
         self._children: list[object] = []
         # The parameters that a module has had. An optimizer may keep one after its layer was
         # replaced.
@@ -225,7 +228,11 @@ class Tracked:
             raise StateError(f"{name} does not belong to any tracked module: {error}") from error
 
     def structure(self) -> int:
-        """Return a counter that increases when modules or parameters are added or removed."""
+        """Return a counter that increases when modules or parameters are added or removed.
+
+        If there is such a change, this also rescans the modules that `buffer_count` and `check`
+        use.
+        """
         if not self._all_modules or self._has_structure_changed():
             self._all_modules = [part for root in self.modules.values() for part in root.modules()]
             self._children = list(self._iter_children())

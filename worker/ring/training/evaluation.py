@@ -110,6 +110,7 @@ class Evaluator:
     def _compute_means(
         self, dataset: Any, measure: Measure, micro_batch: int, name: str, collate: Collate | None
     ) -> dict[str, float]:
+        """Evaluate a dataset, together with the peers if any, and publish the means."""
         loop = self._loop
         context = self._context
         position = loop.position()
@@ -121,6 +122,7 @@ class Evaluator:
             )
 
         number = self._next_number(position, name)
+        # All workers derive the same key for this call, and exchange their scores under it.
         key = (
             f"{position.stage}/{position.step}/{name}/{number}/"
             f"{position.chain:016x}/{samples}/{micro_batch}"
@@ -167,7 +169,12 @@ def _members(loop: StepLoop) -> tuple[str, ...]:
 
 
 class _Evaluation:
-    """Runs this worker's share of one evaluation, and collects the scores of its peers."""
+    """Runs this worker's share of one evaluation, and collects the scores of its peers.
+
+    A new score is in ``_unpublished`` until it is posted, and in ``_measured`` until it has
+    returned through the event log. Only the scores from the log count, so that all workers use the
+    same ones. A score that does not return is published again.
+    """
 
     def __init__(
         self,
@@ -184,7 +191,7 @@ class _Evaluation:
         self._loop = loop
         self._context = context
         self._started_at = time.monotonic()
-        self._slowest = 0.0
+        self._slowest_batch_seconds = 0.0
         self._measured: dict[int, Sums] = {}  # This worker's scores that are not in the table yet.
         self._unpublished: dict[int, Sums] = {}
         self._published_at = time.monotonic()
@@ -223,6 +230,7 @@ class _Evaluation:
             return number in self._scores.table(self._key)
 
     def _score_all(self, count: int, score: Callable[[int], Sums]) -> dict[str, float]:
+        """Score this worker's share, and then steal or wait until the table is complete."""
         scores = self._scores
         split: WorkSplit | None = None
         split_version: tuple[int, int] | None = None
@@ -255,7 +263,7 @@ class _Evaluation:
         duration = time.monotonic() - started
         self._measured[number] = sums
         self._unpublished[number] = sums
-        self._slowest = max(self._slowest, duration)
+        self._slowest_batch_seconds = max(self._slowest_batch_seconds, duration)
 
         is_event_full = len(self._unpublished) >= _MAX_SCORES_PER_EVENT
         delay_after_next_batch = time.monotonic() - self._published_at + duration
@@ -263,8 +271,9 @@ class _Evaluation:
             self._publish()
 
     def _is_late(self, member: str) -> bool:
+        """Return whether a peer has published no score for so long that it may have failed."""
         last_seen = max(self._started_at, self._scores.last_seen(self._key, member))
-        delay = max(_MIN_STEAL_DELAY, _STEAL_DELAY_FACTOR * self._slowest)
+        delay = max(_MIN_STEAL_DELAY, _STEAL_DELAY_FACTOR * self._slowest_batch_seconds)
         return time.monotonic() - last_seen > delay
 
     def _publish(self) -> None:

@@ -114,6 +114,7 @@ class JobEventListener:
         return subject.worker == driver.worker and subject.incarnation == driver.state.incarnation
 
     def _caught_up(self) -> WorkerCaughtUp | None:
+        """Return the event that shows this worker's progress when it registers again, if any."""
         worker = self._driver.worker
         state = self._driver.state
         if worker not in self._members or state.step <= 0:

@@ -90,6 +90,11 @@ class StateDigests:
 class ReplicaManager:
     """Updates, saves, restores and syncs this worker's copy of the training state.
 
+    The step loop calls `begin_step`, `before_micro_batches` and `apply` in each step, and `finish`
+    after the last one. `restore` and `load` replace the state, so ``position`` can jump. After
+    `load`, the worker replays the steps that it has missed, and takes no in-memory snapshots until
+    it has caught up.
+
     Attributes:
         position: The number of committed steps in the weights.
         chain: The rolling hash of the results of those steps.
@@ -123,10 +128,15 @@ class ReplicaManager:
         self.position = 0
         self.chain = 0
         self._last_applied: Committed | None = None
+        # The position to which `restore` has set the state, if it was called.
         self._restored_step: int | None = None
+        # The latest step for which `before_micro_batches` has run.
         self._entered_step: int | None = None
+        # The monotonic time at which the replay started, or None if this worker is up to date.
         self._catching_up_since: float | None = None
+        # The number of this worker's differing weight updates that have been reported.
         self._divergences = 0
+        # The values that differed from a peer's, which are kept for a later report.
         self._differences: list[str] = []
 
     def begin_step(self, step: int) -> None:
@@ -330,6 +340,7 @@ class ReplicaManager:
         return [f"{detail}, {lag} {unit} later" for detail in details if ".param_groups." in detail]
 
     def _refuse(self, reason: str, error: StateError) -> NoReturn:
+        """Publish why this worker cannot take part in the run, and raise `RefusedByJob`."""
         message = f"{reason} ({error.hint})" if error.hint else reason
         self._driver.publish_refusal(message)
         raise RefusedByJob(reason, hint=error.hint) from error

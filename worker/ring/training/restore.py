@@ -136,7 +136,8 @@ class ReplicaRestorer:
         try:
             last = self._last_restore()
         except ControlPlaneUnreachable:
-            # The run may have resumed from another state in the meantime.
+            # Without the event log, a snapshot cannot be trusted: the run may have resumed from a
+            # different state since it was taken.
             return []
         run = self._driver.context.run
         return restore_order(headers, position_in(run, saved), restored=position_in(run, last))
@@ -162,6 +163,8 @@ class ReplicaRestorer:
                 hint="this worker restarts, and the run resumes from the latest saved state",
             )
 
+        # A state that the script has loaded counts only while it is unchanged. Saved states from
+        # before its step are then ignored.
         has_initial_weights = position == 0 and not driver.state.weights_corrupted
         done = self._done if has_initial_weights else 0
         saved = None

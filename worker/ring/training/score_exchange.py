@@ -67,12 +67,16 @@ def _first_needed(run_events: list[Received], step: int) -> int:
         for received in run_events
         if not isinstance(received.event, EvaluationFinished) or received.event.step < step
     ]
-    # The first scores of an evaluation can overtake the result of the previous one.
+    # Start two results back, because the first scores of an evaluation can precede the result of
+    # the previous one in the log.
     return min(earlier[-2:], default=1)
 
 
 class ScoreExchange:
     """Exchanges per-micro-batch evaluation results (scores) between workers through the event log.
+
+    The bus thread fills the tables, and the training thread reads them. This worker's own scores
+    also arrive through the log, so all workers see the same first score for a micro-batch.
 
     Attributes:
         condition: Guards the tables, and is notified when one of them changes.
@@ -88,11 +92,16 @@ class ScoreExchange:
         self._job = context.job
         self._run = context.run
         self._worker = context.worker
+        # The scores and the training step of each evaluation, by its key.
         self._tables: dict[str, ScoreTable] = {}
         self._steps: dict[str, int] = {}
+        # The arrival time of the latest scores, by evaluation and worker.
         self._last_seen: dict[tuple[str, str], float] = {}
+        # The evaluations whose result is already in the event log.
         self._finished: set[str] = set()
+        # The generation and the step of each restore. See `_is_voided`.
         self._restored: list[tuple[int, int]] = []
+        # Events of evaluations before this step are ignored.
         self._min_step = step
 
         run_events = _read_run(bus, context.job, context.run, raise_if_ended)
@@ -214,6 +223,7 @@ class ScoreExchange:
         )
 
     def _invalidate(self, generation: int, step: int) -> None:
+        """Drop the scores that a restore to ``step`` in ``generation`` has rolled back."""
         with self.condition:
             self._restored.append((generation, step))
             for evaluation, at_step in self._steps.items():

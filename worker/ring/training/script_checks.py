@@ -38,6 +38,20 @@ class _GradientVersion(NamedTuple):
 class ScriptChecks(StepHook):
     """Checks what the script does with the parameters, gradients and optimizers in each step.
 
+    Each check records something in one hook, and compares it in a later one (see `StepHook` for
+    their order):
+
+    * Parameters changed in a micro-batch: from `before_slot` to `after_slot`.
+    * Gradients changed in a micro-batch: from `after_backward` to `after_slot`.
+    * An untracked parameter is trained: from `before_micro_batches` to `after_micro_batches`.
+    * A gradient is unused, or weights change without one: from `after_micro_batches` to
+      `after_step`.
+    * One of several optimizers skips a gradient: from `before_micro_batches` to that optimizer's
+      next step.
+
+    Most values are recorded only in the first ``script_misuse.EARLY`` steps. An empty list means
+    that there is nothing to compare.
+
     Args:
         tracked: The tracked objects.
         flat: The layout of the trained parameters.
@@ -53,6 +67,7 @@ class ScriptChecks(StepHook):
             self._hooks.append(optimizer.register_step_pre_hook(self._before_optimizer_step))
         self._global_hook = register_optimizer_step_post_hook(self._note_untracked_parameters)
 
+        # The latest step whose gradient was written to `.grad`.
         self._applied_step: int | None = None
         self._entered_step: int | None = None
         # The IDs of the optimizers that have stepped since the last gradient was applied.
@@ -62,17 +77,22 @@ class ScriptChecks(StepHook):
         # By optimizer ID: that step, and the later step in which the optimizer stepped without that
         # gradient.
         self._stepped_without: dict[int, tuple[int, int]] = {}
+        # The IDs of the optimizers whose gradients the script clears after their step.
         self._clears_gradients: set[int] = set()
         self._optimizer_ever_stepped = False
+        # Whether no micro-batch of the applied step produced a gradient, a loss or a metric.
         self._no_contribution = False
-        self._nonfinite = False
+        self._is_step_nonfinite = False
 
         self._named_parameters: list[tuple[str, torch.nn.Parameter]] = []
+        # One element of each of `_named_parameters`, from before the micro-batch.
         self._probes: list[bytes] = []
+        # The parameters' version counters from before the optimizer step.
         self._versions: list[int] = []
         self._versions_after_backward: list[int | None] = []
-        # By ID: the description and the parameter.
-        self._untracked: dict[int, tuple[str, torch.Tensor]] = {}
+        # The parameters that only untracked optimizers hold, with their descriptions, by ID.
+        self._untracked_parameters: dict[int, tuple[str, torch.Tensor]] = {}
+        # The versions of their gradients before the micro-batches.
         self._untracked_gradients: list[_GradientVersion] = []
 
         for name, optimizer in self._optimizers.items():
@@ -95,13 +115,14 @@ class ScriptChecks(StepHook):
         for number, parameter in enumerate(_parameters(optimizer)):
             if id(parameter) not in tracked_ids:
                 description = f"parameter {number} of the {type(optimizer).__name__}"
-                self._untracked[id(parameter)] = (description, parameter)
+                self._untracked_parameters[id(parameter)] = (description, parameter)
 
     def _after_optimizer_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
         self._optimizer_ever_stepped = True
         self._stepped_optimizers.add(id(optimizer))
 
     def _before_optimizer_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+        """Record that an optimizer steps without a gradient that it left unused earlier."""
         since = self._unused_since.pop(id(optimizer), None)
         if since is not None:
             assert self._applied_step is not None
@@ -171,7 +192,10 @@ class ScriptChecks(StepHook):
                 self._on_gradients_cleared(optimizer)
 
     def _untracked_gradient_versions(self) -> list[_GradientVersion]:
-        return [_GradientVersion(id(p.grad), _version(p.grad)) for _, p in self._untracked.values()]
+        return [
+            _GradientVersion(id(p.grad), _version(p.grad))
+            for _, p in self._untracked_parameters.values()
+        ]
 
     def _check_untracked(self, step: int) -> None:
         """Reject the script if the micro-batches left a gradient in an untracked parameter."""
@@ -181,7 +205,9 @@ class ScriptChecks(StepHook):
             return
 
         now = self._untracked_gradient_versions()
-        for (name, parameter), old, new in zip(self._untracked.values(), before, now, strict=False):
+        for (name, parameter), old, new in zip(
+            self._untracked_parameters.values(), before, now, strict=False
+        ):
             if old != new and _first_nonzero_gradient([parameter]) is not None:
                 script_misuse.refuse(
                     step,
@@ -262,7 +288,7 @@ class ScriptChecks(StepHook):
         self._check_untracked(step)
         self._applied_step = step
         self._stepped_optimizers.clear()
-        self._nonfinite = bool(complete_step.nonfinite)
+        self._is_step_nonfinite = bool(complete_step.nonfinite)
         # A script can also train on metrics.
         self._no_contribution = not summary.weight and not complete_step.metrics
 
@@ -311,7 +337,7 @@ class ScriptChecks(StepHook):
 
     def _has_unused_gradient(self) -> bool:
         """Return whether the step has a finite, nonzero gradient that no optimizer has used."""
-        if not self._hooks or self._stepped_optimizers or self._nonfinite:
+        if not self._hooks or self._stepped_optimizers or self._is_step_nonfinite:
             return False
         if not self._versions and not self._optimizer_ever_stepped:
             return False  # The script may be updating the weights by hand.

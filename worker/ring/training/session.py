@@ -42,6 +42,10 @@ ONE_TRAINING_PER_RUN = (
 class Session:
     """The state of a process from ``reknit.join()`` to the end of its ``with`` block.
 
+    The constructor connects to the broker, and `run` registers the worker and starts training, at
+    most once. At the end of the block, ``Ring`` calls `leave_loop` after a normal exit or
+    `report_failure` after an error of the script, and then always `close`.
+
     Args:
         context: The worker's configuration from its agent, or None for a single worker without a
             launcher.
@@ -63,10 +67,12 @@ class Session:
         self.loop: StepLoop | None = None
         self.evaluator: Evaluator | None = None
         self.bus: BusThread | None = None
+        # Why `drain` was called, or None. `run` repeats a request that preceded training.
         self.leave_reason: str | None = None
+        # The number of running lease loops, which check `leave_reason` between shards.
         self.open_leases = 0
         self.return_shards: Callable[[], None] | None = None
-        self._reported: BaseException | None = None
+        self._reported_error: BaseException | None = None
         self._sink: EventSink = EventSink()
         if context is not None:
             self._connect(context)
@@ -181,16 +187,17 @@ class Session:
 
     def report_failure(self, error: BaseException) -> None:
         """Publish the script's exception once, with the step and slot in which it occurred."""
-        if self._reported is error:
+        if self._reported_error is error:
             return
-        self._reported = error
+        self._reported_error = error
 
         loop = self.loop
         worker = self.context.worker
         if loop is None:
             event = failure(error, worker=worker, incarnation=self.context.incarnation)
         else:
-            # Only checkpoints are compared in full, so the snapshots may be wrong.
+            # Clear the in-memory snapshots after a divergence. Unlike checkpoints, they were not
+            # compared in full, so they may contain the wrong state.
             if isinstance(error, Diverged):
                 loop.replica.checkpointer.memory.clear()
             event = failure(

@@ -46,13 +46,19 @@ class SlotRecorder:
     def __init__(self, size: int, downloads: Downloads) -> None:
         self._size = size
         self._downloads = downloads
-        self._terms: list[_Scalar] = []  # Losses without a weight, which are summed.
-        self._parts: list[_WeightedLoss] = []  # Losses with a weight, which are averaged.
+        # Losses without a weight, which are summed.
+        self._terms: list[_Scalar] = []
+        # Losses with a weight, which are averaged.
+        self._parts: list[_WeightedLoss] = []
+        # By name: a sum and its count, or a mean and None.
         self._metrics: dict[str, tuple[_Scalar, _Scalar | None]] = {}
+        # Whether the script has passed a loss with `weight=0`.
         self._zero_weight = False
-        self.broken = False  # A backward pass raised, so nothing from this micro-batch may be used.
+        # A backward pass raised, so nothing from this micro-batch may be used.
+        self.broken = False
         self.skipped = False
-        self.error: str | None = None  # The exception that has prevented a gradient.
+        # The exception that has prevented a gradient.
+        self.error: str | None = None
 
     def skip(self) -> None:
         """Discard the losses that were recorded, and ignore further ones."""
@@ -167,6 +173,7 @@ class SlotRecorder:
         return SlotReport(self._mean_loss(), weight, metrics)
 
     def _mean_loss(self) -> float | None:
+        """Return the weighted mean of the parts plus the unweighted terms, or None for no loss."""
         if not self.weight or not self.has_loss:
             return None
 
@@ -180,6 +187,7 @@ class SlotRecorder:
         return _ordered_sum(terms)
 
     def _reject_mixed_calls(self) -> None:
+        """Reject an unweighted loss next to several weighted ones, as its weight is ambiguous."""
         if self._terms and len(self._parts) > 1:
             raise UsageError(
                 "step.backward was called both with and without a weight in one micro-batch",

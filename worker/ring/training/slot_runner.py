@@ -44,6 +44,13 @@ _WAKE_BYTES = 8 << 20
 class SlotRunner:
     """Yields micro-batches to the script, and passes the sums of their gradients to the ring.
 
+    There are three ways to run a slot, and each yields the micro-batch between `_begin_slot` and
+    `_end_slot`:
+
+    * `compute` adds the gradients to this worker's sums, which `submit_sums` later passes on.
+    * `compute_redundantly` only reports digests, and discards the gradients.
+    * `further_pass` runs all slots of a complete step, and applies their sum without the ring.
+
     Attributes:
         current: The slot that the script is computing, or None between micro-batches.
         samples: The sample IDs of the current micro-batch, for failure reports.
@@ -205,7 +212,8 @@ class SlotRunner:
         sums = self._sums.finish(self._blocks(self._sums_step), shape)
         durations = self._slot_seconds
         self._slot_seconds = []
-        # Until now, the device may have been computing any of these micro-batches.
+        # Until now, the device may have been computing any of these micro-batches, so each gets an
+        # equal share of the wait.
         for seconds in durations:
             self._meter.record_slot(seconds + (time.monotonic() - started) / len(durations))
 
@@ -286,6 +294,7 @@ class SlotRunner:
 
     def _follow_layout(self, index: int) -> None:
         """Notify the ring if the gradient layout has changed, as when a layer is unfrozen."""
+        # `FlatLayout` creates a new shape object whenever it is rebuilt, even with equal contents.
         if self._flat.shape is self._shape:
             return
         self._shape = self._flat.shape

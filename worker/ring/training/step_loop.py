@@ -337,6 +337,7 @@ class StepLoop:
             _interrupt_script()
 
     def _was_stopped_early(self) -> bool:
+        """Return whether the run was cut short other than by a ``break`` or the end of its data."""
         state = self.driver.state
         if state.total >= self.batches.schedule.steps:
             return False
