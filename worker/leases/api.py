@@ -28,12 +28,14 @@ from reknit.worker.process.preloading import recorder
 
 from .client import LeaseClient, LeaseSession, raise_if_failed
 
-_MAX_RESULT_BYTES = 4 * 1024 * 1024  # A result is stored in the event log.
-_RESULTS_TIMEOUT = 600.0  # In seconds.
+# A result is stored in the event log.
+_MAX_RESULT_BYTES = 4 * 1024 * 1024
+# In seconds.
+_RESULTS_TIMEOUT = 600.0
 # The rows are sampled, because an array can be a mapped file that is larger than memory.
 _MAX_COMPARED_ROWS = 1024
+# The item types that are compared by value to check that all workers have the same data source.
 _PLAIN_TYPES = (str, int, float, bytes, PurePath)
-"""The item types that are compared by value to check that all workers have the same data source."""
 
 
 class Shard(list[Any]):
@@ -80,6 +82,9 @@ class Lease:
     """An iterable over the shards of a data source that this worker processes.
 
     Create it with :func:`lease`.
+
+    The *position* of a shard is its index in source order. Its *number* is its index in the order
+    of distribution, which follows the priorities and continues across epochs.
     """
 
     def __init__(
@@ -103,9 +108,9 @@ class Lease:
         self._size = size
         self._epochs = epochs
         self._tries = tries
-        self._count = math.ceil(len(source) / size)
+        self._shards_per_epoch = math.ceil(len(source) / size)
         # The positions of the shards in the source, by priority.
-        self._order: Sequence[int] = range(self._count)
+        self._order: Sequence[int] = range(self._shards_per_epoch)
         if priority is not None:
             priorities = [priority(self._items(position)) for position in self._order]
             self._order = sorted(self._order, key=lambda position: -priorities[position])
@@ -115,7 +120,7 @@ class Lease:
 
     def __len__(self) -> int:
         """Return the number of shards in all epochs."""
-        return self._count * self._epochs
+        return self._shards_per_epoch * self._epochs
 
     def __iter__(self) -> Iterator[Shard]:
         """Yield shards until the workers have finished all of them.
@@ -148,7 +153,7 @@ class Lease:
             settled = len(self._settled)
         else:
             context = from_env(WORKER, WorkerContext)
-            bus = _session(context).bus
+            bus = _get_or_start_session(context).bus
             assert bus is not None
             log = bus.call(
                 lambda bus: bus.backlog(job=context.job, areas=READ, deadline=_RESULTS_TIMEOUT),
@@ -160,15 +165,17 @@ class Lease:
             raise UsageError(message, hint="read the results after the loop over the shards")
 
         values = {number: _codec().from_bytes(data) for number, data in results.items()}
-        ranks = sorted(range(self._count), key=self._order.__getitem__)
+        # For each position in the source, the place of its shard in the order of distribution.
+        ranks = sorted(range(self._shards_per_epoch), key=self._order.__getitem__)
         return [
-            values.get(epoch * self._count + rank)
+            values.get(epoch * self._shards_per_epoch + rank)
             for epoch in range(self._epochs)
             for rank in ranks
         ]
 
     def _leased_shards(self, context: WorkerContext) -> Iterator[Shard]:
-        session = _session(context)
+        """Yield the shards that the shards service grants to this worker, and report each one."""
+        session = _get_or_start_session(context)
         if self.name in _open_leases:
             raise StateError(
                 "this process is already iterating over the work items of "
@@ -194,7 +201,7 @@ class Lease:
             node=context.node,
             run=context.run,
             lease=self.name,
-            shards=self._count,
+            shards=self._shards_per_epoch,
             epochs=self._epochs,
             size=self._size,
             items=len(self._source),
@@ -208,7 +215,7 @@ class Lease:
                 shard = self._shard(number)
                 yield shard
                 shard.closed = True
-                result = None if shard.failure else _result(shard)
+                result = None if shard.failure else _serialize_result(shard)
                 shards.finish(result, shard.failure)
             _finished_leases.add(key)
         finally:
@@ -231,7 +238,7 @@ class Lease:
                 if len(reasons) < self._tries:
                     waiting.append(shard.number)
                     continue
-            elif (result := _result(shard)) is not None:
+            elif (result := _serialize_result(shard)) is not None:
                 self._local_results[shard.number] = result
             self._settled.add(shard.number)
 
@@ -254,15 +261,15 @@ class Lease:
         return range(position * self._size, min((position + 1) * self._size, len(self._source)))
 
     def _shard(self, number: int) -> Shard:
-        epoch, rank = divmod(number, self._count)
+        epoch, rank = divmod(number, self._shards_per_epoch)
         position = self._order[rank]
         return Shard(self._items(position), number, epoch, self._indices(position))
 
 
+# The names of the leases that this process is iterating over.
 _open_leases: set[str] = set()
-"""The names of the leases that this process is iterating over."""
+# The job, run and name of each lease that this process has finished.
 _finished_leases: set[tuple[str, str, str]] = set()
-"""The job, run and name of each lease that this process has finished."""
 
 
 def lease(
@@ -307,7 +314,7 @@ def lease(
     return Lease(name, source, size=size, epochs=epochs, tries=tries, priority=priority)
 
 
-def _session(context: WorkerContext) -> current_session.ActiveSession:
+def _get_or_start_session(context: WorkerContext) -> current_session.ActiveSession:
     current = current_session.current()
     if current is not None and current.bus is not None:
         return current
@@ -350,6 +357,7 @@ def _digest(source: Any, order: Sequence[int]) -> str:
         source = [content.digest(source[row]) for row in range(0, len(source), stride)]
 
     is_comparable = isinstance(source, list | tuple | range) and all(map(_is_plain, source))
+    # The order remains a range unless the lease has priorities.
     has_custom_order = not isinstance(order, range)
     if not (is_comparable or has_custom_order):
         return ""
@@ -386,7 +394,7 @@ def _codec() -> Any:
     return importlib.import_module("reknit.worker.leases.value_bytes")
 
 
-def _result(shard: Shard) -> bytes | None:
+def _serialize_result(shard: Shard) -> bytes | None:
     if shard.result is None:
         return None
 

@@ -40,6 +40,11 @@ _MAX_LISTED_SHARDS = 5
 class LeaseClient:
     """Requests the shards of one lease from the shards service, and reports their results.
 
+    The script's thread alternates between :meth:`take` and :meth:`finish`, and then calls
+    :meth:`close`. :meth:`leave` follows after a short delay, or earlier through
+    ``session.return_shards``. The bus thread runs ``_on_event`` and ``_tick``, so ``_condition``
+    guards all mutable fields.
+
     Args:
         session: The session, which has the connection to the broker.
         context: This worker's identity.
@@ -60,6 +65,7 @@ class LeaseClient:
         self._final_grant: Grant | None = None  # The grant without shards that ends the lease.
         self._closed_at: float | None = None
         self._left = False
+        # The previous lease loop may still hold shards, because it releases them with a delay.
         if session.return_shards is not None:
             session.return_shards()
 
@@ -148,6 +154,7 @@ class LeaseClient:
                 self._publish(ShardProgress(), left=True)
 
     def _publish(self, report: ShardProgress | None, *, left: bool = False) -> None:
+        """Publish the buffered results, followed by the report. ``None`` means none is due."""
         if report is None:
             return
 

@@ -41,7 +41,12 @@ class ShardProgress(msgspec.Struct, frozen=True):
 
 
 class ShardQueue:
-    """Queues this worker's leased shards, and decides when to request, release and report them."""
+    """Queues this worker's leased shards, and decides when to request, release and report them.
+
+    A shard waits after :meth:`add`, is current after :meth:`begin`, and is done or failed after
+    :meth:`finish`. :meth:`report` removes the finished shards, so its result must be published. The
+    caller provides the locking.
+    """
 
     def __init__(self) -> None:
         # The shard in progress.
@@ -142,6 +147,7 @@ class ShardQueue:
         # Request nothing during a shard. It may be a long one, which the mean does not reflect yet.
         if self.current is not None:
             return 0
+        # The queue is refilled only when it is half empty, so that requests are batched.
         if 2 * len(self._waiting) > target:
             return 0
         return target - len(self._waiting)

@@ -36,19 +36,24 @@ from reknit.events import (
 from reknit.job.run.resume_test_plan import ResumeTestPlan
 
 _MAX_MESSAGE_BYTES = 128 * 1024
-_MAX_DESCRIPTORS = 3  # `Start` carries the most: one for each standard stream.
+# `Start` carries the most: one for each standard stream.
+_MAX_DESCRIPTORS = 3
 
 
 class Start(msgspec.Struct, frozen=True, tag=True):
     """From the agent: the idle rank process must run the training script."""
 
-    environment: dict[str, str]  # Added to the environment of the process.
+    # Added to the environment of the process.
+    environment: dict[str, str]
     local_rank: int
     # The standard streams (0, 1, 2) to replace with the descriptors sent with this message.
     streams: tuple[int, ...]
-    stall_after: float  # Seconds without a collective after which the rank reports a stall.
-    require_hang_detection: bool = False  # Whether the rank must fail if it cannot detect hangs.
-    cpus: tuple[int, ...] = ()  # The CPUs of `--numa-binding`.
+    # Seconds without a collective after which the rank reports a stall.
+    stall_after: float
+    # Whether the rank must fail if it cannot detect hangs.
+    require_hang_detection: bool = False
+    # The CPUs of `--numa-binding`.
+    cpus: tuple[int, ...] = ()
 
 
 class Connecting(msgspec.Struct, frozen=True, tag=True):
@@ -58,12 +63,12 @@ class Connecting(msgspec.Struct, frozen=True, tag=True):
 class Progress(msgspec.Struct, frozen=True, tag=True):
     """To the agent, periodically: the rank's Python stack, metrics and stall, if any."""
 
-    stack: str  # Python stack of the main thread.
+    # Python stack of the main thread.
+    stack: str
     stall: Stall | None = None
+    # The rank is being stopped, a collective is incomplete, and nothing has changed since the last
+    # report.
     blocked: bool = False
-    """The rank is being stopped, a collective is incomplete, and nothing has changed since the last
-    report.
-    """
     # The number of collectives that the rank has started, if it is known.
     collective_count: int | None = None
     metrics: dict[str, LoggedValue] = {}
@@ -96,8 +101,10 @@ class Attach(msgspec.Struct, frozen=True, tag=True):
 class ResumeTest(msgspec.Struct, frozen=True):
     """One rank's records of a resume test."""
 
-    step: int  # The step of the snapshot that the test resumes from.
-    is_later_epoch: bool  # Whether that step follows the first epoch.
+    # The step of the snapshot that the test resumes from.
+    step: int
+    # Whether that step follows the first epoch.
+    is_later_epoch: bool
     # The digests by step: first the original ones, then a replay's.
     traces: list[dict[int, tuple[int, ...]]] = []
 
@@ -112,9 +119,12 @@ class ResumeTestProgress(msgspec.Struct, frozen=True, tag=True):
 class Attached(msgspec.Struct, frozen=True, tag=True):
     """From the agent: the snapshot files and checkpoint settings for ``reknit.State``."""
 
-    generation: int  # The generation of this attempt.
-    files: dict[str, str]  # The path of each snapshot file on this node, by name.
-    address: str  # Where the agent serves these files.
+    # The generation of this attempt.
+    generation: int
+    # The path of each snapshot file on this node, by name.
+    files: dict[str, str]
+    # Where the agent serves these files.
+    address: str
     checkpoint_steps: int
     checkpoint_seconds: float
     # The reduction servers that have been offered so far.
@@ -124,15 +134,17 @@ class Attached(msgspec.Struct, frozen=True, tag=True):
     resume_tests: ResumeTestProgress = ResumeTestProgress()
     # The highest number of steps that a rank has completed, in this run or one that it resumes.
     reached_step: int = 0
-    event_log: str = ""  # The agent's `Bus.event_log_id`, without which a commit is not fenced.
-    # Its generation and step, if the event log has one of this run.
+    # The agent's `Bus.event_log_id`, without which a commit is not fenced.
+    event_log: str = ""
+    # The generation and step of this run's latest checkpoint, if the event log has one.
     latest_checkpoint: tuple[int, int] | None = None
     history: History = History()
     test_resume_at: int | None = None
     allow_dataset_change: bool = False
     on_numerical_fault: Literal["rollback", "alert"] = "rollback"
     numerical_checks: NumericalChecks = NumericalChecks()
-    snapshot_spares: tuple[tuple[str, str], ...] = ()  # See `WorldChanged`. A saver gets none.
+    # See `WorldChanged`. A saver gets none.
+    snapshot_spares: tuple[tuple[str, str], ...] = ()
 
     def with_history(self, history: History) -> Attached:
         """Return a copy with a new history, without the progress that its rollback abandons."""
@@ -142,7 +154,7 @@ class Attached(msgspec.Struct, frozen=True, tag=True):
         if history.rollback != self.history.rollback:
             attached = msgspec.structs.replace(attached, reached_step=history.rollback.step)
         if self.latest_checkpoint is None or history.abandons(self.latest_checkpoint[0]):
-            # The target of the rollback precedes all remaining snapshots.
+            # The target of the rollback precedes all remaining snapshots, so it gets generation 0.
             attached = msgspec.structs.replace(
                 attached, latest_checkpoint=(0, history.rollback.step)
             )
@@ -362,16 +374,12 @@ Message = (
 # By process ID, because forked children must not use the channel.
 _to_agent: dict[int, socket.socket] = {}
 
+# Called with the script's exit code. Unlike `atexit` handlers, they run while threads can still be
+# started.
 exit_handlers: list[Callable[[int], None]] = []
-"""Called with the script's exit code.
 
-Unlike `atexit` handlers, they run while threads can still be started.
-"""
-
+# Set once this rank has saved its state for a graceful stop, and therefore expects the stop signal.
 planned_stop = threading.Event()
-"""Set once this rank has saved its state for a graceful stop, and therefore expects the stop
-signal.
-"""
 
 
 def set_agent(channel: socket.socket | None) -> None:

@@ -20,22 +20,20 @@ from typing import NamedTuple
 
 import psutil
 
+# Niceness increment for background work, which then gets about a tenth of the normal CPU share.
 _DEFAULT_INCREMENT = 10
-"""Niceness increment for background work, which then gets about a tenth of the normal CPU share."""
+# Niceness increment for the imports of a standby, which then gets about a third of the normal CPU
+# share. It is smaller than the default because lost workers are replaced more slowly until it has
+# finished.
 WHILE_LOADING = 5
-"""Niceness increment for the imports of a standby, which then gets about a third of the normal CPU
-share.
-
-It is smaller than the default because lost workers are replaced more slowly until it has finished.
-"""
+# Maximum seconds that a joining worker runs at low priority, so that it can join even if all cores
+# are busy.
 MAX_LOW_PRIORITY_SECONDS = 10.0
-"""Maximum seconds that a joining worker runs at low priority, so that it can join even if all cores
-are busy.
-"""
 _CAP_SYS_NICE = 23
 _MIN_NICE = -20
 _MAX_NICE = 19
-_NICE_LIMIT_BASE = 20  # The lowest permitted niceness is this number minus RLIMIT_NICE.
+# The lowest permitted niceness is this number minus RLIMIT_NICE.
+_NICE_LIMIT_BASE = 20
 _AUTOGROUP = Path("/proc/self/autogroup")
 
 

@@ -28,9 +28,12 @@ Running workers continue to train meanwhile.
 class ActiveSession(Protocol):
     """The interface that ``Session`` and ``LeaseSession`` share."""
 
-    has_ring: bool  # Whether the script has called `reknit.join()`.
-    leave_reason: str | None  # Why this worker was asked to leave, or None if it was not.
-    open_leases: int  # The number of running lease loops. They check `leave_reason` between shards.
+    # Whether the script has called `reknit.join()`.
+    has_ring: bool
+    # Why this worker was asked to leave, or None if it was not.
+    leave_reason: str | None
+    # The number of running lease loops. They check `leave_reason` between shards.
+    open_leases: int
     # Returns the unfinished shards of the last lease loop.
     return_shards: Callable[[], None] | None
 

@@ -9,7 +9,8 @@ from reknit._utils.errors import ControlPlaneUnreachable, RefusedByJob, StaleGen
 from reknit._utils.formatting import without_cuda_advice
 from reknit.events import WorkerFailed
 
-_NO_POSITION = -1  # How `WorkerFailed` encodes an absent step or slot.
+# How `WorkerFailed` encodes an absent step or slot.
+_NO_POSITION = -1
 
 
 class Left(SystemExit):
@@ -30,8 +31,8 @@ class Interrupted(KeyboardInterrupt):
     """
 
 
+# Errors that are caused by the job or the network rather than by the user's script.
 _INFRASTRUCTURE_ERRORS = (RefusedByJob, ControlPlaneUnreachable, StaleGeneration)
-"""Errors that are caused by the job or the network rather than by the user's script."""
 
 
 def is_script_error(error: BaseException) -> bool:

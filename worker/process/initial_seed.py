@@ -16,6 +16,7 @@ def seed_generators(context: WorkerContext) -> None:
 
     Without a seed, a call such as ``random_split`` would give each ring worker different samples.
     """
+    # The seed is negative unless `--seed` was given.
     if context.seed >= 0:
         root = f"seed/{context.seed}"
     elif context.mode == "ring" and "torch" in sys.modules:

@@ -25,14 +25,16 @@ from reknit._compat import stdlib_internals
 from reknit._utils import memfd
 
 _PAGE_BYTES = mmap.PAGESIZE
+# Offset in the shared page at which the holder stores its PID. The mutex takes about 40 bytes.
 _HOLDER_OFFSET = 2048
-"""Offset in the shared page at which the holder stores its PID. The mutex takes about 40 bytes."""
+# The PID is followed by two 64-bit integers: the properties `note` and `step`.
 _NOTE_OFFSET = _HOLDER_OFFSET + 8
 _STEP_OFFSET = _NOTE_OFFSET + 8
 _PTHREAD_PROCESS_SHARED = 1
 _PTHREAD_MUTEX_ROBUST = 1
 _SELF_TEST_SECONDS = 1.0
-_worker_lock: LivenessLock | None = None  # The lock of this process, if it is a worker.
+# The lock of this process, if it is a worker.
+_worker_lock: LivenessLock | None = None
 
 
 class LivenessLock:
@@ -186,6 +188,7 @@ class LivenessLock:
         """
         if self._page:
             with self._mapped:
+                # Private copies keep both values readable after the page is unmapped.
                 self._note = ctypes.c_int64(self._note.value)
                 self._step = ctypes.c_int64(self._step.value)
             self._libc.munmap(self._mutex, ctypes.c_size_t(_PAGE_BYTES))

@@ -122,6 +122,9 @@ class _PendingCopy(NamedTuple):
 class Recorder:
     """The metrics of this process. Other threads may call only :meth:`latest` and :meth:`take_new`.
 
+    A number is stored immediately. A tensor on an accelerator waits in ``_copies`` until
+    :meth:`poll` finds its copy complete, and values that are logged in the meantime are dropped.
+
     Attributes:
         step: The number of steps that ``State`` has counted on the host, or None without it.
         goal: The name of the metric of ``--keep-best``, if any.
@@ -137,8 +140,10 @@ class Recorder:
         self.on_loss: Callable[[float], None] | None = None
         self.on_sampled_loss: Callable[[int, float], None] | None = None
         self._values: dict[str, LoggedValue] = {}
+        # The contents of `_values` at the previous `take_new`.
         self._taken: dict[str, LoggedValue] = {}
-        self._next_copy_at: dict[str, float] = {}  # It has an entry for each accepted name.
+        # It has an entry for each accepted name.
+        self._next_copy_at: dict[str, float] = {}
         self._copies: dict[str, _PendingCopy] = {}
 
     def record(self, name: str, value: float | torch.Tensor) -> None:
@@ -191,6 +196,7 @@ class Recorder:
         """Return the metrics that have been recorded since the previous call."""
         before = self._taken
         self._taken = self.latest()
+        # `_store` creates a new object each time, so a repeated value also counts as new.
         return {
             name: logged.value
             for name, logged in self._taken.items()
@@ -198,6 +204,7 @@ class Recorder:
         }
 
     def _accept(self, name: str) -> bool:
+        """Register a new metric, or warn and return False if it is invalid or one too many."""
         is_valid = 0 < len(name) <= _MAX_NAME_LENGTH and name.isprintable()
         if not is_valid:
             reason = f"a name must have 1 to {_MAX_NAME_LENGTH} printable characters"

@@ -165,14 +165,21 @@ def _load_spec(
 class WorkerSpec:
     """The script to run in a worker process, and the settings of that process."""
 
-    worker: str  # The worker ID.
-    context: str  # The `WorkerContext` as JSON, for `REKNIT_WORKER`.
-    script: str  # Path of the script, or a module name.
-    args: tuple[str, ...]  # The user's arguments, unmodified.
-    module: bool  # Whether `script` is a module name.
-    threads: int  # Number of intra-op threads.
+    # The worker ID.
+    worker: str
+    # The `WorkerContext` as JSON, for `REKNIT_WORKER`.
+    context: str
+    # Path of the script, or a module name.
+    script: str
+    # The user's arguments, unmodified.
+    args: tuple[str, ...]
+    # Whether `script` is a module name.
+    module: bool
+    # Number of intra-op threads.
+    threads: int
     # The liveness lock that the worker holds and the agent waits on.
     liveness_lock: LivenessLock | None = None
-    low_priority: bool = False  # Whether to run at lower CPU priority until the worker is a member.
+    # Whether to run at lower CPU priority until the worker is a member.
+    low_priority: bool = False
     # If given, the process imports packages and waits for its activation.
     standby: StandbyPlan | None = None

@@ -29,12 +29,11 @@ import xxhash
 from reknit._utils import msgpack_codec
 from reknit._utils.errors import WireError
 
+# Maximum size in bytes of a source file in the snapshot. Larger modules are assumed to be data.
 _MAX_FILE_BYTES = 4 << 20
-"""Maximum size in bytes of a source file in the snapshot. Larger modules are assumed to be data."""
+# The source that this process runs, for each file that has changed on disk since the snapshot was
+# taken.
 _from_snapshot: dict[str, bytes] = {}
-"""The source that this process runs, for each file that has changed on disk since the snapshot was
-taken.
-"""
 # `sysconfig` imports a module on first use, which must not happen while an import hook calls
 # `is_user_file`.
 _INSTALLED_DIRS = {

@@ -19,10 +19,13 @@ from typing import Any
 
 from reknit._compat import stdlib_internals
 
+# Makes the worker leave the job. `None` before `install_handler`, and in a forked child.
 _leave: Callable[[], None] | None = None
+# The script's own SIGTERM handler, or None if it has not installed one.
 _script_handler: Any = None
-"""The script's own SIGTERM handler, or None if it has not installed one."""
+# True while `_handle` runs, which prevents a recursion through the script's handler.
 _is_handling = False
+# The process that has installed the handler.
 _pid: int | None = None
 
 

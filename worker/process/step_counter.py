@@ -17,23 +17,29 @@ from typing import NamedTuple
 
 from reknit._utils import memfd
 
+# The step of a counter until `reknit.State` has determined the step at which training starts.
 UNKNOWN = -1
-"""The step of a counter until ``reknit.State`` has determined the step at which training starts."""
 
-_LAYOUT = struct.Struct("qdddqqqq")  # One code for each field of `CounterReading`.
+# One code for each field of `CounterReading`.
+_LAYOUT = struct.Struct("qdddqqqq")
 _FIELD_BYTES = 8
 
 
 class CounterReading(NamedTuple):
     """The contents of a step counter."""
 
-    step: int = UNKNOWN  # The number of completed steps, including those before the latest restart.
-    step_at: float = 0.0  # The monotonic time at which that step was completed or restored.
+    # The number of completed steps, including those before the latest restart.
+    step: int = UNKNOWN
+    # The monotonic time at which that step was completed or restored.
+    step_at: float = 0.0
     # Seconds for which saving has blocked this process before `step_at`.
     saving_before: float = 0.0
-    saving_after: float = 0.0  # The same after `step_at`.
-    snapshot_step: int = UNKNOWN  # The step of the latest snapshot in memory.
-    is_saving: int = 0  # 1 while saving blocks the process.
+    # Seconds for which saving has blocked this process since `step_at`.
+    saving_after: float = 0.0
+    # The step of the latest snapshot in memory.
+    snapshot_step: int = UNKNOWN
+    # 1 while saving blocks the process.
+    is_saving: int = 0
     # Like `step`, but with the steps that may still be queued on the accelerator.
     launched_step: int = UNKNOWN
     # 1 while the process has gradients, but has not completed any optimizer step.

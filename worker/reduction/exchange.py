@@ -152,6 +152,11 @@ class ServerTransfer:
 class ServerExchange:
     """One worker's side of the all-reduces through reduction servers.
 
+    :meth:`use` must be called first, and again for each new group of workers. The module's
+    docstring shows the calls of one all-reduce. An *agreement* gathers the offers of all workers,
+    from which each of them computes the same ``shares``. It holds until a connection or the
+    workload changes.
+
     Args:
         context: The worker's configuration.
         pool: The connections to the servers.
@@ -182,7 +187,9 @@ class ServerExchange:
         self._measured: dict[str, ProbeResult] = {}
         # The selected and the available servers in the latest report.
         self._reported: tuple[frozenset[str], frozenset[str]] | None = None
+        # The number of transfers with this group, which also numbers the rounds on the servers.
         self._transfers = 0
+        # True from the start of a transfer until the next `agree`, `confirm` or `cancel`.
         self._in_flight = False
 
     def use(self, peers: PeerCollectives, monitor: LinkMonitor) -> None:
@@ -197,6 +204,7 @@ class ServerExchange:
         self._pool.wake = monitor.wake
         self.shares = {}
         self._transfers = 0
+        # The new group must agree again, unless there were no servers to agree on.
         if self._agreed:
             self._agreed = None
 
@@ -309,6 +317,7 @@ class ServerExchange:
         *,
         probe: bool = False,
     ) -> ServerTransfer:
+        """Assign the chunks to the servers, and start a round on each server that has any."""
         assert self._peers is not None
         assert self._agreed is not None
         assert self._monitor is not None
@@ -354,6 +363,7 @@ class ServerExchange:
     # ----------------------------------------------------------------------------------- The choice
 
     def _choose(self, servers: Sequence[str]) -> ServerChoice:
+        """Choose among the common servers. This is collective, because it may probe them."""
         candidates = plan.candidates(self._offers, servers, automatic=self._automatic)
         if isinstance(candidates, ServerChoice):
             return candidates
@@ -428,6 +438,7 @@ class ServerExchange:
         return all(transfer.wait(chunk) for chunk in chunks)
 
     def _publish(self, choice: ServerChoice, available: frozenset[str]) -> None:
+        """Report the choice from rank 0, if the selected or available servers have changed."""
         assert self._peers is not None
         previous = self._reported
         self._reported = (frozenset(choice.shares), available)

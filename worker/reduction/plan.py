@@ -17,26 +17,29 @@ import msgspec
 from reknit._utils.formatting import format_bandwidth, format_count
 from reknit.network.reduction.block_sum import Blocks
 
+# The name under which the bandwidth of the slowest link between the workers is stored with those of
+# the servers.
 LINKS = ""
-"""The name under which the bandwidth of the slowest link between the workers is stored with those
-of the servers.
-"""
+# The seconds per worker that the additional control messages cost in each all-reduce through
+# servers.
 _LATENCY = 0.001
-"""The seconds per worker that the additional control messages cost in each all-reduce through
-servers.
-"""
-_MIN_SPEEDUP = 1.1  # A smaller predicted gain is within the error of the measurements.
+# A smaller predicted gain is within the error of the measurements.
+_MIN_SPEEDUP = 1.1
 # The first sum returns only after the first chunk was uploaded, so a share needs many chunks.
 _CHUNKS_PER_SERVER = 32
-_MIN_CHUNK = 64 << 10  # Smaller chunks cost too much CPU time.
+# Smaller chunks cost too much CPU time.
+_MIN_CHUNK = 64 << 10
 _MAX_CHUNK = 256 << 10
 # The longest time for which a chunk should occupy the link of the fastest server.
 _CHUNK_SECONDS = 0.002
 # A slow link carries few chunks per second, so small ones cost little CPU time there.
 _MIN_SLOW_CHUNK = 16 << 10
-_MIN_WINDOW = 2  # One chunk is uploaded while the sum of the previous one returns.
-_PROBE_WINDOW = 4  # In chunks, while the bandwidth is unknown.
-_WINDOW_SECONDS = 0.01  # Several round trips in a data center.
+# One chunk is uploaded while the sum of the previous one returns.
+_MIN_WINDOW = 2
+# In chunks, while the bandwidth is unknown.
+_PROBE_WINDOW = 4
+# Several round trips in a data center.
+_WINDOW_SECONDS = 0.01
 
 
 class ConnectionInfo(msgspec.Struct, frozen=True, array_like=True):
@@ -49,10 +52,12 @@ class ConnectionInfo(msgspec.Struct, frozen=True, array_like=True):
 class ProbeResult(msgspec.Struct, frozen=True, array_like=True):
     """The result of a bandwidth probe."""
 
-    rate: float  # Bytes per second in each direction.
+    # Bytes per second in each direction.
+    rate: float
     # The number of nodes that sent data. With more nodes, a fast server may reach a higher rate.
     nodes: int
-    host: str  # The machine of the server, or empty for the links between the workers.
+    # The machine of the server, or empty for the links between the workers.
+    host: str
 
 
 class WorkerOffer(msgspec.Struct, frozen=True, array_like=True):
@@ -60,7 +65,8 @@ class WorkerOffer(msgspec.Struct, frozen=True, array_like=True):
 
     node: str
     host: str
-    first: int  # The worker owns the slots from `first` up to but excluding `end`.
+    # The worker owns the slots from `first` up to but excluding `end`.
+    first: int
     end: int
     servers: dict[str, ConnectionInfo] = {}
     measured: dict[str, ProbeResult] = {}
@@ -86,11 +92,14 @@ class TransferRole:
     """
 
     uploads: tuple[range, ...] = ()
-    incoming: tuple[range, ...] = ()  # From the previous worker on this node.
-    outgoing: tuple[range, ...] = ()  # To the next worker on this node.
+    # From the previous worker on this node.
+    incoming: tuple[range, ...] = ()
+    # To the next worker on this node.
+    outgoing: tuple[range, ...] = ()
     # Whether the sums come from the servers, and not from the previous worker.
     downloads: bool = False
-    forwards: bool = False  # Whether the next worker receives the sums from this one.
+    # Whether the next worker receives the sums from this one.
+    forwards: bool = False
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -255,6 +264,7 @@ def choose(
 def _seconds_with_servers(
     offers: Sequence[WorkerOffer], workload: ReductionWorkload, node_rate: float, server_rate: float
 ) -> float:
+    """Predict an all-reduce's duration, which either the busiest node or the servers limit."""
     uploads = collections.Counter[str]()
     downloads = collections.Counter[str]()
     blocks = Blocks(workload.block_size, max(offer.end for offer in offers))

@@ -29,12 +29,13 @@ from reknit.network.links.peer_connection import Broken
 from reknit.network.reduction import frame_io
 from reknit.network.reduction.rounds import PURPOSE, Round
 
+# Seconds without any data after which a server is considered frozen or unreachable.
 SILENCE = 2.0
-"""Seconds without any data after which a server is considered frozen or unreachable."""
 # Seconds between attempts to connect. The pause doubles after each failure.
 _MIN_PAUSE = 0.02
 _MAX_PAUSE = 10.0
-_MAX_WELCOME = 256  # The size limit of the server's first message, in bytes.
+# The size limit of the server's first message, in bytes.
+_MAX_WELCOME = 256
 
 _log = log.get("reduction")
 
@@ -49,6 +50,10 @@ class _Frame(NamedTuple):
 
 class ServerConnection:
     """An authenticated connection to one reduction server.
+
+    Three threads use it. The thread of the all-reduce calls :meth:`begin` and :meth:`upload`, which
+    only queue frames. A sender thread writes these frames. The pool's thread receives the sums in
+    :meth:`run`, and is the only writer of ``received``, ``draining`` and ``closed``.
 
     Attributes:
         id: The ID that the server has assigned to the connection.
@@ -72,6 +77,7 @@ class ServerConnection:
         self._requested = 0
         # The round, the chunk and the destination of each sum that has not arrived yet.
         self._expected: collections.deque[tuple[int, int, memoryview]] = collections.deque()
+        # The frames for the sender thread. `None` ends that thread.
         self._outgoing: queue.SimpleQueue[_Frame | None] = queue.SimpleQueue()
         self._progress = threading.Condition()
         self._has_window = not tcp.has_high_latency(sock)
@@ -232,6 +238,8 @@ class ServerPool:
         """Keep reconnecting to a server until it has left or was replaced."""
 
         def is_withdrawn() -> bool:
+            # Each thread serves one event object. A server that leaves and joins again gets a new
+            # thread, even if the two events are equal.
             return self._offers.get(offer.server) is not offer
 
         pause = _MIN_PAUSE

@@ -24,6 +24,9 @@ _GROUPS_INTERVAL = 1.0
 class FlightRecorder:
     """Reads torch's flight recorder once a process group exists, and reports if that fails.
 
+    The first failed read disables it permanently. From then on, the methods that read the recorder
+    return ``None`` or an empty result.
+
     Args:
         agent: The socket to the agent.
         required: Whether the user has asked for hang detection. If so, the rank exits instead of
@@ -41,25 +44,25 @@ class FlightRecorder:
 
     def counters(self) -> list[dict[str, Any]]:
         """Return counters that change whenever a collective starts or completes."""
-        return self._read(self._checked_counters) or []
+        return self._read_or_disable(self._checked_counters) or []
 
     def count(self, counters: list[dict[str, Any]]) -> int | None:
         """Return the number of started collectives, or None if the recorder has not seen any."""
         if not counters:
             return None
-        return self._read(lambda: flight_recorder.count_collectives(counters))
+        return self._read_or_disable(lambda: flight_recorder.count_collectives(counters))
 
     def progress(self, counters: list[dict[str, Any]]) -> object:
         """Return a value that remains the same while the rank is stalled."""
-        return self._read(lambda: flight_recorder.collective_progress(counters))
+        return self._read_or_disable(lambda: flight_recorder.collective_progress(counters))
 
     def pending(self) -> list[flight_recorder.PendingCollective]:
         """Return the incomplete operations, starting with the oldest collective."""
-        return self._read(flight_recorder.pending_collectives) or []
+        return self._read_or_disable(flight_recorder.pending_collectives) or []
 
     def update_groups(self, now: float) -> None:
         """Read the settings of the script's process groups if they may have changed."""
-        self._read(lambda: self._update_groups(now))
+        self._read_or_disable(lambda: self._update_groups(now))
 
     @property
     def shortest_timeout(self) -> float:
@@ -82,13 +85,19 @@ class FlightRecorder:
 
     def may_be_pending(self, counters: list[dict[str, Any]]) -> bool:
         """Return whether :meth:`pending`, which is much slower, may find a collective."""
-        return bool(self._read(lambda: flight_recorder.may_have_pending_collective(counters)))
+        return bool(
+            self._read_or_disable(lambda: flight_recorder.may_have_pending_collective(counters))
+        )
 
     def running(self, counters: list[dict[str, Any]]) -> list[tuple[int, int, int]]:
         """Return a value that identifies the incomplete collectives of each process group."""
-        return self._read(lambda: flight_recorder.running_collectives(counters)) or []
+        return self._read_or_disable(lambda: flight_recorder.running_collectives(counters)) or []
 
     def _update_groups(self, now: float) -> None:
+        """Read the groups again, and warn once about each backend that is not recorded.
+
+        Such a backend in the default group raises an error, which disables hang detection.
+        """
         ids = torch_internals.process_group_ids()
         if ids == self._group_ids and now - self._groups_read_at < _GROUPS_INTERVAL:
             return
@@ -109,6 +118,7 @@ class FlightRecorder:
                 agent_channel.send(self._agent, agent_channel.FeatureDisabled(warning))
 
     def _checked_counters(self) -> list[dict[str, Any]]:
+        """Return the counters, and verify the recorder's format until it has a collective."""
         counters = flight_recorder.collective_counters()
         if not self._checked:
             try:
@@ -116,11 +126,17 @@ class FlightRecorder:
             except (TypeError, ValueError):  # The script has just destroyed its process group.
                 return counters
             flight_recorder.check_flight_recorder(backends)
+            # The result is not needed. This call raises an error if the entries have another
+            # format.
             flight_recorder.pending_collectives()
             self._checked = bool(counters)
         return counters
 
-    def _read(self, function: Callable[[], T]) -> T | None:
+    def _read_or_disable(self, function: Callable[[], T]) -> T | None:
+        """Return the result of ``function``, or disable hang detection if it raises an error.
+
+        If detection is required and has never worked, the rank exits instead.
+        """
         if not self._available:
             return None
         try:

@@ -42,6 +42,7 @@ def route(options: RankOptions, local_rank: int, stream: int) -> StreamRoute:
         if options.log_dir == os.devnull:
             return False
         default = masks.get(_ALL_RANKS, 0)
+        # In torchrun's masks, the bits 1 and 2 equal the descriptors of stdout and stderr.
         return bool(masks.get(local_rank, default) & stream)
 
     is_shown = not options.local_ranks_filter or local_rank in options.local_ranks_filter
@@ -134,6 +135,7 @@ class RankStream:
         self._filters = [os.fsencode(text) for text in filters]
         self._partial_line = b""
         if file is not None:
+            # This creates the file even if the rank prints nothing.
             write(file, b"")
 
     def __call__(self, data: bytes) -> None:

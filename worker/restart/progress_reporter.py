@@ -26,7 +26,8 @@ from reknit.worker.process.script_runner import is_launcher_frame
 from .hang_detection import FlightRecorder
 from .wait_sampler import SAMPLE_INTERVAL, WaitSampler
 
-_INTERVAL = 0.25  # Seconds between two observations.
+# Seconds between two observations.
+_INTERVAL = 0.25
 # Seconds between two reports while the rank is neither stalled nor blocked.
 _QUIET_REPORT_SECONDS = 1.0
 # gloo retires a collective when it times out, so only an earlier report can show it.
@@ -53,6 +54,13 @@ def _distributed(name: str) -> Any:
 class ProgressReporter:
     """A thread that reports a rank's Python stack and stalled collectives to the agent.
 
+    The main thread calls only :meth:`start` and :meth:`stop`, and the reporting thread owns all
+    observations. It runs ``_report`` every ``_INTERVAL`` seconds, and ``_sample`` in between.
+
+    A rank is *stalled* if its collectives have not advanced for ``stall_after`` seconds, or for
+    half of torch's shortest timeout. It is *blocked* if it waits in a collective while the agent is
+    stopping it.
+
     Args:
         agent: The socket to the agent.
         recorder: The source of the rank's collectives.
@@ -75,12 +83,14 @@ class ProgressReporter:
         self._main_thread = threading.get_ident()
         self._reporting = threading.Lock()
         self._stopped = False
-        self._wall_time = time.time  # The script may patch the module.
+        # The script may patch the module.
+        self._wall_time = time.time
 
         # The rank's collectives. It is stalled for as long as `_activity` does not change.
         self._activity: object = None
         self._active_at = time.monotonic()
         self._pending: list[flight_recorder.PendingCollective] | None = None
+        # The call of `torch.distributed` on the main thread's stack, if any.
         self._call: torch_internals.DistributedCall | None = None
         self._called_at = self._active_at
         self._stack = ""
@@ -94,8 +104,10 @@ class ProgressReporter:
 
         # The evidence that the script has finished its imports.
         self._module_count = 0
-        self._imported_at = time.monotonic()  # When `_module_count` last changed.
-        self._active_reports = 0  # The number of samples with new collectives since then.
+        # When `_module_count` last changed.
+        self._imported_at = time.monotonic()
+        # The number of samples with new collectives since then.
+        self._active_reports = 0
 
     def start(self) -> None:
         """Start the progress reporting thread.
@@ -154,6 +166,7 @@ class ProgressReporter:
         self._sampler.add(now, counters, self._recorder.running(counters))
 
     def _report(self, now: float) -> None:
+        """Observe the stack and the collectives, and send a report if one is due."""
         frames = _script_frames(stdlib_internals.thread_stack(self._main_thread))
         initializing = _is_initializing(frames)
         initialized = process_group_exists()
@@ -211,6 +224,10 @@ class ProgressReporter:
         return has_stall_ended or now >= self._next_report_at
 
     def _stall(self, now: float, *, initializing: bool, initialized: bool) -> Stall | None:
+        """Describe what a stalled rank waits for, or return None if it is not stalled.
+
+        The flight recorder takes precedence over the stack, because it identifies the collective.
+        """
         seconds = now - self._active_at
         # The agent must know about a wait before torch's timeout ends the process.
         if seconds < min(self._stall_after, self._recorder.shortest_timeout / 2):
@@ -265,7 +282,8 @@ class ProgressReporter:
     def _is_blocked_while_stopping(
         self, counters: list[dict[str, Any]], *, initializing: bool
     ) -> bool:
-        # The lookup is too slow for a healthy job. The agent sends a message before a stop signal.
+        # Looking up the pending collectives is too slow for a healthy job. It is done only if a
+        # message is unread, because the agent sends one before a stop signal.
         if not agent_channel.has_message(self._agent):
             return False
         if initializing:
@@ -282,6 +300,7 @@ class ProgressReporter:
         return self._pending
 
     def _check_started_up(self, now: float, *, active: bool) -> None:
+        """Call ``on_started_up`` once the script trains or idles without importing modules."""
         if self._on_started_up is None:
             return
         if len(sys.modules) != self._module_count:

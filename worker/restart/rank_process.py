@@ -243,6 +243,7 @@ def _start(
     *,
     no_python: bool,
 ) -> NoReturn:
+    """Run the script here, or execute the program of ``--no-python`` or ``PYTHON_EXEC``."""
     args = _arguments(spec, start.local_rank)
     flags = ["-u", "-m"] if spec.module else ["-u"]
     python_args = [*flags, spec.script, *args]
@@ -295,7 +296,7 @@ def _run_script(
             with suppress(OSError):
                 agent_channel.send(agent, agent_channel.Raised(describe(error)))
     if isinstance(error, KeyboardInterrupt) and agent_channel.planned_stop.is_set():
-        # It would only show where `State` waited. The script's excepthook still runs.
+        # The traceback would only show where `State` waited. The script's excepthook still runs.
         error.__traceback__ = None
     code = script_runner.report(error)
     del error  # Its traceback keeps the script's objects alive, and they must be finalized.

@@ -17,8 +17,10 @@ from reknit.events.heartbeats import WAIT_WINDOW_SECONDS, WAIT_WINDOWS
 SAMPLE_INTERVAL = 0.1
 # A gap between two collectives is a pause if it exceeds this multiple of the median gap.
 PAUSE_FACTOR = 1.5
-MIN_PAUSE_SECONDS = 0.25  # The samples are too far apart to measure shorter gaps.
-_GAPS = 32  # The number of recent gaps from which the median is computed.
+# The samples are too far apart to measure shorter gaps.
+MIN_PAUSE_SECONDS = 0.25
+# The number of recent gaps from which the median is computed.
+_GAPS = 32
 
 
 @dataclass(slots=True)
@@ -34,6 +36,9 @@ class _OpenWindow:
 class WaitSampler:
     """Divides a rank's time into windows, and sums the time in collectives and pauses in each.
 
+    A *gap* is the time between two collectives. An unusually long gap, such as an evaluation, is a
+    *pause*. Once a gap has become a pause, its whole duration counts as paused.
+
     Attributes:
         waits: The latest windows, or ``None`` until there are enough of them.
     """
@@ -41,15 +46,17 @@ class WaitSampler:
     def __init__(self) -> None:
         self.waits: Waits | None = None
         self._windows: deque[WaitWindow] = deque(maxlen=WAIT_WINDOWS)
-        # One counter for each window.
+        # How often each stack was seen outside a collective, for each recent window.
         self._stacks: deque[Counter[str]] = deque([Counter()], maxlen=WAIT_WINDOWS)
         self._gaps: deque[float] = deque(maxlen=_GAPS)
         self._sampled_at: float | None = None
         self._counters: object = None
         self._running_since: dict[Hashable, float] = {}
         self._is_waiting = False
-        self._gap = 0.0  # Seconds since the rank's latest collective completed.
-        self._counted_gap = 0.0  # The part of `_gap` that has been counted as a pause.
+        # Seconds since the rank's latest collective completed.
+        self._gap = 0.0
+        # The part of `_gap` that has been counted as a pause.
+        self._counted_gap = 0.0
         self._window = _OpenWindow()
 
     def add(self, now: float, counters: object, running: Sequence[Hashable]) -> None:
@@ -82,11 +89,13 @@ class WaitSampler:
             self._stacks[-1][stack] += 1
 
     def _waits_for(self, running: Sequence[Hashable], now: float) -> bool:
+        """Return whether a collective is running, ignoring those that are older than a window."""
         # If gloo completes two collectives out of order, one looks incomplete until the process
         # group is used again.
         return any(now - self._running_since.get(key, now) < WAIT_WINDOW_SECONDS for key in running)
 
     def _advance(self, seconds: float) -> None:
+        """Attribute the time since the previous sample to a wait or to the current gap."""
         self._window.seconds += seconds
         if self._is_waiting:
             self._window.waiting_seconds += seconds

@@ -40,6 +40,7 @@ class TorchState:
         self._state = State(
             snapshot_every=1, on_resize=self._note_resize, elastic_returned=[], **items
         )
+        # The running loop, which each commit advances. `None` outside an elastic function.
         self._commits: Iterator[int] | None = None
         self._calls = 0
         self._resized = False
@@ -101,7 +102,14 @@ class TorchState:
                 setattr(self, name, broadcast_object(item))
 
     def _call(self, function: Callable[[], Any]) -> Any:
-        # A snapshot, if there is one, then replaces the result with each rank's own state.
+        """Run an elastic function inside an endless ``State`` loop, from its latest commit.
+
+        A nested call shares the running loop. A call that had completed before the restart is
+        skipped. The script assigns to this object, so its attributes are copied to the ``State``
+        before each save, and back after a restore.
+        """
+        # All ranks start with the state of rank 0. On a resume, the loop below replaces it with
+        # each rank's saved state.
         self.sync()
         if self._commits is not None:
             return function()
@@ -130,6 +138,7 @@ class TorchState:
         return result
 
     def _check_result_is_known(self) -> None:
+        """Raise ``StateError`` if the skipped call had returned something other than ``None``."""
         returned = self._state.elastic_returned
         if self._calls <= len(returned) and returned[self._calls - 1]:
             raise StateError(

@@ -23,6 +23,7 @@ from reknit._utils.errors import UsageError
 _PACKAGES = ("lightning.pytorch", "pytorch_lightning")
 _RESULTS = "trainer.connectors.logger_connector.result"
 
+# The path from the `Trainer` to each private method that reknit wraps.
 METHODS = {
     "load_checkpoint": "_checkpoint_connector.resume_start",
     "register_signal_handlers": "_signal_connector.register_signal_handlers",
@@ -33,8 +34,8 @@ METHODS = {
     "run_batch": "fit_loop.epoch_loop.advance",
     "end_training": "fit_loop.on_run_end",
 }
-"""The path from the ``Trainer`` to each private method that reknit wraps."""
 
+# The paths of all loops that run during `fit`.
 _LOOPS = (
     "fit_loop",
     "fit_loop.epoch_loop",
@@ -42,6 +43,7 @@ _LOOPS = (
     "fit_loop.epoch_loop.automatic_optimization",
     "fit_loop.epoch_loop.manual_optimization",
 )
+# The state that Lightning's own checkpoints omit. See `read_attributes`.
 _ATTRIBUTES = (
     "_logger_connector._callback_metrics",
     "_logger_connector._logged_metrics",
@@ -52,6 +54,7 @@ _ATTRIBUTES = (
     "fit_loop.epoch_loop.val_loop._last_val_dl_reload_epoch",
     "fit_loop.epoch_loop.val_loop._has_run",
 )
+# The remaining paths that this module uses, which are listed only for `probe`.
 _OTHER_NAMES = (
     "fit_loop._combined_loader",
     "fit_loop.epoch_loop._results",
@@ -65,8 +68,10 @@ _CHECKPOINT_ATTRIBUTES = (
     "_last_global_step_saved",
     "_last_checkpoint_saved",
 )
-_NEWER_CHECKPOINT_ATTRIBUTES = ("_defer_save_until_validation",)  # Lightning 2.5.0 lacks it.
+# Lightning 2.5.0 lacks it.
+_NEWER_CHECKPOINT_ATTRIBUTES = ("_defer_save_until_validation",)
 _RESULT_ATTRIBUTES = ("has_reset", "_forward_cache", "_computed", "_update_count")
+# Two keys of `fit_loop.state_dict()`.
 _EPOCHS = "epoch_progress"
 _BATCHES = "epoch_loop.batch_progress"
 

@@ -34,7 +34,8 @@ class CheckpointFiles:
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
         self._package = _compat.package_of(trainer)
-        self._has_own_directory = {
+        # The state keys of the callbacks for which the script has chosen a directory.
+        self._keys_with_explicit_directory = {
             callback.state_key for callback in self._callbacks() if callback.dirpath is not None
         }
         self._paths: set[str] = set()
@@ -57,7 +58,7 @@ class CheckpointFiles:
             paths: set[str] = set()
             if self._trainer.is_global_zero:
                 for callback in self._callbacks():
-                    paths.update(_existing(callback))
+                    paths.update(_existing_checkpoints(callback))
             self._paths = strategy.broadcast(paths)
 
     def read(self) -> dict[str, Any]:
@@ -81,7 +82,7 @@ class CheckpointFiles:
             key = callback.state_key
             # A logger chooses a new version directory in each process, and the callback would then
             # forget its scores.
-            if key not in self._has_own_directory:
+            if key not in self._keys_with_explicit_directory:
                 callback.dirpath = saved["directories"].get(key, callback.dirpath)
             for name, value in saved["attributes"].get(key, {}).items():
                 setattr(callback, name, value)
@@ -138,7 +139,7 @@ def _normalized(path: Any) -> str:
     return str(without_protocol)
 
 
-def _existing(callback: Any) -> Iterable[str]:
+def _existing_checkpoints(callback: Any) -> Iterable[str]:
     filesystem, directory = url_to_fs(os.fspath(callback.dirpath))
     depth = 1
     if callback.filename:

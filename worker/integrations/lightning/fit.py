@@ -32,7 +32,7 @@ from .checkpoint_files import CheckpointFiles
 from .csv_logs import CsvLogs
 from .metrics import MetricReporter
 from .resizing import BatchSettings, samples_per_batch
-from .trainer_state import TrainerState
+from .trainer_state import FitPosition, TrainerState
 from .wrapping import wrapped
 
 _FIXED_LOG_DIRECTORY = (
@@ -43,17 +43,45 @@ _FIXED_LOG_DIRECTORY = (
 
 
 class _Phase(enum.Enum):
-    STARTING = enum.auto()  # A new run has not opened its loader yet.
-    # Lightning opens the loader before it calls the hooks of the first epoch.
+    """The progress of a ``fit`` toward its first batch.
+
+    A new run goes from ``STARTING`` to ``BEFORE_FIRST_EPOCH`` in ``_open_loader``, and then to
+    ``TRAINING`` in ``_start_epoch``. A resumed run goes from ``STARTING`` to ``RESUMING`` in
+    ``_ensure_loops_started``, and then to ``TRAINING`` in ``_finish_resume``.
+    """
+
+    # No resume has started, and the loader has not been opened.
+    STARTING = enum.auto()
+    # A new run has opened its loader, which Lightning does before the hooks of the first epoch.
     BEFORE_FIRST_EPOCH = enum.auto()
-    RESUMING = enum.auto()  # The saved batch has not been reached yet.
+    # Lightning repeats the hooks that precede the saved batch, and gets only empty iterators.
+    RESUMING = enum.auto()
+    # Epochs and batches are reported to `State` as they start.
     TRAINING = enum.auto()
 
 
 class Fit:
     """Wraps methods of one ``Trainer`` for one call of ``fit``.
 
-    Each wrapper receives the original method as its first argument.
+    Each wrapper receives the original method as its first argument. Lightning calls the wrappers in
+    this order, and ``_Phase`` lists the transitions that they cause::
+
+        _setup_environment           Checks whether a saved state exists.
+        _load_checkpoint             Withholds ckpt_path if it does.
+        _setup                       Declares the items, and restores the callbacks.
+            _setup_optimizers
+        _register_signal_handlers
+        _setup_data                  Creates the loader and its first iterator.
+        _start_training              Restores the counters of the start of the saved epoch.
+        for each epoch:
+            _start_epoch             Restores the schedulers and other objects.
+            _start_batches           Opens the loader, and restores the whole state.
+            _run_batch, repeatedly   Counts the previous step, which may take a snapshot.
+        _end_training                Saves the final state.
+
+    The restores happen only in the phase ``RESUMING``. ``_setup_data`` also runs in each epoch, to
+    reload the loader if necessary, and during the setup if the loader is needed that early. With
+    ``ModelParallelStrategy``, ``_load_checkpoint`` follows ``_setup``.
 
     Args:
         trainer: The ``Trainer``.
@@ -64,6 +92,7 @@ class Fit:
         replay: Whether a resume loads the consumed batches again.
     """
 
+    # Set by `_setup_environment`, because it needs the saved plan of the training.
     _settings: BatchSettings
 
     def __init__(
@@ -83,6 +112,7 @@ class Fit:
         self._files = CheckpointFiles(trainer)
         self._logs = CsvLogs(trainer, lambda: self._phase is _Phase.RESUMING)
         self._has_saved_state = False
+        # The sampler's epoch when the loader was opened. See `_prefetched_sampler`.
         self._sampler_epoch: int | None = None
         # Lightning's own checkpoint from which the run started.
         self._initial_path: str | None = None
@@ -93,8 +123,10 @@ class Fit:
         self._started_loops: TrainerLoops | None = None
         self._phase = _Phase.STARTING
         self._optimizers: list[Any] = []
-        self._fetcher: Any = None  # `None` before the first epoch and after the last.
+        # Lightning's data fetcher, or `None` before the first epoch and after the last.
+        self._fetcher: Any = None
         self._samples_per_batch = 0
+        # False until this `fit` has run a batch. A step is counted only when the next one starts.
         self._has_uncounted_batch = False
 
     @contextmanager
@@ -129,10 +161,12 @@ class Fit:
                 # Lightning skips its loop if the limits leave nothing to train.
                 self._started_loops.stop_early()
 
-    def _loops(self) -> TrainerLoops:
-        """Return the loops of this ``fit``. The first call searches for a saved state.
+    def _ensure_loops_started(self) -> TrainerLoops:
+        """Return the loops of this ``fit``, and start them on the first call.
 
-        A script can make Lightning open the loader during the setup.
+        That call is collective. It searches for a saved state, and enters the phase ``RESUMING`` if
+        there is one. It has no fixed place in the call order, because a script can make Lightning
+        open the loader during the setup.
         """
         if self._started_loops is None:
             # Lightning's hooks need not load everything that they save.
@@ -196,6 +230,7 @@ class Fit:
         original(None, *args, **kwargs)
 
     def _check_requested_checkpoint(self) -> None:
+        """Raise ``UsageError`` if ``ckpt_path`` conflicts with the saved state."""
         path = self._requested.path
         if self._phase is not _Phase.RESUMING:
             self._requested.check_new_run()
@@ -204,13 +239,16 @@ class Fit:
         if path is not None and self._trainer.is_global_zero:
             is_latest = self._files.is_latest(path)
             self._requested.check_resume(
-                self._initial_path, is_latest=is_latest, report=self._loops().report
+                self._initial_path, is_latest=is_latest, report=self._ensure_loops_started().report
             )
 
     def _declare_held_modules(self) -> None:
         owners = self._state.owners_of_modules()
         held = HeldModules(
-            owners, self._handle.declared_items, self._warn, self._loops().report_difference
+            owners,
+            self._handle.declared_items,
+            self._warn,
+            self._ensure_loops_started().report_difference,
         )
         self._handle.declare(held_modules=held)
         self._handle.skip_restore_check("held_modules")  # It reports differences itself.
@@ -226,7 +264,7 @@ class Fit:
             optimizers[name] = optimizer
         self._handle.declare(model=trainer.strategy.model, **optimizers)
 
-        resumes = self._loops().restore_counters(["trainer"])
+        resumes = self._ensure_loops_started().restore_counters(["trainer"])
         self._files.install(self._stack, resumes=resumes)
         if resumes:
             self._logs.install(self._stack, saved=self._state.saved["csv_logs"])
@@ -270,7 +308,7 @@ class Fit:
                 )
             loaders.append(process(loader))
             self._settings.adapt_to(loaders[0])
-            return _Intercepted(loaders[0], self._open)
+            return _Intercepted(loaders[0], self._open_loader)
 
         with (
             wrapped(self._trainer.strategy, "process_dataloader", intercept),
@@ -296,17 +334,20 @@ class Fit:
         _compat.load_counters(self._trainer, counters)
         original()
         self._declare_held_modules()
-        self._loops().start(counters=())
+        loops = self._ensure_loops_started()
+        loops.start(counters=())
         if has_ended:
             self._finish_resume(counters)
-            if self._trainer.should_stop and not self._loops().is_skipped:
-                self._loops().report(
+            if self._trainer.should_stop and not loops.is_skipped:
+                loops.report(
                     "no further step runs, because the saved run had ended with trainer.should_stop"
                 )
 
     def _start_epoch(self, original: Callable[[], None]) -> None:
-        loops = self._loops()
+        """Report the start of an epoch to ``State``, and then run the hooks of that epoch."""
+        loops = self._ensure_loops_started()
         if self._phase is _Phase.BEFORE_FIRST_EPOCH:
+            # `_open_loader` has started this epoch already, but its hooks run only now.
             loops.mark_epoch_start()
             self._phase = _Phase.TRAINING
         else:
@@ -331,12 +372,14 @@ class Fit:
         is_first = self._fetcher is None and is_opened_early
         self._fetcher = fetcher
         [loader] = _compat.training_loaders(self._trainer)
-        with self._intercepting(loader, self._open):
+        with self._intercepting(loader, self._open_loader):
             original(fetcher)
         if self._phase is _Phase.RESUMING:
             self._resume(loader)
         elif is_first and not _compat.prefetched_batches(fetcher):
-            self._loops().mark_first_batch()
+            # Hooks have run since `_setup_data` created the iterator. They may have drawn from the
+            # generators that the sampler is about to use.
+            self._ensure_loops_started().mark_first_batch()
 
     def _run_batch(self, original: Callable[[Any], None], fetcher: Any) -> None:
         """Count the previous step, whose validation and saves are now complete, and run a batch."""
@@ -349,12 +392,12 @@ class Fit:
         starts_step = started % trainer.accumulate_grad_batches == 0
         if starts_step and self._has_uncounted_batch:
             self._reject_replaced_optimizers()
-            self._loops().step_completed(
+            self._ensure_loops_started().step_completed(
                 irregular=started == 0, remaining_steps=self._remaining_steps(started)
             )
 
         self._has_uncounted_batch = True
-        self._loops().start_step()
+        self._ensure_loops_started().start_step()
         original(fetcher)
 
     def _reject_replaced_optimizers(self) -> None:
@@ -381,6 +424,7 @@ class Fit:
         return min(limits, default=None)
 
     def _end_training(self, original: Callable[[], None]) -> None:
+        """Count the last step and write the final checkpoint, before ``on_train_end`` runs."""
         if self._phase is _Phase.RESUMING:
             raise UsageError(
                 "the saved state is beyond max_epochs or max_steps",
@@ -388,22 +432,23 @@ class Fit:
             )
         self._fetcher = None
         self._metrics.report_new()
-        self._loops().finish(step_completed=self._has_uncounted_batch)
+        self._ensure_loops_started().finish(step_completed=self._has_uncounted_batch)
         original()
 
     @contextmanager
     def _intercepting(
         self, loader: Any, open_loader: Callable[[Any], Iterator[Any]]
     ) -> Iterator[None]:
+        """Make ``iter()`` on the training loader call ``open_loader`` in this context."""
         _compat.set_training_loader(self._trainer, _Intercepted(loader, open_loader))
         try:
             yield
         finally:
             _compat.set_training_loader(self._trainer, loader)
 
-    def _open(self, loader: Any) -> Iterator[Any]:
+    def _open_loader(self, loader: Any) -> Iterator[Any]:
         """Return an iterator for Lightning, or an empty one if a resume is going to replace it."""
-        loops = self._loops()
+        loops = self._ensure_loops_started()
         if self._phase is _Phase.RESUMING:
             # An empty loader draws the same seed, so that the following hooks get the same random
             # numbers as before.
@@ -416,18 +461,21 @@ class Fit:
             loops.start(counters=())
             loops.start_epoch()
             self._phase = _Phase.BEFORE_FIRST_EPOCH
-        loops.end_epoch()  # Lightning opens a loader twice after it has reloaded it.
+        else:
+            # Lightning opens a loader twice after it has reloaded it, so the loop over the previous
+            # iterator may still be open.
+            loops.end_epoch()
         return self._open_batches(loader)
 
     def _open_batches(self, loader: Any) -> Iterator[Any]:
         self._samples_per_batch = samples_per_batch(self._trainer, loader)
         sampler = _prefetched_sampler(loader)
         self._sampler_epoch = None if sampler is None else sampler.epoch
-        return self._loops().open_batches(
+        return self._ensure_loops_started().open_batches(
             loader, replay=self._replay, fetches_ahead=skipping.length(loader) is None
         )
 
-    def _position(self) -> dict[str, Any]:
+    def _position(self) -> FitPosition:
         prefetched = None if self._fetcher is None else _compat.prefetched_batches(self._fetcher)
         return {
             "has_ended": self._fetcher is None,
@@ -440,7 +488,8 @@ class Fit:
         }
 
     def _resume(self, loader: Any) -> None:
-        position = self._state.saved["position"]
+        """Give Lightning an iterator over the rest of the saved epoch, and restore the state."""
+        position: FitPosition = self._state.saved["position"]
         counters = self._converted_counters(loader)
         sampler = _prefetched_sampler(loader)
         if sampler is not None and position["sampler_epoch"] is not None:
@@ -450,7 +499,9 @@ class Fit:
         if position["has_validated"]:
             self._start_validation_workers()
 
-        prefetched = () if self._loops().is_resized else position["prefetched_batches"]
+        is_resized = self._ensure_loops_started().is_resized
+        # A prefetched batch belongs to this rank's share at the saved world size.
+        prefetched = () if is_resized else position["prefetched_batches"]
         rest = itertools.chain(map(batches.unpack, prefetched), self._open_batches(loader))
         with self._intercepting(loader, lambda _: rest):
             iter(self._fetcher)
@@ -469,7 +520,7 @@ class Fit:
         The global batch size must be unchanged.
         """
         counters: dict[str, Any] = self._state.saved["counters"]
-        position = self._state.saved["position"]
+        position: FitPosition = self._state.saved["position"]
         before = position["samples_per_batch"]
         now = samples_per_batch(self._trainer, loader)
         if not before or before == now:
@@ -489,6 +540,7 @@ class Fit:
         return _compat.scale_batches(counters, numerator=before, denominator=now)
 
     def _finish_resume(self, counters: dict[str, Any]) -> None:
+        """Restore the Trainer, without letting its hooks advance the restored generators."""
         device = self._trainer.strategy.root_device
         accelerator = None if device.type == "cpu" else device
         with random_state.preserved(accelerator):
@@ -496,7 +548,7 @@ class Fit:
         self._phase = _Phase.TRAINING
 
     def _warn(self, reason: str) -> None:
-        self._loops().warn(reason)
+        self._ensure_loops_started().warn(reason)
 
 
 def _prefetched_sampler(loader: Any) -> DistributedSampler[Any] | None:

@@ -35,5 +35,7 @@ class MetricReporter:
         self._seen = _compat.computed_metrics(self._trainer)
         if before is None:
             return
+        # Lightning stores a new tensor whenever it computes a metric. Comparing identities
+        # therefore also finds a repeated value, and does not wait for the device.
         new = {name: value for name, value in self._seen.items() if value is not before.get(name)}
         log_scalars(new)

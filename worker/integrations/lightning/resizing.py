@@ -30,6 +30,14 @@ _CHANGING_ACCUMULATION = "a callback or hook changes accumulate_grad_batches dur
 class BatchSettings:
     """Keeps the samples of each optimizer step during one call of ``fit``.
 
+    ``_plan`` has the world size and the batch settings that define the steps of the run, and
+    ``_script`` has the script's settings at the current size. A *planned* number counts batches of
+    the plan.
+
+    The constructor estimates the accumulation. :meth:`adapt_to` sets both plans once the first
+    loader exists, and overrides the Trainer's settings. :meth:`check_accumulation` and
+    :meth:`schedule_validation` run before each batch, and :meth:`restore` runs after ``fit``.
+
     Args:
         trainer: The ``Trainer``, before its ``setup`` hooks.
         handle: Its ``State``, which has read the saved plan of the training.
@@ -52,7 +60,8 @@ class BatchSettings:
         self._replaced: dict[str, tuple[Any, Any]] = {}
         self._constraints = Constraints()
         self._has_batch_size = False
-        self._accumulation: int | None = None  # `None` until the first loader exists.
+        # The accumulation at the current world size, or `None` until the first loader exists.
+        self._accumulation: int | None = None
         # The length of an epoch at the world size of the plan.
         self._planned_batches: int | None = None
         # The validation interval at that size, if it needs a conversion.
@@ -93,7 +102,7 @@ class BatchSettings:
             self._plan = self._planner.choose(self._script, self._declared_world_size)
 
         length = self._planned_length(loader)
-        self._planned_batches = self._limited(length)
+        self._planned_batches = self._apply_batch_limit(length)
         drops_last = skipping.can_redistribute(loader) and loader.drop_last
         omits_samples = drops_last or self._planned_batches != length
         samples = None
@@ -103,7 +112,7 @@ class BatchSettings:
         fixed_size = self._constraints.fixed_size
         if fixed_size is None:
             fixed_size = self._fixed_size_reason(loader)
-        steps = self._report(fixed_size=fixed_size, epoch_samples=samples)
+        steps = self._apply_constraints(fixed_size=fixed_size, epoch_samples=samples)
         if self._accumulation is None:
             self._accumulation = steps
             self._replace(_ACCUMULATION, steps)
@@ -122,13 +131,13 @@ class BatchSettings:
     def start_training(self) -> None:
         """Report the usable sizes again, now that the schedulers exist."""
         if self._accumulation is not None:
-            self._report()
+            self._apply_constraints()
 
     def check_accumulation(self) -> None:
         """Restrict the job to the planned world size if the script has changed the accumulation."""
         has_changed = self._trainer.accumulate_grad_batches != self._accumulation
         if has_changed and self._constraints.fixed_size is None:
-            self._report(fixed_size=_CHANGING_ACCUMULATION)
+            self._apply_constraints(fixed_size=_CHANGING_ACCUMULATION)
 
     def schedule_validation(self) -> None:
         """Make Lightning validate after the next batch if it completes an interval's samples."""
@@ -155,9 +164,14 @@ class BatchSettings:
                 after += trainer.current_epoch * epoch_length
 
         is_due = ends_interval(self._planned_interval, before=before, after=after)
+        # Lightning validates when the batch number is a multiple of this: always, or never.
         trainer.val_check_batch = 1 if is_due else sys.maxsize
 
-    def _report(self, **changes: Any) -> int:
+    def _apply_constraints(self, **changes: Any) -> int:
+        """Update the constraints, report the usable sizes, and return the accumulation.
+
+        This ends the attempt if the current world size is not usable.
+        """
         reason = self._fixed_accumulation_reason()
         self._constraints = dataclasses.replace(
             self._constraints, fixed_accumulation=reason, **changes
@@ -214,6 +228,7 @@ class BatchSettings:
         return BatchPlan(trainer.world_size, micro_batch_size, accumulation, model_parallel, counts)
 
     def _is_converted_by_script(self, name: str) -> bool:
+        """Return whether the script has adapted a setting to the world size by itself."""
         adapts = self._script.global_batch_size == self._plan.global_batch_size
         return adapts and self._script.batch_counts.get(name) != self._plan.batch_counts.get(name)
 
@@ -232,7 +247,8 @@ class BatchSettings:
         batch_size = loader.batch_size * plan.micro_batch_size // self._script.micro_batch_size
         return _divide(share, max(1, batch_size), drop_last=loader.drop_last)
 
-    def _limited(self, length: int | None) -> int | None:
+    def _apply_batch_limit(self, length: int | None) -> int | None:
+        """Apply ``limit_train_batches``, a count or a fraction, to a planned epoch length."""
         limit = self._trainer.limit_train_batches
         if not isinstance(limit, int):
             return None if length is None else int(length * limit)
@@ -241,6 +257,7 @@ class BatchSettings:
         return limit if length is None else min(length, limit)
 
     def _validation_interval(self) -> int | None:
+        """Return the interval in planned batches, or ``None`` if it needs no conversion."""
         if _compat.validates_by_time(self._trainer) or self._is_converted_by_script(_INTERVAL):
             return None
         interval = self._trainer.val_check_interval
@@ -255,9 +272,9 @@ class BatchSettings:
         setattr(self._trainer, name, value)
 
     def _restore(self, name: str) -> None:
+        """Undo the replacement of a setting, unless the script has since assigned a new value."""
         if name in self._replaced:
             original, replacement = self._replaced.pop(name)
-            # Otherwise, the script has assigned a new value.
             if getattr(self._trainer, name) == replacement:
                 setattr(self._trainer, name, original)
 

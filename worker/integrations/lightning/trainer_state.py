@@ -5,13 +5,32 @@ from __future__ import annotations
 import copy
 import importlib
 from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypedDict
 
 from reknit.worker.state.declared.held_modules import name_by_class
 
 from . import _compat
 from .checkpoint_files import CheckpointFiles
 from .csv_logs import CsvLogs
+
+
+class FitPosition(TypedDict):
+    """The part of a saved position that Lightning's own counters do not describe."""
+
+    # Whether the state was saved outside the epochs, so that no loader must be resumed.
+    has_ended: bool
+    # The epoch with which the `DistributedSampler` of a loader with workers has shuffled.
+    sampler_epoch: int | None
+    # Lightning's own checkpoint from which the run started, if any.
+    initial_path: str | None
+    # The batches that Lightning has fetched ahead, converted by `batches.pack`.
+    prefetched_batches: list[tuple[Any, ...]]
+    # The samples in one batch of all ranks, or 0 if the loader has not been opened.
+    samples_per_batch: int
+    # The value of `accumulate_grad_batches`.
+    accumulation: int
+    # Whether a validation has run, and has thereby started any persistent workers.
+    has_validated: bool
 
 
 class _CheckpointHooks(NamedTuple):
@@ -25,7 +44,9 @@ class TrainerState:
     """The item ``trainer`` of the ``State``.
 
     Its parts must be restored at different points of ``fit``, so ``load_state_dict()`` only keeps
-    them in ``saved``.
+    them in ``saved``. ``Fit`` then calls :meth:`load_callbacks` before ``on_fit_start``,
+    :meth:`load_objects` before the hooks of the saved epoch, and :meth:`load_all` before its next
+    batch. Each stage repeats the earlier ones, which undoes the effects of the hooks between them.
 
     Args:
         trainer: The ``Trainer``.
@@ -40,7 +61,7 @@ class TrainerState:
         trainer: Any,
         files: CheckpointFiles,
         logs: CsvLogs,
-        position: Callable[[], dict[str, Any]],
+        position: Callable[[], FitPosition],
         warn: Callable[[str], None],
     ) -> None:
         self._trainer = trainer
@@ -49,6 +70,7 @@ class TrainerState:
         self._warn = warn
         self._logs = logs
         self._package = _compat.package_of(trainer)
+        # A result of `state_dict` while a resume is in progress, and otherwise empty.
         self.saved: dict[str, Any] = {}
 
     def state_dict(self) -> dict[str, Any]:

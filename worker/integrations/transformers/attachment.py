@@ -101,8 +101,22 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
 
     After a restart, the Trainer believes that it starts from the beginning. The wrapper around each
     epoch replaces the epoch's number and first batch with the saved ones.
+
+    Each ``trainer.train()`` calls the methods in this order::
+
+        _train                      Withholds the Trainer's checkpoint if a saved state exists.
+        _count_steps                Adapts the accumulation to the world size.
+        on_train_begin              Declares the items, and restores the Trainer's counters.
+        for each epoch:
+            on_epoch_begin          Starts the epoch in State.
+            _run_epoch              Chooses the epoch's number and first batch.
+                _get_batch_samples  Runs before each step, and counts the previous one.
+        _finish                     Saves the final state.
+
+    The first ``_get_batch_samples`` of an epoch opens the loader, which completes a resume.
     """
 
+    # These are created for each `train()`, by `on_train_begin` and the first `on_epoch_begin`.
     _loops: TrainerLoops
     _progress: TrainerProgress
     _generations: BufferedGenerations
@@ -112,12 +126,19 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         self._handle = handle
         self._replay = replay
         self._requested = RequestedCheckpoint(_RESUME_ARGUMENT, None, is_withheld=False)
+        # True from `_train` until `_count_steps`.
         self._is_starting = False
+        # True from a restore in `on_train_begin` until `_run_epoch` enters the saved epoch.
         self._is_resuming = False
+        # Whether the uncounted step included an evaluation, so that its duration is not typical.
         self._was_irregular = False
+        # The script's setting, which a resume disables until the first epoch.
         self._eval_on_start = False
+        # The number of epochs by which the run is ahead of the Trainer's loop variable.
         self._epoch_offset = 0
+        # The latest `global_step` that `State` has counted.
         self._counted_step = 0
+        # The start of training, moved back by the saved duration. `None` before the first epoch.
         self._start_time: float | None = None
         self._loader: Any = None
         self._batches: Iterator[Any] | None = None
@@ -131,6 +152,7 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
     def _wrap_methods(self) -> None:
         trainer = self._trainer
         trainer.get_batch_samples = self._get_batch_samples
+        # `State` and `_epoch_loader` skip the consumed batches, so the Trainer must not.
         trainer.get_resumed_dataloader = lambda loader, _: loader
         trainer.set_initial_training_values = functools.partial(
             self._count_steps, trainer.set_initial_training_values
@@ -172,6 +194,7 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
     def _count_steps(
         self, original: Callable[..., Any], args: Any, dataloader: Any, *rest: Any, **kwargs: Any
     ) -> Any:
+        """Adapt the accumulation to the world size before the Trainer computes its steps."""
         if self._is_starting:  # The script may also call this method itself.
             self._is_starting = False
             accumulation = args.gradient_accumulation_steps
@@ -261,6 +284,7 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         self._handle.skip_restore_check("trainer")
 
     def _run_epoch(self, epoch: _compat.Epoch, original: Callable[[_compat.Epoch], object]) -> None:
+        """Run the saved or the next epoch, or stop if the saved run has finished."""
         trainer = self._trainer
         if self._start_time is None:
             self._start_time = epoch.start_time - self._progress.position.seconds
@@ -291,6 +315,7 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         self._loops.end_epoch()
         self._batches = None
         self._loader = None
+        # The Trainer's loop variable is behind, so its own limit would allow too many epochs.
         if self._epoch_offset and epoch.epoch + 1 >= trainer.state.num_train_epochs:
             trainer.control.should_training_stop = True
 
@@ -376,6 +401,10 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         return self._fetch(self._batches, *args, **kwargs)
 
     def _finish(self, start_time: float) -> float:
+        """End the loops, and return the start time from which the Trainer computes its speed.
+
+        A final checkpoint is written only if this call of ``train()`` has reached ``max_steps``.
+        """
         position = self._progress.position
         if self._start_time is None:  # No epoch has run.
             position.finished = True

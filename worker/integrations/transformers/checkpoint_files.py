@@ -16,7 +16,7 @@ def is_latest(path: Path, output_dir: Path) -> bool:
     if path not in steps:
         return False
 
-    # The Trainer writes this file last.
+    # Only complete checkpoints compete. The Trainer writes `trainer_state.json` last.
     others = [
         directory
         for directory in steps

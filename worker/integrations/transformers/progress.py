@@ -39,12 +39,15 @@ class TrainerPosition:
     """
 
     epoch: int = 0
-    first_step: int = 0  # The global step at which this epoch began.
+    # The global step at which this epoch began.
+    first_step: int = 0
     # The steps of this epoch that the script's checkpoint or a finished run had completed.
     skipped_steps: int = 0
-    seconds: float = 0.0  # The training time of all attempts, without the lost steps.
+    # The training time of all attempts, without the lost steps.
+    seconds: float = 0.0
     finished: bool = False
-    best_checkpoint: str | None = None  # See `best_checkpoint.identify`.
+    # See `best_checkpoint.identify`.
+    best_checkpoint: str | None = None
 
     def extended(self, global_step: int, steps_per_epoch: int) -> TrainerPosition:
         """Return the position at which a run continues after it has finished here."""

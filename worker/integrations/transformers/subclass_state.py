@@ -36,7 +36,8 @@ class BufferedGenerations:
         self._trainer = trainer
         self._warn = warn
         self._initial = _compat.generation_buffers(trainer)
-        # `None` unless the ranks have yet to agree on a restore.
+        # The attributes that `load_state_dict` has set, until `discard_if_incomplete` has checked
+        # them. Empty if this rank had saved none, and `None` if no check is due.
         self._restored_names: list[str] | None = None
 
     def state_dict(self) -> dict[str, Any]:

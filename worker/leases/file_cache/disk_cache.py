@@ -28,17 +28,21 @@ from typing import BinaryIO, NamedTuple
 
 import xxhash
 
-_NAME = re.compile("[0-9a-f]{32}")
-_FULL = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
+_KEY_PATTERN = re.compile("[0-9a-f]{32}")
+_DISK_FULL_ERRNOS = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
 # Seconds to wait for another process that is fetching the same file, and may hang.
 _LOCK_TIMEOUT = 30.0
 # Seconds after which an unfinished file is assumed to belong to a killed process.
-_ABANDONED = 3600.0
-_USED = 60.0  # Resolution of a file's last-used time, in seconds.
-_RUNS = 4  # Number of runs whose links are kept. Links are small, but a run can have a million.
-_RUN_DIGITS = 8  # A cache key consists of a hash of the run, followed by a hash of the URL.
+_ABANDONED_AFTER_SECONDS = 3600.0
+# Resolution of a file's last-used time, in seconds.
+_LAST_USE_RESOLUTION_SECONDS = 60.0
+# Number of runs whose links are kept. Links are small, but a run can have a million.
+_MAX_KEPT_RUNS = 4
+# A cache key consists of a hash of the run, followed by a hash of the URL.
+_RUN_DIGITS = 8
 _ADDRESS_DIGITS = 24
-ANY_RUN = "any run"  # Replaces the run in the keys that identify a version of a file.
+# Replaces the run in the keys that identify a version of a file.
+ANY_RUN = "any run"
 
 
 class CachedFile(NamedTuple):
@@ -91,8 +95,8 @@ class DiskCache:
     def find(self, name: str) -> CachedFile | None:
         """Open a cached file, or return None if it is missing or corrupted."""
         try:
-            digest = self._named(name).readlink().name
-            file = self._content(digest).open("rb")
+            digest = self._link_path(name).readlink().name
+            file = self._content_path(digest).open("rb")
         except OSError:
             return None
 
@@ -100,11 +104,12 @@ class DiskCache:
         key = digest, stat_result.st_ino, stat_result.st_size
         if key not in self._checked and digest_of(file) != digest:
             file.close()
-            _remove(self._content(digest))
+            _remove(self._content_path(digest))
             return None
 
         self._checked.add(key)
-        if time.time() - stat_result.st_mtime > _USED:
+        # The modification time records the last use, by which `_sweep` evicts files.
+        if time.time() - stat_result.st_mtime > _LAST_USE_RESOLUTION_SECONDS:
             with contextlib.suppress(OSError):
                 os.utime(file.fileno())
         return CachedFile(file, digest)
@@ -114,18 +119,18 @@ class DiskCache:
 
         Return False if it is not cached.
         """
-        if not self._content(digest).exists():
+        if not self._content_path(digest).exists():
             return False
 
         for name in names:
-            path = self._named(name)
+            path = self._link_path(name)
             staging = self._directory / "new" / f"{name}-{os.getpid()}-{time.time_ns()}"
             with contextlib.suppress(OSError):
                 path.parent.mkdir(parents=True, exist_ok=True)
                 staging.parent.mkdir(exist_ok=True)
                 staging.symlink_to(f"../../../data/{digest[:2]}/{digest}")
                 staging.replace(path)
-                self._forget_names(name[:_RUN_DIGITS])
+                self._delete_old_links(name[:_RUN_DIGITS])
         return True
 
     def add(
@@ -152,14 +157,14 @@ class DiskCache:
                 raise CorruptedFileError(f"the file has digest {actual}, expected {digest}")
             # If the directory is being deleted, the open file is still readable.
             with contextlib.suppress(OSError):
-                destination = self._content(actual)
+                destination = self._content_path(actual)
                 destination.parent.mkdir(parents=True, exist_ok=True)
                 path.replace(destination)
                 self.link(names, actual)
-                self._record_growth(os.fstat(file.fileno()).st_size)
+                self._add_size_and_evict(os.fstat(file.fileno()).st_size)
             return CachedFile(file, actual)
         except OSError as error:
-            if error.errno in _FULL:
+            if error.errno in _DISK_FULL_ERRNOS:
                 raise CacheFullError(*error.args) from error
             raise
         finally:
@@ -183,16 +188,16 @@ class DiskCache:
             _lock(file, start=int(name[:15], 16), length=1)
             yield
 
-    def _named(self, name: str) -> Path:
+    def _link_path(self, name: str) -> Path:
         _validate_key(name)
         run = name[:_RUN_DIGITS]
         address = name[_RUN_DIGITS:]
         return self._directory / "names" / run / address[:2] / name
 
-    def _content(self, digest: str) -> Path:
+    def _content_path(self, digest: str) -> Path:
         return self._directory / "data" / _validate_key(digest)[:2] / digest
 
-    def _forget_names(self, run: str) -> None:
+    def _delete_old_links(self, run: str) -> None:
         """Delete up to two cache keys of the oldest run, which cleans it up incrementally."""
         protected = {run, digest_of_text(ANY_RUN)[:_RUN_DIGITS]}
         runs = [
@@ -200,7 +205,7 @@ class DiskCache:
             for entry in os.scandir(self._directory / "names")
             if entry.name not in protected
         ]
-        if len(runs) < _RUNS:
+        if len(runs) < _MAX_KEPT_RUNS:
             return
 
         oldest = min(runs, key=lambda run: run.stat().st_mtime)
@@ -216,7 +221,7 @@ class DiskCache:
             os.utime(oldest, ns=(stat_result.st_atime_ns, stat_result.st_mtime_ns))
         oldest.rmdir()
 
-    def _record_growth(self, size: int) -> None:
+    def _add_size_and_evict(self, size: int) -> None:
         """Add ``size`` bytes to the recorded cache size, and evict files if it is too large."""
         with (self._directory / "size").open("a+b") as file:
             _lock(file)
@@ -238,6 +243,8 @@ class DiskCache:
         """Evict files until at most ``goal`` bytes remain, and return the cache size.
 
         This also deletes dangling links and abandoned files.
+
+        A ``goal`` of ``None`` evicts nothing.
         """
         files = []
         for path in self._directory.glob("data/*/*"):
@@ -257,7 +264,7 @@ class DiskCache:
                 _remove(path)
         for path in self._directory.glob("new/*"):
             with contextlib.suppress(OSError):
-                if time.time() - path.lstat().st_mtime > _ABANDONED:
+                if time.time() - path.lstat().st_mtime > _ABANDONED_AFTER_SECONDS:
                     path.unlink()
         return total
 
@@ -289,7 +296,7 @@ def _lock(file: BinaryIO, start: int = 0, length: int = 0) -> None:
 
 
 def _validate_key(name: str) -> str:
-    if not _NAME.fullmatch(name):
+    if not _KEY_PATTERN.fullmatch(name):
         raise ValueError(f"invalid cache key {name!r}")
     return name
 

@@ -104,6 +104,11 @@ class Files:
             return self._fetch(store, path, address, name)
 
     def _fetch(self, store: AbstractFileSystem, path: str, address: str, name: str) -> BinaryIO:
+        """Fetch a file that this node lacks, and offer it to the nodes that should cache it.
+
+        The sources are tried in this order: a peer's copy from this run, a local or a peer's copy
+        of the same version from any run, and the origin.
+        """
         nodes = self._peers.nodes()
         copies = self._context.data_copies
         ranking = rank_nodes(address, [*nodes, self._context.node])

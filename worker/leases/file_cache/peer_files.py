@@ -59,7 +59,7 @@ class FileServer(SideServer):
     def __init__(self, context: WorkerContext) -> None:
         super().__init__(_PURPOSE, self._handle_requests)
         self._disk = disk_of(context)
-        self._list = _members_path(context)
+        self._members_file = _members_path(context)
         # Memberships arrive on the thread that sends heartbeats.
         self.writer = BackgroundWriter("member-list")
 
@@ -73,14 +73,14 @@ class FileServer(SideServer):
     def close(self) -> None:
         """Close the file server's connections and delete the file that lists the job's workers."""
         super().close()
-        self.writer.submit(self._list.unlink)
+        self.writer.submit(self._members_file.unlink)
         self.writer.flush(_CLOSE_TIMEOUT)
 
     def _write_list(self, members: Sequence[Member]) -> None:
-        own_directory(self._list.parent)
-        new = self._list.with_suffix(".new")
+        own_directory(self._members_file.parent)
+        new = self._members_file.with_suffix(".new")
         new.write_bytes(msgspec.json.encode(members))
-        new.replace(self._list)
+        new.replace(self._members_file)
 
     def _handle_requests(self, sock: socket.socket) -> None:
         while True:
@@ -120,16 +120,17 @@ class FileClient:
     def __init__(self, context: WorkerContext, disk: DiskCache) -> None:
         self._context = context
         self._disk = disk
-        self._list = _members_path(context)
-        self._local = threading.local()  # The connections of the current thread.
+        self._members_file = _members_path(context)
+        # The connections of the current thread.
+        self._local = threading.local()
         # Maps an unreachable address to the time at which it is tried again.
         self._retry_at: dict[str, float] = {}
 
     def nodes(self) -> dict[str, Member]:
         """Return the worker to contact on each of the job's other nodes, by node name."""
         try:
-            own_directory(self._list.parent)
-            members = msgspec.json.decode(self._list.read_bytes(), type=list[Member])
+            own_directory(self._members_file.parent)
+            members = msgspec.json.decode(self._members_file.read_bytes(), type=list[Member])
         except (OSError, msgspec.MsgspecError):
             return {}
 

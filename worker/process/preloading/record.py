@@ -31,8 +31,10 @@ class Import(msgspec.Struct, frozen=True, array_like=True):
     module: str
     # The script's changes up to that time. `None` removes a variable.
     environment: dict[bytes, bytes | None] = {}
-    path: tuple[bytes, ...] = ()  # `sys.path` at that time, if the script had changed it.
-    resident_bytes: int = 0  # The memory that the import took.
+    # `sys.path` at that time, if the script had changed it.
+    path: tuple[bytes, ...] = ()
+    # The memory that the import took.
+    resident_bytes: int = 0
     # The modules of `SHARED` that it loaded under the unchanged environment.
     shared: tuple[str, ...] = ()
 

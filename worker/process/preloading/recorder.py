@@ -33,7 +33,7 @@ from reknit.worker.process.script_snapshot import is_user_file
 from . import channel
 from .record import SHARED, TORCH, Import
 
-# Each module has its own instance.
+# Each module has its own instance of these loaders, so `_observe` can patch that instance.
 _FILE_LOADERS = (SourceFileLoader, SourcelessFileLoader, ExtensionFileLoader)
 _recorder: _Recorder | None = None
 
@@ -85,7 +85,8 @@ class _ProcessState:
 
     environment: dict[bytes, bytes]
     path: list[str]
-    generators: dict[str, object]  # The global generators of the libraries that are loaded.
+    # The global generators of the libraries that are loaded.
+    generators: dict[str, object]
     # The process group and the use of accelerators. Empty if there are none.
     resources: tuple[object, ...]
 
@@ -106,21 +107,31 @@ class _ProcessState:
 
 
 class _Recorder:
-    """A meta path finder that reports the imports of the thread that has created it."""
+    """A meta path finder that reports the imports of the thread that has created it.
+
+    :meth:`find_spec` patches the loader of each outermost import, so that the process state is read
+    before and after it. A change between two imports is attributed to the script. The recording
+    stops permanently at the first import that a standby could not repeat, because later ones may
+    depend on it.
+    """
 
     def __init__(self, agent: socket.socket, script_directory: str) -> None:
         self._agent = agent
         self._pid = os.getpid()
         self._thread = threading.get_ident()
         self._initial = _ProcessState.read()
+        # The state after the latest observed import.
         self._latest = dataclasses.replace(self._initial, path=[script_directory, *sys.path])
         self.is_importing = False
         self._has_stopped = False
         self._has_changed_path = False
+        # The variables that the script's own code has changed. `None` stands for a removal.
         self._script_environment: dict[bytes, bytes | None] = {}
-        # Those that the script's own code has seeded or drawn from.
+        # The generators that the script's own code has seeded or drawn from.
         self._used_generators: set[str] = set()
+        # The modules of `SHARED` that a forkserver would have loaded in the same way.
         self._shareable: set[str] = set()
+        # The packages that are omitted, because a process group or a device preceded them.
         self._late_packages: set[str] = set()
 
     def finish(self) -> None:
@@ -183,11 +194,12 @@ class _Recorder:
         return dict(os.environb) == self._initial.environment
 
     def _observe(self, name: str, loader: Any) -> None:
-        """Record the import when the loader executes the module.
+        """Patch a loader, so that the import is recorded when the module is executed.
 
-        The caller may also have only looked for it.
+        Finding a spec is not enough, because the caller may only be checking that the module
+        exists.
         """
-        before = self._read()  # An extension module already runs when it is created.
+        before = self._read_state_or_stop()  # An extension module already runs when it is created.
 
         def exec_module(module: ModuleType) -> None:
             del loader.exec_module
@@ -204,12 +216,12 @@ class _Recorder:
                 loader.exec_module(module)
             finally:
                 self.is_importing = False
-                self._latest = self._read()
+                self._latest = self._read_state_or_stop()
             self._report(name, before, modules_before, _resident_bytes() - resident)
 
         loader.exec_module = exec_module
 
-    def _read(self) -> _ProcessState:
+    def _read_state_or_stop(self) -> _ProcessState:
         try:
             return _ProcessState.read()
         except Exception:  # noqa: BLE001 - The script's import must not fail, whatever state torch is in.
@@ -228,6 +240,7 @@ class _Recorder:
     def _report(
         self, name: str, before: _ProcessState, modules_before: set[str], resident_bytes: int
     ) -> None:
+        """Send a completed import to the agent, or stop recording if it cannot be repeated."""
         loaded = sys.modules.keys() - modules_before
         if self._has_stopped or not self._can_be_repeated(before, loaded):
             self._has_stopped = True

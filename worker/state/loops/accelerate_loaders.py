@@ -138,7 +138,9 @@ class AccelerateIterator:
         def batches() -> Iterator[Any]:
             exhausted = self._saved is not None and self._saved["exhausted"]
             rest = self._open_source(count)
-            yield None  # This takes the place of the last consumed batch.
+            # Accelerate yields one batch while it prefetches the next. This placeholder stands for
+            # the last consumed batch, and is discarded.
+            yield None
             self._restore_generators()
             if not exhausted:
                 yield from rest

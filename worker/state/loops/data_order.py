@@ -1,4 +1,9 @@
-"""Restores the order of a loop's data after a restart, and reports a resume whose order differs."""
+"""Restores the order of a loop's data after a restart, and reports a resume whose order differs.
+
+The order depends on the *variables* of the loop's pipeline: its generators, counters and index
+lists (see ``pipeline.py``). A resume returns them to the start of the saved epoch, and compares the
+skipped items with a digest of the consumed ones. See docs/design/data-order.md.
+"""
 
 from __future__ import annotations
 
@@ -23,8 +28,10 @@ if TYPE_CHECKING:
     from reknit.worker.state.coordinator import Coordinator
     from reknit.worker.state.declared.items import Items
 
+# Further inner loops of one iteration keep no state between their epochs.
 _MAX_SITES = 16
-# A loader that starts worker processes calls `iter()` on its sampler twice.
+# The amounts by which an epoch counter grows in one loop. It can be 2, because a loader that starts
+# worker processes calls `iter()` on its sampler twice.
 _EPOCH_INCREMENTS = (1, 2)
 
 _DREW_WHILE_SKIPPING = (
@@ -57,7 +64,8 @@ class SiteState(TypedDict):
 
     # The variables that the latest loop has changed, unless a loop is running.
     at_end: list[SavedVariable]
-    # What happens to each of them, by its first path.
+    # What the next loop finds in each variable, by its first path: the value that the previous loop
+    # left ("kept"), the initial value ("reset"), or any other value ("changed").
     between_loops: dict[str, Literal["kept", "reset", "changed"]]
     lengths: dict[str, int | None]
     # Whether each complete loop has yielded as many items as `len()` announced.
@@ -69,7 +77,7 @@ class SavedLoop(TypedDict):
 
     variables: list[SavedVariable]
     order: SavedOrder
-    # At the start of the loop and at the snapshot, since a dataset may grow.
+    # The lengths of the datasets at the start of the loop and at the snapshot, as they may grow.
     lengths: list[dict[str, int | None]]
     # The paths of wrapped loaders whose persistent workers an earlier loop had started.
     running_loaders: list[str]
@@ -78,15 +86,21 @@ class SavedLoop(TypedDict):
 
 @dataclasses.dataclass(slots=True)
 class _Site:
-    """The first, second or a later inner loop in each iteration of an enclosing loop."""
+    """The first, second or a later inner loop in each iteration of an enclosing loop.
+
+    A site outlives its loops, so a snapshot can include a pipeline that is currently idle.
+    """
 
     state: SiteState = dataclasses.field(
         default_factory=lambda: SiteState(
             at_end=[], between_loops={}, lengths={}, is_length_exact=None
         )
     )
-    follows_restart: bool = False  # No loop has started from its beginning here since the restart.
-    histories: set[VariableHistory] | None = None  # Those of the latest loop in this process.
+    # No loop has started from its beginning here since the restart.
+    follows_restart: bool = False
+    # The histories of the latest loop's variables, or `None` until this process runs a loop here.
+    histories: set[VariableHistory] | None = None
+    # The variables that `_restore_kept` has set. The next loop verifies that decision.
     restored_paths: set[str] = dataclasses.field(default_factory=set)
 
 
@@ -113,7 +127,10 @@ class OrderContext:
 class DataOrder:
     """The data order of one loop.
 
-    Either :meth:`start` or :meth:`resume` must precede the creation of its iterator.
+    Either :meth:`start` or :meth:`resume` must precede the creation of its iterator. A resume of
+    the innermost loop then calls :meth:`check_lengths`, and skips the consumed items inside
+    :meth:`comparing`. :meth:`check_exhausted` runs if the iterator ends, and :meth:`end` runs when
+    an inner loop is left in any way.
 
     Args:
         context: What all loops share.
@@ -131,28 +148,30 @@ class DataOrder:
         self._iterable = iterable
         self._pipeline = Pipeline(iterable)
         self._lengths = self._pipeline.dataset_lengths()
+        # The sites of the loops inside this one, by ordinal. `_site` is that of this loop.
         self._sites: dict[int, _Site] = {}
         self._site = _Site()
         if enclosing is not None and ordinal < _MAX_SITES:
             self._site = enclosing._sites.setdefault(ordinal, self._site)  # noqa: SLF001
         self._at_start: list[VariableReading] = []
         self._running_loaders: list[str] = []
+        # Whether an epoch that is shorter than `len()` must be reported as a faulty resume.
         self._must_be_complete = False
 
         source = accelerate_loaders.source(iterable)
         is_prepared = accelerate_loaders.is_prepared(iterable)
+        # The loaders whose iterators a wrapper creates, by path.
         self.wrapped_loaders = {
             path: loader
             for path, loader in self._pipeline.loaders.items()
             if loader is not source and not is_prepared
         }
-        """The loaders whose iterators a wrapper creates, by path."""
         self.digest = OrderDigest(
             context.generator_states, only_first_item=not self._pipeline.has_dataset
         )
         self.has_dataset = self._pipeline.has_dataset
+        # Whether the loop resumes although the length of a dataset has changed.
         self.has_other_dataset = False
-        """Whether the loop resumes although the length of a dataset has changed."""
 
     def start(self) -> None:
         """Start from the first item.
@@ -290,6 +309,7 @@ class DataOrder:
 
         at_start = {reading.variable: reading.digest for reading in self._at_start}
         for reading in self._context.histories.read(at_start):
+            # An integer is its own digest. For other kinds, this only shows whether they changed.
             increment = reading.digest - at_start[reading.variable]
             if not increment:
                 continue
@@ -384,6 +404,7 @@ class DataOrder:
         site.restored_paths.clear()
 
     def _record_start(self) -> None:
+        """Read the variables that a resume returns to, and warn if another loop shares them."""
         context = self._context
         site = self._site
         self._at_start = context.histories.read(self._pipeline.variables)

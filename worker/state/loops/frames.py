@@ -27,10 +27,14 @@ class Frame(msgspec.Struct, kw_only=True):
     ordinal: int
     # The generators before the iterator was created. A shuffling loader draws its seed from them.
     at_start: RandomState
-    fingerprint: int  # A digest of the iterable.
-    started: int = 0  # The number of iterations that have started.
-    samples_per_step: int = 0  # The global batch size. See `is_redistributable`.
-    samples_before: int = 0  # Samples of this epoch that were used at other world sizes.
+    # A digest of the iterable.
+    fingerprint: int
+    # The number of iterations that have started.
+    started: int = 0
+    # The global batch size. See `is_redistributable`.
+    samples_per_step: int = 0
+    # Samples of this epoch that were used at other world sizes.
+    samples_before: int = 0
     ended: bool = False
     # The script has ended the loop early, so its remaining items must not be used.
     was_left: bool = False
@@ -40,7 +44,8 @@ class Frame(msgspec.Struct, kw_only=True):
     encloses_loops: bool = False
     # A framework has fetched the latest item, but has not trained on it yet.
     fetches_ahead: bool = False
-    continues_stream: bool = False  # The previous loop over the same stream was left early.
+    # The previous loop over the same stream was left early.
+    continues_stream: bool = False
     # `started` is an estimate, because the epoch began at another world size.
     is_converted: bool = False
 
@@ -95,7 +100,8 @@ class OpenLoop:
     iterable: Any
     frame: Frame
     order: DataOrder
-    replay: bool  # Whether a resume must load the consumed batches again.
+    # Whether a resume must load the consumed batches again.
+    replay: bool
     resizable: Resizable = False
     # The `state_dict()` of a resizable iterable, if a framework fetches ahead.
     before_fetch: Any = None
@@ -103,14 +109,16 @@ class OpenLoop:
     iterator: Iterator[Any] = dataclasses.field(default_factory=lambda: iter(()))
     # The loader inside the iterable, if it can be redistributed.
     wrapped: WrappedLoader | None = None
-    fetched: int = 0  # The number of items that this process has requested.
+    # The number of items that this process has requested.
+    fetched: int = 0
     # The iterator, if Accelerate has prepared the loader.
     prefetching: AccelerateIterator | None = None
     # The iterator, if it saves the generators of worker processes.
     batches: LoaderIterator | None = None
-    at_iteration: Moment | None = None  # Before the body of the current iteration.
+    # Before the body of the current iteration.
+    at_iteration: Moment | None = None
+    # The moment at which each inner loop of the current iteration ended.
     inner_loops: list[Moment | None] = dataclasses.field(default_factory=list)
-    """The moment at which each inner loop of the current iteration ended."""
 
     @property
     def total(self) -> int | None:

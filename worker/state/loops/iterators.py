@@ -165,6 +165,7 @@ class LoopIterators:
 
         if saved.resized and not target.ended:
             self._transfer.check_wrapper(loop, saved)
+        # A stream has no indices to divide, so it skips whole batches of the new size.
         if not skipping.is_indexed(source):
             frame.started = frame.samples_before // frame.samples_per_step
             frame.samples_before = 0
@@ -179,6 +180,7 @@ class LoopIterators:
         if not accelerate_loaders.is_prepared(loop.iterable):
             return self._open_source(loop, source, saved, count)
 
+        # `accelerate_loaders.source` does not unwrap a loader whose batches rank 0 dispatches.
         is_dispatched = source is loop.iterable
         base = loop.iterable.base_dataloader if is_dispatched else source
 
@@ -200,7 +202,12 @@ class LoopIterators:
     def _open_source(
         self, loop: OpenLoop, iterable: Any, saved: _SavedIterator, count: int
     ) -> Iterator[Any]:
-        """Return an iterator over ``iterable`` that has advanced past ``count`` items."""
+        """Return an iterator over ``iterable`` that has advanced past ``count`` items.
+
+        The first applicable method is used: the iterable's own ``load_state_dict()``, the saved
+        states of a loader's workers, advancing only the sampler or sequence, or loading and
+        discarding the items.
+        """
         if saved.position is not None:
             iterable.load_state_dict(saved.position)
             return iter(iterable)
@@ -277,6 +284,7 @@ def _saved_workers(loop: OpenLoop, depth: int, resume: LoopResume) -> LoaderStat
 
 
 def _matches_workers(state: LoaderState, loader: DataLoader[Any]) -> bool:
+    # Only persistent workers can have been seeded in an earlier epoch.
     if state["seed_source"] and not loader.persistent_workers:
         return False
     return len(state["workers"]) == loader.num_workers

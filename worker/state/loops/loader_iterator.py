@@ -31,7 +31,8 @@ _PackedIndex = tuple[bool, Any]
 class LoaderState(TypedDict):
     """The saved state of a :class:`LoaderIterator`."""
 
-    start: int  # The first batch of the current round.
+    # The first batch of the current round.
+    start: int
     # Each worker's generators before that round. Empty if it has not loaded a batch yet.
     workers: list[bytes]
     # What the sampler has yielded since then, including the prefetched batches.
@@ -200,7 +201,9 @@ class _RecordingSampler:
     def __init__(self, inner: Iterable[Any], generator: torch.Generator) -> None:
         self.inner = inner
         self._generator = generator
+        # The indices of each batch since the start of the current round, including prefetched ones.
         self.recent: list[Any] = []
+        # The generator state from which the loader drew its workers' seed. Empty before that.
         self.seed_source = b""
         self.differs = False
         self._is_open = False
@@ -277,7 +280,7 @@ class _RestoreGenerators:
 
 def _pack(index: Any) -> _PackedIndex | None:
     """Return the value to save for an index, or ``None`` if it cannot be saved."""
-    # The usual case must not cost time for each sample.
+    # A list of integers is encoded as a whole, so that a snapshot need not visit each sample.
     if type(index) is list and set(map(type, index)) == {int}:
         with suppress(OverflowError):
             return True, msgspec.msgpack.encode(index)

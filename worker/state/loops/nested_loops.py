@@ -57,6 +57,21 @@ class Loops:
 
     A process has one instance, which runs its trainings one after the other.
 
+    A training lasts from :meth:`start_training` to :meth:`end_training`. Within it, :meth:`run`
+    drives each ``state.loop()`` call, and ``TrainerLoops`` makes the same calls for a framework::
+
+        loop = enter(iterable)
+        while advance(loop) is not END:
+            start_step()
+            ...  # The body, which may run inner loops.
+            complete_step()  # Only if the body had no inner loop.
+        save_end(loop) or hold_end(loop)  # Only for the outermost loop.
+        leave(loop)
+
+    After a restart, ``_resume`` is set while the script reenters the enclosing loops at their saved
+    iterations, and no step is counted. Entering the innermost saved loop restores the whole state
+    and clears ``_resume``.
+
     Args:
         coordinator: Takes the snapshots.
     """
@@ -66,7 +81,9 @@ class Loops:
         self._items = Items({})
         self._options = Options()
         self._device: torch.device | None = None
-        self._resume: LoopResume | None = None  # `None` once the saved position is reached.
+        # `None` once the saved position is reached.
+        self._resume: LoopResume | None = None
+        # The running loops, outermost first. `PositionTransfer` shares this list.
         self._open: list[OpenLoop] = []
         # Whether a loop has raised an exception since the latest iteration started.
         self._has_raised = False
@@ -150,6 +167,7 @@ class Loops:
         ordinal = len(siblings)
         if ordinal > 0:
             self.group.report_once(_CONSECUTIVE_INNER_LOOPS)
+        # An inner loop that had finished before the snapshot yields nothing.
         if self._resume is not None and ordinal < self._resume.frames[depth].ordinal:
             siblings.append(self._resume.skip_finished_loop(depth, ordinal))
             self._coordinator.note_caveat(_REPEATED_WITH_LATER_WEIGHTS)
@@ -163,8 +181,8 @@ class Loops:
             if is_outermost:
                 self.save_end(loop, resumable=loop.frame.was_left)
         except GeneratorExit:
-            # The copy would wait for the prefetched batches of a loader that has failed or timed
-            # out.
+            # The script has left the loop early. After an error, its state is not copied, because
+            # that would wait for the prefetched batches of a loader that has failed or timed out.
             if is_outermost and not self._has_raised:
                 self.hold_end(loop, on_all_ranks=False)
             raise
@@ -239,7 +257,7 @@ class Loops:
         else:
             self._coordinator.restored()
 
-        loop.at_iteration = self._moment() if encloses_loops else None
+        loop.at_iteration = self._capture_moment() if encloses_loops else None
         loop.inner_loops = []
         self._coordinator.iteration_starts(item)
         if self.guard.replay is not None:
@@ -248,7 +266,7 @@ class Loops:
 
     def mark_iteration(self, loop: OpenLoop) -> None:
         """Record that the body of the current iteration starts only now."""
-        loop.at_iteration = self._moment()
+        loop.at_iteration = self._capture_moment()
 
     def mark_first_item(self, loop: OpenLoop) -> None:
         """Record the generators with which the first item is about to be produced."""
@@ -270,7 +288,7 @@ class Loops:
             # Without an enclosing `state.loop()`, each epoch is a further outermost loop.
             earlier_epochs = len(self._coordinator.trainings.earlier)
         self._coordinator.step_completed(
-            self._locate,
+            self._capture_position,
             irregular=irregular,
             resumable=resumable and self._can_save(),
             is_later_epoch=earlier_epochs > 0,
@@ -297,7 +315,7 @@ class Loops:
         See :meth:`Coordinator.loop_ended`.
         """
         loop.frame.ended = True
-        self._coordinator.loop_ended(self._locate, resumable=resumable)
+        self._coordinator.loop_ended(self._capture_position, resumable=resumable)
 
     def hold_end(self, loop: OpenLoop, *, on_all_ranks: bool) -> None:
         """Copy the state with which an outermost loop is left.
@@ -309,7 +327,7 @@ class Loops:
             loop.frame.ended = True
             loop.frame.was_left = True
             self._coordinator.hold_final_state(
-                lambda: self._locate(collective=False), on_all_ranks=on_all_ranks
+                lambda: self._capture_position(collective=False), on_all_ranks=on_all_ranks
             )
 
     def finish_saving(self) -> None:
@@ -327,7 +345,7 @@ class Loops:
             # If a device error is ending the loop, reading the device's generator raises that error
             # again.
             with suppress(torch.AcceleratorError):
-                self._siblings(depth)[loop.frame.ordinal] = self._moment()
+                self._siblings(depth)[loop.frame.ordinal] = self._capture_moment()
                 loop.order.end(loop.frame.started, loop.total)
 
         self._transfer.loop_left(loop)
@@ -356,15 +374,15 @@ class Loops:
             return True
         return target.is_redistributable and accelerate_loaders.samples_per_step(iterable) > 0
 
-    def _can_return(self) -> bool:
+    def _can_reenter_enclosing_loops(self) -> bool:
         """Return whether a resume could reenter the current iterations of the enclosing loops."""
         return all(outer.at_iteration is not None for outer in self._open[:-1])
 
     def _can_resume_before_first_item(self, loop: OpenLoop) -> bool:
-        return not is_stateful_stream(loop.iterable) and self._can_return()
+        return not is_stateful_stream(loop.iterable) and self._can_reenter_enclosing_loops()
 
     def _can_save(self) -> bool:
-        return self._can_return() and self._transfer.can_save(self._open[-1])
+        return self._can_reenter_enclosing_loops() and self._transfer.can_save(self._open[-1])
 
     def _siblings(self, depth: int) -> list[Moment | None]:
         """Return the end of each loop that has started at a depth in the enclosing iteration."""
@@ -373,6 +391,7 @@ class Loops:
         return self._open[depth - 1].inner_loops
 
     def _iterate(self, loop: OpenLoop, depth: int) -> Iterator[Any]:
+        """Yield the items, and report each iteration as a step unless it had an inner loop."""
         iterations = self._report_loop_start(loop)
         is_irregular = True
         steps_in_a_row = 0
@@ -395,13 +414,17 @@ class Loops:
                     "consecutive",
                     hint="wrap only one of them, or combine them in one dataset",
                 )
+            # An inner loop is still listed if the script holds its unfinished iterator.
             del self._open[depth + 1 :]
+            # The saved iteration has ended without reaching the saved loop, which is an error.
             if self._resume is not None:
                 break
 
             if loop.inner_loops:
-                resumable = not loop.is_last_iteration and self._can_return()
-                self._coordinator.outer_iteration_completed(self._locate, resumable=resumable)
+                resumable = not loop.is_last_iteration and self._can_reenter_enclosing_loops()
+                self._coordinator.outer_iteration_completed(
+                    self._capture_position, resumable=resumable
+                )
                 steps_in_a_row = 0
             else:
                 iterations["has_steps"] = True
@@ -435,10 +458,10 @@ class Loops:
             return iterations
 
         if self._resume is None:
-            coordinator.offer_resize(self._locate, resumable=self._can_save())
+            coordinator.offer_resize(self._capture_position, resumable=self._can_save())
         if iterations["has_steps"]:
             resumable = self._can_resume_before_first_item(loop)
-            coordinator.inner_loop_starts(self._locate, resumable=resumable)
+            coordinator.inner_loop_starts(self._capture_position, resumable=resumable)
         return iterations
 
     def _complete_iteration(self, loop: OpenLoop, *, is_irregular: bool, is_skipped: bool) -> None:
@@ -500,6 +523,7 @@ class Loops:
         self._iterators.restore_idle_workers(resume)
 
     def _finish_resume(self, resume: LoopResume) -> None:
+        """Restore the whole state, report what has changed, and call ``on_resize`` if needed."""
         saved = resume.saved
         not_iterated = resume.restore_all(self._open)
         self._resume = None
@@ -522,11 +546,11 @@ class Loops:
         if self._resume is not None:
             self._resume.restore_random(state)
 
-    def _moment(self) -> Moment:
+    def _capture_moment(self) -> Moment:
         generators = msgspec.msgpack.encode(random_state.capture(self._device))
         return generators, self._items.small_values()
 
-    def _locate(self, *, collective: bool = True) -> tuple[bytes, Any]:
+    def _capture_position(self, *, collective: bool = True) -> tuple[bytes, Any]:
         """Return the encoded position of the open loops, and the ``values`` of a later resume."""
         frames = [loop.frame for loop in self._open]
         generators = random_state.capture(self._device)

@@ -16,15 +16,17 @@ import xxhash
 
 from reknit.worker.state.verification.step_digests import of_value
 
-_SAMPLING_FACTOR = 4  # The items 1, 4, 16 and so on are hashed, which are ten of the first million.
+# The items 1, 4, 16 and so on are hashed, which are ten of the first million.
+_SAMPLING_FACTOR = 4
 _MAX_FIELDS = 16
 _MAX_NESTING = 4
 _MAX_PREFETCHED = 4096
 _MAX_KEPT_BATCHES = 256
-_INDICES_FIELD = ""  # The only field of a mark that was computed from the indices of a sampler.
+# The only field of a mark that was computed from the indices of a sampler.
+_INDICES_FIELD = ""
 
+# The digest of each field of an item, by the item's position. Positions count from 1.
 Marks = dict[int, dict[str, int]]
-"""The digest of each field of an item, by the item's position. Positions count from 1."""
 
 
 class SavedOrder(TypedDict):
@@ -47,6 +49,10 @@ class Outcome(enum.Enum):
 class OrderDigest:
     """Observes either all indices of a sampler or a few items of another iterator, for one epoch.
 
+    Call either :meth:`indices` or :meth:`items`. Indices are cheap, so all of them enter a running
+    hash. Items are hashed only at a few positions. A digest at a position is a *mark*. A resume
+    calls :meth:`expect`, skips the consumed items, and then calls :meth:`conclude`.
+
     Args:
         generators: Returns the states of the generators from which a training step can draw too. A
             resume does not repeat those draws, so it cannot compare items once skipping has
@@ -64,11 +70,15 @@ class OrderDigest:
         self._marks: Marks = {}
         self._hasher = xxhash.xxh3_64()
         self._encoder = msgspec.msgpack.Encoder(enc_hook=_to_plain, order="deterministic")
-        self._recent: collections.deque[int] = collections.deque(maxlen=_MAX_PREFETCHED)
+        # The running hash after each recent batch, because the sampler is ahead of training.
+        self._recent_hashes: collections.deque[int] = collections.deque(maxlen=_MAX_PREFETCHED)
         self._expected: SavedOrder | None = None
+        # During a resume, the states of the generators after the first item.
         self._after_first_item: object = None
+        # During a resume, the marks that were computed while those states were unchanged.
         self._comparable: Marks = {}
         self._has_ended = False
+        # This queue discards everything until `keep_indices` replaces it.
         self._recent_indices: collections.deque[Any] = collections.deque(maxlen=0)
 
     def keep_indices(self) -> None:
@@ -113,8 +123,8 @@ class OrderDigest:
             position: fields for position, fields in self._marks.items() if position <= consumed
         }
         prefetched = self._position - consumed
-        if 0 <= prefetched < len(self._recent):
-            marks[consumed] = {_INDICES_FIELD: self._recent[-1 - prefetched]}
+        if 0 <= prefetched < len(self._recent_hashes):
+            marks[consumed] = {_INDICES_FIELD: self._recent_hashes[-1 - prefetched]}
         return SavedOrder(has_indices=self._has_indices, marks=marks)
 
     def conclude(self, consumed: int) -> Outcome:
@@ -138,10 +148,10 @@ class OrderDigest:
         with suppress(TypeError, ValueError, OverflowError, RecursionError):
             self._hasher.update(self._encoder.encode(indices))
         self._recent_indices.append(indices)
-        self._recent.append(self._hasher.intdigest())
+        self._recent_hashes.append(self._hasher.intdigest())
         is_expected = self._expected is not None and self._position in self._expected["marks"]
         if self._position == 1 or is_expected:
-            self._mark({_INDICES_FIELD: self._recent[-1]})
+            self._mark({_INDICES_FIELD: self._recent_hashes[-1]})
 
     def _add_item(self, item: Any) -> None:
         self._position += 1
@@ -151,6 +161,7 @@ class OrderDigest:
                 self._next_sample *= _SAMPLING_FACTOR
 
     def _mark(self, fields: dict[str, int]) -> None:
+        """Keep the digests of the current position for snapshots, and for a pending comparison."""
         if self._position == 1 or not self._has_indices:
             self._marks[self._position] = fields
         if self._expected is None:

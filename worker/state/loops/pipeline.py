@@ -151,7 +151,8 @@ class Pipeline:
 
         is_container = _has_type(node.value, *_CONTAINERS, types.GeneratorType)
         if node.ancestors and not is_container and _is_indexable(node.value):
-            # This may be a dataset, but Lightning also presents a sampler as one.
+            # This may be a dataset, whose own values must not be restored. Lightning also presents
+            # a sampler as one, so the members that are only iterable are still searched.
             members = {
                 key: member
                 for key, member in members.items()
@@ -238,6 +239,7 @@ def _attributes(value: object) -> dict[str, Any]:
 
 
 def _is_searched(value: Any) -> bool:
+    """Return whether a member may be part of the pipeline, as opposed to data or a model."""
     if _has_type(value, *_CONTAINERS):
         return len(value) <= _MAX_CONTAINER_LENGTH
     if _has_type(value, *_DATA) or type(value).__module__.startswith("reknit."):

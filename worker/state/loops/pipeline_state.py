@@ -26,7 +26,8 @@ class SavedVariable(TypedDict):
 
     paths: list[str]
     value: Any
-    initial: int  # The digest of the first value that a loop saw.
+    # The digest of the first value that a loop saw.
+    initial: int
     # The integer that the owner's own `load_state_dict()` may have set before the loop resumes.
     loaded: int | None
 
@@ -35,7 +36,8 @@ class SavedVariable(TypedDict):
 class VariableHistory:
     """What the loops of this process have observed about a variable."""
 
-    initial: int  # The digest of its first value.
+    # The digest of its first value.
+    initial: int
     # The first index list. A sampler that replaces the list does not shuffle it in place.
     indices: Any
     changes_in_loop: bool = False
@@ -79,11 +81,12 @@ class Histories:
 
     def __init__(self) -> None:
         self._by_owner: dict[int, dict[str, VariableHistory]] = {}
+        # Generators that do not support weak references. Keeping them prevents a reuse of their
+        # IDs.
         self._pinned: collections.deque[object] = collections.deque()
+        # What the idle pipelines of resumed and skipped loops had kept, until a loop uses such a
+        # pipeline.
         self.unclaimed: list[SavedVariable] = []
-        """What the idle pipelines of resumed and skipped loops had kept, until a loop uses such a
-        pipeline.
-        """
 
     def claim(self, readings: Iterable[VariableReading]) -> None:
         """Remove the unclaimed values that match one of these variables in path and first value."""
@@ -127,6 +130,11 @@ class Histories:
         return pairs
 
     def _of_owner(self, variable: Variable) -> dict[str, VariableHistory]:
+        """Return the histories of a variable's owner by name, and start to track a new owner.
+
+        An owner that cannot be tracked gets a temporary dictionary, so its values always look
+        initial.
+        """
         key = id(variable.owner)  # An owner may be unhashable.
         if key not in self._by_owner:
             try:
@@ -154,7 +162,7 @@ def save(readings: Iterable[VariableReading]) -> list[SavedVariable]:
         loads_itself = variable.kind is VariableKind.INTEGER and has_state_dict(variable.owner)
         loaded = variable.read() if loads_itself else None
         has_changed = not reading.is_initial or loaded not in (None, reading.digest)
-        # A generator may have been seeded from the clock.
+        # Even an unchanged generator is saved, because it may have been seeded from the clock.
         if has_changed or variable.kind is VariableKind.GENERATOR:
             saved.append(reading.save(loaded))
     return saved

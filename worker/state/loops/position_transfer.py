@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     from .frames import Frame, OpenLoop
 
-_ESTIMATED = (
+_ESTIMATED_POSITION_WARNING = (
     'with resizable="approximate", the rest of this epoch may repeat some samples and omit others'
 )
 _INSIDE_WRAPPED_BATCH = (
@@ -32,7 +32,7 @@ _INSIDE_WRAPPED_BATCH = (
     "state.loop(), keep the global batch size with reknit.accumulation_steps(), or pass "
     'resizable="approximate" to repeat a few samples'
 )
-_COUNTED = (
+_KEPT_COUNT_WARNING = (
     "it continues after the same number of items at the new world size, which repeats or omits "
     "samples if the items are divided among the ranks"
 )
@@ -40,6 +40,13 @@ _COUNTED = (
 
 class PositionTransfer:
     """Transfers the positions of loops to another world size, or keeps the job at its size.
+
+    During training, the loops call :meth:`before_fetch`, :meth:`can_save`, :meth:`save` and
+    :meth:`loop_left`. A resume calls :meth:`require_saved_size`, then :meth:`check_wrapper` or
+    :meth:`convert` after a resize, and finally :meth:`position_to_load`. Their argument ``target``
+    is the saved frame of ``loop``.
+
+    ``resizable`` is compared with ``True``, because it can also be ``"approximate"``.
 
     Args:
         coordinator: Reports the restriction.
@@ -85,7 +92,12 @@ class PositionTransfer:
         return loop.resizable is not True or loop.frame.consumed > 0 or loop.total == 1
 
     def save(self, declared: Mapping[str, Any], *, collective: bool) -> dict[str, Any]:
-        """Return the saved values that describe the iterable of the innermost loop."""
+        """Return the saved values that describe the iterable of the innermost loop.
+
+        ``iterable`` is its ``state_dict()``, or ``None`` if a resume must not load one.
+        ``iterable_names`` lists the declared items that are the same object, and ``before_fetch``
+        is its position before a prefetched batch.
+        """
         loop = self._loops[-1]
         if not skipping.saves_position(loop.iterable):
             return {"iterable": None}
@@ -106,7 +118,7 @@ class PositionTransfer:
         This is collective.
         """
         is_possible = (
-            not target.is_inside_epoch or _transfer(loop, target) is not TransferMethod.NONE
+            not target.is_inside_epoch or _transfer_method(loop, target) is not TransferMethod.NONE
         )
         if not self._group.is_true_on_all(is_possible):
             self._restriction.require(saved.world_size)
@@ -122,7 +134,7 @@ class PositionTransfer:
         if is_inside_batch and loop.resizable != "approximate":
             restorable_sizes.require(saved.world_size, _INSIDE_WRAPPED_BATCH, self._group)
         if is_inside_batch or loop.wrapped.may_reorder:
-            self._warn(loop.iterable, _ESTIMATED)
+            self._warn(loop.iterable, _ESTIMATED_POSITION_WARNING)
 
     def convert(self, loop: OpenLoop, target: Frame, saved: SavedState) -> None:
         """After a resize, convert the iteration count of a loop that is not redistributed."""
@@ -132,7 +144,7 @@ class PositionTransfer:
         if not frame.started or target.ended:
             return
 
-        transfer = _transfer(loop, target)
+        transfer = _transfer_method(loop, target)
         length = skipping.length(loop.iterable)
         if transfer is TransferMethod.COUNT:
             # The end of the outermost range may change, because a resume can extend a run.
@@ -140,7 +152,7 @@ class PositionTransfer:
             has_other_length = target.length not in (None, length) and not is_extensible
             is_changed = has_other_length or frame.fingerprint != target.fingerprint
             if is_changed or not resizability.is_enumeration(loop.iterable):
-                self._warn(loop.iterable, _COUNTED)
+                self._warn(loop.iterable, _KEPT_COUNT_WARNING)
             return
 
         lengths = target.length, length
@@ -150,7 +162,7 @@ class PositionTransfer:
         )
         frame.is_converted = True
         if transfer is TransferMethod.ESTIMATE:
-            self._warn(loop.iterable, _ESTIMATED)
+            self._warn(loop.iterable, _ESTIMATED_POSITION_WARNING)
 
     def position_to_load(
         self, loop: OpenLoop, target: Frame, values: Mapping[str, Any], *, resized: bool
@@ -161,7 +173,7 @@ class PositionTransfer:
         """
         position = values["iterable"]
         is_resized_inside_epoch = resized and target.is_inside_epoch
-        if is_resized_inside_epoch and _transfer(loop, target) is TransferMethod.STATE_DICT:
+        if is_resized_inside_epoch and _transfer_method(loop, target) is TransferMethod.STATE_DICT:
             if target.fetches_ahead:
                 position = values.get("before_fetch")
             if position is None:
@@ -195,8 +207,11 @@ class PositionTransfer:
                 )
 
     def _window(self) -> ResizeWindow:
+        """Return when the open loops permit a resize."""
         restricting = [
-            loop.frame for loop in self._loops if _transfer(loop, loop.frame) is TransferMethod.NONE
+            loop.frame
+            for loop in self._loops
+            if _transfer_method(loop, loop.frame) is TransferMethod.NONE
         ]
         if any(frame.is_inside_epoch for frame in restricting):
             return ResizeWindow.LATER
@@ -216,7 +231,7 @@ class PositionTransfer:
             )
 
 
-def _transfer(loop: OpenLoop, saved: Frame) -> TransferMethod:
+def _transfer_method(loop: OpenLoop, saved: Frame) -> TransferMethod:
     may_reorder = loop.wrapped is not None and loop.wrapped.may_reorder
     has_batch_sizes = loop.frame.is_redistributable and saved.is_redistributable
     return resizability.choose_transfer(

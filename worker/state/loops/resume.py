@@ -37,6 +37,10 @@ class LoopResume:
     precedes the inner loop again. The items are therefore restored before that code, which may read
     them, and again after it, because it may have changed them.
 
+    ``Loops`` first calls :meth:`prepare_generators`. It then calls :meth:`enter_loop` and
+    :meth:`enter_iteration` for each enclosing loop, and :meth:`enter_loop` and :meth:`restore_all`
+    for the innermost one. ``Loops._capture_position`` defines the keys of ``values``.
+
     Args:
         saved: The snapshot or checkpoint.
         items: The items of the ``State``.

@@ -59,7 +59,12 @@ def yields_steps(iterations: Iterations, iterable: object) -> bool:
 
 
 class SkippedSteps:
-    """Applies the run's skipped steps to the loops of one training."""
+    """Applies the run's skipped steps to the loops of one training.
+
+    An iteration is a step only if it has no inner loop, which is unknown before it runs. The
+    decision therefore relies on the earlier iterations of the same loop, or on its type of
+    iterable.
+    """
 
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
@@ -106,7 +111,9 @@ class SkippedSteps:
         This is collective within a skipped range.
         """
         group = self._coordinator.group
-        if not self._is_requested or not group.is_true_on_all(yields_steps(iterations, iterable)):
+        if not self._is_skip_requested or not group.is_true_on_all(
+            yields_steps(iterations, iterable)
+        ):
             return False
         if self._last_skipped != self._step - 1:
             group.report(
@@ -120,7 +127,7 @@ class SkippedSteps:
 
     def warn_if_missed(self) -> None:
         """Warn if the step that is ending has run although it was to be skipped."""
-        if self._is_requested and self._last_skipped != self._step:
+        if self._is_skip_requested and self._last_skipped != self._step:
             self._coordinator.group.report(
                 f"warning: step {self._step} was not skipped, because state.loop() could not "
                 "distinguish it from an epoch before it ran; to omit this step, use `continue` "
@@ -129,7 +136,7 @@ class SkippedSteps:
 
     def reject_in_trainer(self) -> None:
         """Raise ``UsageError`` if the step that a Trainer is starting is to be skipped."""
-        if self._is_requested:
+        if self._is_skip_requested:
             raise UsageError(
                 f"step {self._step} cannot be skipped, because it belongs to a Trainer and not to "
                 "state.loop()",
@@ -154,5 +161,5 @@ class SkippedSteps:
         return self._coordinator.step + 1
 
     @property
-    def _is_requested(self) -> bool:
+    def _is_skip_requested(self) -> bool:
         return self._step in self._coordinator.skipped_steps

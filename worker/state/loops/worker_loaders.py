@@ -28,11 +28,14 @@ _UNTRACKED = (
 
 @dataclasses.dataclass(slots=True)
 class _PersistentWorkers:
+    # Identifies the loader after a restart. See `WorkerLoaders`.
     key: str
     # The script has started the current epoch itself, and may still continue it.
     is_used_outside: bool = False
-    was_saved: bool = False  # A snapshot in another loop has included these workers.
-    problem: str | None = None  # Why a snapshot in another loop could not include them.
+    # A snapshot in another loop has included these workers.
+    was_saved: bool = False
+    # Why a snapshot in another loop could not include them.
+    problem: str | None = None
 
 
 class WorkerLoaders:
@@ -48,13 +51,16 @@ class WorkerLoaders:
     """
 
     def __init__(self, idle: dict[str, LoaderState], warn: Callable[[object, str], None]) -> None:
+        # The saved states of the loaders that no loop has used since the restart, by key.
         self._unclaimed = idle
         self._warn = warn
         # The references are weak, because deleting a loader must stop its workers.
         self._persistent: weakref.WeakKeyDictionary[LoaderIterator, _PersistentWorkers] = (
             weakref.WeakKeyDictionary()
         )
+        # The most recently started workers for each key.
         self._latest: dict[str, _PersistentWorkers] = {}
+        # The keys that several loaders share. Their idle workers are not saved.
         self._ambiguous: set[str] = set()
 
     def start_epoch(
@@ -84,7 +90,11 @@ class WorkerLoaders:
         return running
 
     def idle_states(self, active: Collection[object]) -> dict[str, LoaderState]:
-        """Return the states of the persistent workers that no ``active`` iterator uses."""
+        """Return the states of the persistent workers that no ``active`` iterator uses.
+
+        This waits for their prefetched batches. A problem is only recorded here, and is reported if
+        a loop uses that loader again.
+        """
         states = dict(self._unclaimed)
         for iterator, record in self._persistent.items():
             if iterator in active:
@@ -103,6 +113,7 @@ class WorkerLoaders:
     def _start_workers(
         self, loader: DataLoader[Any], saved: LoaderState | None, observe: Observe
     ) -> LoaderIterator:
+        """Start persistent workers from their saved state, if any, and give them to the loader."""
         dataset = loader.dataset
         key = (
             f"{type(dataset).__qualname__} {skipping.length(dataset)} {loader.batch_size} "

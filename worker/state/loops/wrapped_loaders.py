@@ -53,6 +53,7 @@ def _search(value: Any, depth: int) -> WrappedLoader | None:
 
 
 def _search_attributes(value: object, depth: int) -> WrappedLoader | None:
+    """Return the only loader among a wrapper's attributes, if both have the same length."""
     if not isinstance(value, Sized) or isinstance(value, Iterator):
         return None  # An iterator may already have consumed batches.
 
