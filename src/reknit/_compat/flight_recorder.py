@@ -175,6 +175,11 @@ def _parse_entry(entry: dict[str, Any]) -> PendingCollective:
 
 
 def _dumps(*, entries: bool) -> list[dict[str, Any]]:
+    """Return torch's JSON dump of each recorder (generic and NCCL), with `is_nccl` added.
+
+    `pg_config` describes the process groups, and `pg_status` holds their counters by group ID. The
+    individual operations are listed under `entries` only if that argument is true.
+    """
     c10d = sys.modules["torch"]._C._distributed_c10d
     only_active = False
     dumps = []

@@ -44,17 +44,19 @@ _OPEN_ENDED_CALLS = (
     "new_group",
     "split_group",
 )
-_DDP_LOGGING_SAMPLE_RATE = 100  # The default, which DDP does not expose.
+# The default, which DDP does not expose.
+_DDP_LOGGING_SAMPLE_RATE = 100
 _DTENSOR_RANDOM_MODULE = "torch.distributed.tensor._random"
 
+# The module that torch imports when a script creates its first optimizer.
 DYNAMO_MODULE = "torch._dynamo"
-"""The module that torch imports when a script creates its first optimizer."""
 
+# The prefixes that ``torch.compile``, FSDP and activation checkpointing insert into parameter
+# names.
 WRAPPER_PREFIXES = ("_orig_mod.", "_fsdp_wrapped_module.", "_checkpoint_wrapped_module.")
-"""The prefixes that ``torch.compile``, FSDP and activation checkpointing insert into parameter
-names.
-"""
 
+# The classes and functions, by module, that the pickled ``.metadata`` file of a distributed
+# checkpoint refers to.
 DCP_METADATA_GLOBALS = {
     "collections": ("OrderedDict",),
     "torch": ("Size",),
@@ -71,9 +73,6 @@ DCP_METADATA_GLOBALS = {
         "_MEM_FORMAT_ENCODING",
     ),
 }
-"""The classes and functions, by module, that the pickled ``.metadata`` file of a distributed
-checkpoint refers to.
-"""
 
 
 # --- Tensors ---

@@ -50,6 +50,7 @@ class DurableFile:
             self._resume(resume_at)
 
     def _resume(self, size: int) -> None:
+        """Continue after the first `size` bytes, or start over if the file is shorter."""
         try:
             if os.fstat(self._fd).st_size >= size:
                 self.written = os.lseek(self._fd, size, os.SEEK_SET)
@@ -122,6 +123,7 @@ class DurableFile:
         sync_directory(self.path.parent)
 
     def _discard(self, error: BaseException) -> None:
+        """Delete the temporary file, unless a retry can resume it after this error."""
         if self._is_resumable and isinstance(error, OSError):
             return
         with contextlib.suppress(OSError):  # Do not mask the original error.

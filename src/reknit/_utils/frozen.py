@@ -35,6 +35,7 @@ else:
             return dataclasses.replace(state, **changes)
         values = vars(state) | changes
         if len(values) > len(fields):
+            # The extra entries are cached properties, which may depend on the changed fields.
             values = {name: values[name] for name in fields}
         copy = object.__new__(type(state))
         object.__setattr__(copy, "__dict__", values)

@@ -8,12 +8,11 @@ import mmap
 import numpy as np
 import numpy.typing as npt
 
+# A flat byte buffer, such as a micro-batch's gradients, an all-reduce result or a serialized state.
 Buffer = npt.NDArray[np.uint8]
-"""A flat byte buffer, such as a micro-batch's gradients, an all-reduce result or a serialized
-state.
-"""
 
-_WIPE_ON_FORK = 18  # MADV_WIPEONFORK, which the mmap module does not define.
+# MADV_WIPEONFORK, which the mmap module does not define.
+_WIPE_ON_FORK = 18
 
 
 def anonymous(size: int) -> mmap.mmap:

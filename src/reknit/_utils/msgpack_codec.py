@@ -18,8 +18,10 @@ from .errors import WireError
 from .non_utf8_text import BYTES
 
 T = TypeVar("T")
-LARGE = 4096  # Minimum size in bytes at which a message is compressed.
-LARGEST = 64 * 1024 * 1024  # Maximum size in bytes of a decompressed message.
+# Minimum size in bytes at which a message is compressed.
+LARGE = 4096
+# Maximum size in bytes of a decompressed message.
+LARGEST = 64 * 1024 * 1024
 # First byte of zlib data. In msgpack it is the integer 120, so no struct starts with it.
 _DEFLATED = b"\x78"
 

@@ -30,7 +30,7 @@ _MAX_QUEUED_LINES = 100_000
 _MAX_BATCH_LINES = 1000
 _ERASE_LINE = "\r\x1b[2K"
 _SURROGATE = re.compile("[\ud800-\udfff]")
-_WORDS: dict[Color, tuple[str, ...]] = {
+_STATES_BY_COLOR: dict[Color, tuple[str, ...]] = {
     "green": ("ok", "completed", "running", "cleared"),
     "yellow": (
         "warn",
@@ -45,7 +45,7 @@ _WORDS: dict[Color, tuple[str, ...]] = {
     "cyan": ("starting",),
     "red": ("fail", "failed", "critical"),
 }
-_COLOR_OF = {word: color for color, words in _WORDS.items() for word in words}
+_COLOR_OF = {word: color for color, words in _STATES_BY_COLOR.items() for word in words}
 
 
 def _color_of(word: str) -> Color:
@@ -171,6 +171,9 @@ class Screen:
 
     A background thread does the writing, so a blocked terminal (Ctrl-S, a pager) never blocks the
     run. If more than 100,000 lines are queued, the oldest are dropped and counted.
+
+    Callers add lines to `_waiting` and set the desired `_status` while holding `_changed`. Only the
+    background thread uses `_shown`, the status line that is currently on the terminal.
     """
 
     def __init__(self) -> None:
@@ -263,6 +266,7 @@ class Screen:
                 return
 
     def _show(self, batch: list[tuple[TextIO, str]], status: str) -> None:
+        """Erase the status line if necessary, print a batch of lines, and draw `status` below."""
         must_redraw = bool(batch) or status != self._shown
         if self._shown and must_redraw:
             _write(sys.stderr, _ERASE_LINE)

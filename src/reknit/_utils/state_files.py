@@ -40,6 +40,9 @@ class LogFile:
 
     Data is dropped if it cannot be queued or written.
 
+    The public methods only queue operations. The private methods run on the thread of `writer`,
+    which owns the file descriptor.
+
     Args:
         path: The file. It is created with its directory at the first write.
         max_bytes: The size at which the file is rotated to `<path>.1`, or None for no limit.

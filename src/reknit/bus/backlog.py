@@ -46,9 +46,13 @@ class StreamPosition:
 class Backlog:
     """One read of the stored messages that match some subject filters.
 
+    An abridged read keeps startup fast in a long job. It omits old periodic events, old ledger
+    records and the settled attempts of restart mode. Each job keeps its latest ledger record and
+    its latest event of each of the `STANDING_KINDS`, regardless of their age.
+
     Attributes:
         log_end: The end of the event log, once `find_end` or `read` has returned.
-        ledger_end: The same for the sample ledger, if the filters select it.
+        ledger_end: The end of the sample ledger. Its `seq` stays 0 unless the filters select it.
         is_abridged: Whether `read` may have omitted events.
     """
 
@@ -67,7 +71,7 @@ class Backlog:
     async def find_end(self) -> None:
         """Look up the end of both streams.
 
-        In this order, the result includes each record that precedes an event.
+        The ledger's end is read last, so that it covers every record that precedes an event.
         """
         self.log_end = await self._end_of(self._event_log)
         if self._record_filters:
@@ -118,6 +122,7 @@ class Backlog:
         return record.seq <= self.ledger_end.seq and belongs_to(record, self.log_end.stream)
 
     async def _read_events(self, first_recent: int) -> list[StoredMessage]:
+        """Return the events in order, abridged unless `first_recent` is the start of the log."""
         events: list[StoredMessage] = []
         if first_recent == 1:
             await self._event_log.read(self._filters, events.append, self._deadline)
@@ -171,6 +176,7 @@ class Backlog:
         return [event for event in events if cut.keeps(_kind(event), event.seq)]
 
     async def _fetch_spare_announcements(self, subject: str, cut: Cut) -> list[StoredMessage]:
+        """Return the `node.ready` events from before the cut that `cut` still needs."""
         events = [
             await self._event_log.next(subject, seq, self._deadline)
             for seq in cut.spare_announcements
@@ -204,7 +210,10 @@ class Backlog:
         events: Iterable[StoredMessage],
         first_recent: int,
     ) -> list[StoredMessage]:
-        """Return the latest message per filter and per job in `events`, unless it is recent."""
+        """Return the latest message per filter and per job in `events`, unless it is recent.
+
+        This also sets `is_abridged` if any message matches, because earlier ones may be skipped.
+        """
         if first_recent == 1:
             return []
 

@@ -82,14 +82,15 @@ class Bus:
     """
 
     def __init__(self, connection: Connection, endpoint: Endpoint, source: str) -> None:
-        self.source = source  # Publisher name that is attached to every event.
+        # Publisher name that is attached to every event.
+        self.source = source
         # Number of skipped undecodable messages, by subject.
         self.unreadable: Counter[str] = Counter()
         self._connection = connection
         self.endpoint = endpoint
         self._event_log = EventLog(connection, replicas=endpoint.replicas)
         self._ledger = EventLog(connection, LEDGER, replicas=endpoint.replicas)
-        # The election of either leader interrupts all reads.
+        # The streams share one tracker, so that an election for either interrupts all reads.
         self._ledger.reads = self._event_log.reads
         self._outbox = Outbox(self._append)
         self._subscriptions: set[LogSubscription] = set()
@@ -102,7 +103,8 @@ class Bus:
         # beginning.
         self.on_new_log = self._event_log.on_replaced
         self.on_new_log.append(self._restart_subscriptions)
-        self.on_disconnect = connection.on_lost  # Called when the connection to the broker breaks.
+        # Called when the connection to the broker breaks.
+        self.on_disconnect = connection.on_lost
         connection.on_reconnect.append(self._on_reconnect)
 
     @classmethod
@@ -247,6 +249,11 @@ class Bus:
     async def _append(
         self, message: OutboxMessage, expect_last: int | None = None, deadline: float = math.inf
     ) -> int:
+        """Store a message in its stream, and return its sequence number.
+
+        A ledger record carries the current position of the event log, from which readers derive the
+        order of the two streams.
+        """
         stream = self._stream_of(message.subject)
         headers = message.headers
         if stream is self._ledger:
@@ -370,7 +377,7 @@ class Bus:
         filters = self._filters(job, areas)
 
         def sink(stored: StoredMessage) -> None:
-            received = self._received(stored)
+            received = self._decode_or_skip(stored)
             if received is not None:
                 try:
                     callback(received)
@@ -388,7 +395,7 @@ class Bus:
         if from_seq != 1:
             await backlog.find_end()
         elif has_records or abridged:
-            # The subscription then delivers the new log from its beginning.
+            # If the log is replaced, the subscription below delivers the new one from its start.
             with contextlib.suppress(LogReplaced):
                 await backlog.read(sink, abridged=abridged)
 
@@ -442,7 +449,7 @@ class Bus:
         """
 
         def deliver(stored: StoredMessage) -> None:
-            received = self._received(stored)
+            received = self._decode_or_skip(stored)
             if received is not None:
                 sink(received)
 
@@ -460,7 +467,7 @@ class Bus:
 
         def keep_if_valid(message: StoredMessage) -> None:
             nonlocal latest
-            received = self._received(message)
+            received = self._decode_or_skip(message)
             if received is not None:
                 latest = received
 
@@ -488,7 +495,7 @@ class Bus:
             try:
                 job_name, _area = job_and_area(message.subject)
                 heartbeat: AnyHeartbeat = msgpack_codec.decode(message.data, AREAS["heartbeat"])
-                # Permissions only cover the subject.
+                # The broker authorizes only the subject, so the payload could name another sender.
                 if message.subject != heartbeat_subject(job_name, _sender_of(heartbeat)):
                     raise WireError("the heartbeat's sender does not match its subject")
             except ReknitError as error:
@@ -532,7 +539,8 @@ class Bus:
                 raise UsageError(f"unknown event area {area!r}", hint=f"valid areas: {valid_areas}")
         return subjects(_job_filter(job), areas)
 
-    def _received(self, stored: StoredMessage) -> Received | None:
+    def _decode_or_skip(self, stored: StoredMessage) -> Received | None:
+        """Decode a message. If that fails, count it as unreadable and return None."""
         try:
             return decode_event(stored, self.event_log_id)
         except ReknitError as error:
@@ -591,6 +599,7 @@ class Bus:
             subscription.read_again()
 
     async def _check_event_log(self) -> None:
+        """Verify both streams after a reconnect, because the broker may have lost its store."""
         while True:
             try:
                 await self._ensure_streams(time.monotonic() + 30.0)

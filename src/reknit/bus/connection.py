@@ -39,9 +39,11 @@ from reknit._utils.errors import ControlPlaneUnreachable, ReknitError, Unauthori
 from ._compat import server_info
 from .key_login import KeyLogin, Refusal, refusal
 
-RECONNECT_WAIT = 0.1  # Approximate seconds between two connection attempts.
+# Approximate seconds between two connection attempts.
+RECONNECT_WAIT = 0.1
 PENDING_MESSAGES = 64 * 1024
-PENDING_BYTES = 64 * 1024 * 1024  # A bounded subscription drops messages beyond these two limits.
+# A bounded subscription drops messages beyond these two limits.
+PENDING_BYTES = 64 * 1024 * 1024
 CONNECT_TIMEOUT = 2
 PING_INTERVAL = 2
 PINGS_OUTSTANDING = 2
@@ -73,6 +75,11 @@ class Connection:
     """A NATS connection that reconnects automatically.
 
     Use it only on the event loop that opened it.
+
+    `_up` is set while the connection is usable. After a disconnect, nats-py normally reconnects by
+    itself. If it closes its client or stops trying, `_recreate_client` takes over. Both paths end
+    by setting `_up` and calling `on_reconnect`. If the broker rejects the credentials, `_refused`
+    holds the reason for `wait_connected` to raise. `close` is final.
     """
 
     def __init__(
@@ -80,22 +87,27 @@ class Connection:
     ) -> None:
         self.url = shown(url)
         self.name = name
-        self.dropped: Counter[str] = Counter()  # Messages dropped by slow subscribers, by subject.
-        self.on_lost: list[Callable[[], None]] = []  # Called when the connection is lost.
+        # Messages dropped by slow subscribers, by subject.
+        self.dropped: Counter[str] = Counter()
+        # Called when the connection is lost.
+        self.on_lost: list[Callable[[], None]] = []
         # Called after reconnecting and resubscribing.
         self.on_reconnect: list[Callable[[], None]] = []
         self._urls = [part.strip() for part in url.split(",")]
         self._user = user
         self._password = password
-        self.login = login  # Replaces the user and password on a secured broker.
+        # Replaces the user and password on a secured broker.
+        self.login = login
         self._new_client = login.client if login else Client
         self._client = self._new_client()
         self._inbox = Inbox(self.new_inbox())
         self._subscribers: set[Subscriber] = set()
-        self._denied_subscriptions: set[str] = set()  # Subjects, in lowercase.
+        # Lowercase subjects that the broker has denied, until `subscribe` reports them.
+        self._denied_subscriptions: set[str] = set()
         self._up = asyncio.Event()
         self._closing = False
         self._last_error = ""
+        # Monotonic time of the latest sign that nats-py is still trying to reconnect.
         self._last_attempt = 0.0
         self._refused: asyncio.Future[Refusal] = asyncio.get_running_loop().create_future()
         self._tasks = Tasks()
@@ -131,6 +143,7 @@ class Connection:
         return connection
 
     async def _connect(self, timeout: float) -> None:
+        """Connect the current client, activate all subscriptions on it, and set `_up`."""
         client = self._client
         deadline = time.monotonic() + timeout
         self._refused = asyncio.get_running_loop().create_future()
@@ -374,6 +387,7 @@ class Connection:
     # nats-py callbacks
 
     async def _on_error(self, error: Exception) -> None:
+        """Route an error that nats-py reports asynchronously to the operation that it concerns."""
         self._last_attempt = time.monotonic()
         text = str(error)
         denied = _DENIED.search(text.lower())
@@ -443,6 +457,7 @@ class Connection:
                 return
 
     async def _recreate_client(self, reason: str) -> None:
+        """Try new nats-py clients with backoff, until one connects or `close` is called."""
         _log.warning(
             "reconnecting with a new NATS client",
             url=self.url,

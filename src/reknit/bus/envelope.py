@@ -21,18 +21,24 @@ class Received:
     """An event from the event log, together with its metadata."""
 
     event: Event
-    job: str  # Name of the job that the event belongs to.
+    # Name of the job that the event belongs to.
+    job: str
     # Sequence number among the events of all jobs. The records of the sample ledger are numbered
     # separately.
     seq: int
-    id: str  # Event ID, unique among the job's events of this type.
-    source: str  # Name of the publisher.
-    time: float  # Unix time of publication on the publisher's clock. For display only.
-    trace: str  # The W3C `traceparent` of the event, or empty.
+    # Event ID, unique among the job's events of this type.
+    id: str
+    # Name of the publisher.
+    source: str
+    # Unix time of publication on the publisher's clock. For display only.
+    time: float
+    # The W3C `traceparent` of the event, or empty.
+    trace: str
     # Unix time at which the broker stored the event, on the broker's clock. All readers see the
     # same value.
     stored: float = 0.0
-    event_log: str = ""  # The incarnation of the event log, within which `seq` is valid.
+    # The incarnation of the event log, within which `seq` is valid.
+    event_log: str = ""
 
 
 def encode_event(

@@ -61,13 +61,17 @@ from .replay import PendingReads, is_restricted, replay
 from .streams import EVENT_LOG, Stream
 
 MSG_ID = "Nats-Msg-Id"
-REPLICAS = 3  # Default replica count in a cluster, which tolerates the loss of one broker.
+# Default replica count in a cluster, which tolerates the loss of one broker.
+REPLICAS = 3
 # Seconds for which the broker deduplicates IDs. Later retries search the log instead.
 DUPLICATE_WINDOW = 120.0
-_REPLICAS_KEY = "reknit-replicas"  # The key of the requested replica count in the metadata.
-_AUTO = "auto"  # Its value if no count was requested.
+# The key of the requested replica count in the metadata.
+_REPLICAS_KEY = "reknit-replicas"
+# Its value if no count was requested.
+_AUTO = "auto"
 _REPLY_TIMEOUT = 5.0
-_UNLIMITED = -1  # JetStream's value for a stream without a size limit.
+# JetStream's value for a stream without a size limit.
+_UNLIMITED = -1
 # Seconds to wait for an acknowledgment. The wait doubles with each attempt.
 _FIRST_WAIT = 1.0
 _LONGEST_WAIT = 5.0
@@ -97,6 +101,14 @@ class EventLog:
     """A client for the event log, which is the JetStream stream that stores the events of all jobs.
 
     With `replicas=0`, the stream gets three replicas if the NATS cluster is large enough.
+
+    The first operation, and the first one after each disconnect, verifies the stream in `_open`. If
+    the stream has a new name, the client adopts it and calls `on_replaced`. If it has the known
+    name but lacks events that this client has seen, it is an *outdated copy*. The client then
+    replaces it, or refuses to use it if the client is restricted or the broker is clustered.
+
+    All deadlines are values of `time.monotonic()`. Use an instance only on the event loop of its
+    connection.
     """
 
     def __init__(
@@ -111,10 +123,12 @@ class EventLog:
         self._stream = stream
         self._requested_replicas = replicas
         self._window = duplicate_window
-        self.name = ""  # The name of the stream, once it is known.
+        # The name of the stream, which is empty until the stream has been opened.
+        self.name = ""
         # Called before anything is read from a new incarnation.
         self.on_replaced: list[Callable[[], object]] = []
-        self.ahead = 0.0  # The latest value of `StreamState.ahead`.
+        # The latest value of `StreamState.ahead`.
+        self.ahead = 0.0
         self.reads = PendingReads()
         # The highest sequence number that this client has seen in this incarnation.
         self._latest = 0
@@ -124,7 +138,7 @@ class EventLog:
         # The name of an outdated copy that this client could not replace.
         self._rejected: str | None = None
         self._has_opened = False
-        # A delayed reply must not restore the name of an earlier incarnation.
+        # Serializes `_open`, so that a delayed reply cannot restore an earlier incarnation's name.
         self._checking = asyncio.Lock()
         self._started = time.monotonic()
         connection.on_lost.append(self.mark_for_check)
@@ -178,6 +192,7 @@ class EventLog:
                 await self._open()
 
     async def _open(self) -> StreamState:
+        """Find or create the stream, verify it and adopt it. The caller holds `_checking`."""
         # Do this before the request, during which the connection may break again and more events
         # may arrive.
         self._needs_check = False
@@ -274,6 +289,7 @@ class EventLog:
         self._needs_check = True
 
     async def _create(self) -> dict[str, Any]:
+        """Create a new incarnation, and return its info, even if another client was faster."""
         if is_restricted(self._connection):
             raise RequestError(
                 "the event log does not exist yet; it is created when a service starts",
@@ -305,12 +321,16 @@ class EventLog:
         return info
 
     async def _agree_on_name(self) -> str:
-        """Return a new name, which is the same for all clients that are creating the log now."""
+        """Return a new name, which is the same for all clients that are creating the log now.
+
+        Each client tries to create a proposal stream with a fixed name and its own candidate as the
+        description. Only one succeeds, and all clients use that description.
+        """
         name = f"{self._stream.prefix}-{secrets.token_hex(8)}"
         await self._create_stream({"name": self._stream.proposal, "description": name})
         if (proposal := await self._info(self._stream.proposal)) is None:
             raise RequestError("another client has just created the event log", "no_responders")
-        # The creator of the lost log has left this behind.
+        # A proposal with the name of the lost log is a leftover from the creation of that log.
         if proposal["config"]["description"] == self.name:
             with contextlib.suppress(JetStreamError):
                 await self._call(f"STREAM.DELETE.{self._stream.proposal}")
@@ -394,6 +414,7 @@ class EventLog:
             return info
 
     def _manages_replicas(self, config: dict[str, Any]) -> bool:
+        """Return whether this client requests a replica count, or the creator left it automatic."""
         if self._requested_replicas:
             return True
         metadata = config.get("metadata") or {}
@@ -430,6 +451,7 @@ class EventLog:
         return state
 
     async def _expect(self, name: str) -> None:
+        """Raise `LogReplaced` unless `name` is still the current incarnation."""
         await self._ensure_if_needed()
         if name != self.name:
             raise LogReplaced(
@@ -645,6 +667,7 @@ class EventLog:
 
     @contextlib.asynccontextmanager
     async def _reading(self) -> AsyncIterator[None]:
+        """Make a read fail with a retryable error after an election or the loss of the stream."""
         try:
             async with self.reads.track():
                 yield

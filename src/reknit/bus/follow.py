@@ -37,14 +37,13 @@ from .event_log import EventLog
 from .jetstream import StoredMessage, live
 from .streams import belongs_to, precedes
 
+# Maximum number of live messages to buffer during a replay. On overflow, they are read from the
+# event log instead.
 _BUFFER = 20_000
-"""Maximum number of live messages to buffer during a replay.
-
-On overflow, they are read from the event log instead.
-"""
 _PAUSE = 0.05
 _LONGEST_PAUSE = 2.0
-_REPLAY_INTERVAL = 60.0  # Seconds between periodic replays in a cluster.
+# Seconds between periodic replays in a cluster.
+_REPLAY_INTERVAL = 60.0
 # Seconds for which missed events wait for the missed ledger records that may precede them.
 _LEDGER_WAIT = 1.0
 # Minimum seconds between warnings about live messages that did not come from the event log.
@@ -68,7 +67,13 @@ def subjects(job: str, areas: Sequence[str] | None) -> list[str]:
 
 
 class LogSubscription:
-    """A subscription to the event log, created by `Bus.follow`."""
+    """A subscription to the event log, created by `Bus.follow`.
+
+    Between `start` and `stop`, the subscription alternates between two phases on one event loop. It
+    starts in the replay phase (`_reading`), in which `_run` delivers stored events and live
+    messages accumulate in `_live_buffer`. When no further replay is requested, it enters the live
+    phase, in which `_drain` delivers those messages. `read_again` returns to the replay phase.
+    """
 
     def __init__(
         self,
@@ -77,39 +82,50 @@ class LogSubscription:
         filters: Sequence[str],
         sink: Callable[[StoredMessage], None],
     ) -> None:
-        # Sequence number of the latest event that was delivered or skipped as undecodable.
-        self.last = 0
-        self.is_abridged = False  # Whether old periodic events may have been omitted.
-        self.readings = 0  # Number of times that the event log has been replayed.
         self._connection = connection
         self._event_log = event_log
         self._filters = list(filters)
         self._sink = sink
         self._subscribers: list[Subscriber] = []
-        self._covered = 0  # Replays have delivered all matching events up to this sequence number.
-        # Like `_covered`, but also counts live messages whose order can be trusted.
-        self._complete = 0
-        # Latest delivered sequence number above `_covered`, by subject.
-        self._delivered: dict[str, int] = {}
-        # A heap ordered by sequence number.
-        self._waiting: list[tuple[int, int, StoredMessage]] = []
-        self._reading = True
-        self._reached = 0  # Sequence number that the current replay has reached.
-        self._restarts = 0
-        self._drain_is_due = False
-        self._read_again = asyncio.Event()
-        self._first_replay: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._task: asyncio.Task[None] | None = None
         self._stopped = False
+
+        # Sequence number of the latest event that was delivered or skipped as undecodable.
+        self.last = 0
+        # Whether old periodic events may have been omitted.
+        self.is_abridged = False
+        # Number of times that the event log has been replayed.
+        self.readings = 0
         # Set once the stored events of the current incarnation have been delivered.
         self.caught_up = asyncio.Event()
+
+        # Replays have delivered all matching events up to this sequence number.
+        self._replayed_through = 0
+        # The next replay starts after this sequence number. With a single broker, live messages
+        # advance it beyond `_replayed_through`, and a gap resets it to `_replayed_through`.
+        self._complete_through = 0
+        # Sequence number that the current replay has reached.
+        self._replay_position = 0
+        # Latest delivered sequence number above `_replayed_through`, by subject.
+        self._delivered: dict[str, int] = {}
+
+        # A heap of undelivered live messages: (sequence number, tiebreaker, message).
+        self._live_buffer: list[tuple[int, int, StoredMessage]] = []
+        self._drain_is_due = False
+        self._reading = True
+        self._replay_requested = asyncio.Event()
+        # Counts the calls of `restart`, so that a replay of a replaced log can be ignored.
+        self._restarts = 0
+        self._first_replay: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+
+        # These limit the warnings about live messages that did not come from the event log.
         self._foreign_count = 0
         self._foreign_logged_at = 0.0
 
     async def start(self, from_seq: int) -> None:
         """Subscribe, and return once the stored events from `from_seq` have been delivered."""
         self._seek(max(from_seq - 1, 0))
-        self._read_again.set()
+        self._replay_requested.set()
         self._connection.on_lost.append(self.read_again)
         self._connection.on_reconnect.append(self.read_again)
         try:
@@ -123,8 +139,8 @@ class LogSubscription:
     def _seek(self, seq: int) -> None:
         """Treat all events up to `seq` as delivered."""
         self.last = seq
-        self._covered = seq
-        self._complete = seq
+        self._replayed_through = seq
+        self._complete_through = seq
 
     async def _subscribe(self) -> None:
         for subject in self._filters:
@@ -145,12 +161,12 @@ class LogSubscription:
         for subscriber in self._subscribers:
             await subscriber.stop()
         self._subscribers.clear()
-        self._waiting.clear()
+        self._live_buffer.clear()
 
     def read_again(self) -> None:
         """Pause the delivery of new events, and replay the event log to find missed events."""
         self._reading = True
-        self._read_again.set()
+        self._replay_requested.set()
 
     def restart(self) -> None:
         """Deliver a new incarnation of the event log from its beginning."""
@@ -158,12 +174,13 @@ class LogSubscription:
         self._seek(0)
         self.caught_up.clear()
         self._delivered.clear()
-        self._waiting.clear()
+        self._live_buffer.clear()
         self.read_again()
 
     # Live messages
 
     def _on_live(self, message: Msg) -> None:
+        """Buffer a live message, or request a replay after an overflow or a change of stream."""
         stored = live(message)
         if stored is None:
             self._warn_foreign(message.subject)
@@ -174,11 +191,11 @@ class LogSubscription:
             # A restricted client could forge a number to get the log replaced.
             if self._connection.login is None:
                 self._event_log.note(stored.seq, stored.time)
-            if len(self._waiting) >= _BUFFER:
-                self._waiting.clear()
+            if len(self._live_buffer) >= _BUFFER:
+                self._live_buffer.clear()
                 self.read_again()
                 return
-            heapq.heappush(self._waiting, (stored.seq, id(stored), stored))
+            heapq.heappush(self._live_buffer, (stored.seq, id(stored), stored))
             self._schedule_drain()
 
     def _schedule_drain(self) -> None:
@@ -200,11 +217,12 @@ class LogSubscription:
             )
 
     def _drain(self) -> None:
+        """Deliver the buffered live messages in order, until a gap requires a replay."""
         self._drain_is_due = False
-        while self._waiting and not self._reading and not self._stopped:
-            _, _, stored = self._waiting[0]
+        while self._live_buffer and not self._reading and not self._stopped:
+            _, _, stored = self._live_buffer[0]
             if self._is_delivered(stored):
-                heapq.heappop(self._waiting)
+                heapq.heappop(self._live_buffer)
             elif self._follows_gap(stored):
                 _log.info(
                     "missed an event; replaying the event log",
@@ -212,7 +230,7 @@ class LogSubscription:
                     seq=stored.seq,
                     missing=stored.previous,
                 )
-                self._complete = self._covered
+                self._complete_through = self._replayed_through
                 self.read_again()
             else:
                 if stored.seq < self.last:
@@ -222,21 +240,21 @@ class LogSubscription:
                         seq=stored.seq,
                         after=self.last,
                     )
-                heapq.heappop(self._waiting)
+                heapq.heappop(self._live_buffer)
                 self._deliver(stored)
 
         if self._reading or self._connection.clustered:
             return
         # If no message from this connection is still queued, no event before `last` is missing.
         if not any(subscriber.pending for subscriber in self._subscribers):
-            self._complete = self.last
+            self._complete_through = self.last
 
     def _is_delivered(self, stored: StoredMessage) -> bool:
-        return stored.seq <= self._delivered.get(stored.subject, self._covered)
+        return stored.seq <= self._delivered.get(stored.subject, self._replayed_through)
 
     def _follows_gap(self, stored: StoredMessage) -> bool:
         """Return whether the previous event on a live message's subject was missed."""
-        if stored.previous <= self._covered:
+        if stored.previous <= self._replayed_through:
             return False
         return stored.previous != self._delivered.get(stored.subject)
 
@@ -248,6 +266,10 @@ class LogSubscription:
     # Replaying
 
     async def _run(self) -> None:
+        """Perform each requested replay, and retry failures with exponential backoff.
+
+        Only an authorization error in the first replay is fatal, and `start` raises it.
+        """
         pause = _PAUSE
         last_error: str | None = None
         while True:
@@ -255,7 +277,7 @@ class LogSubscription:
             try:
                 await self._connection.wait_connected(float("inf"))
                 await self._read()
-                if not self._read_again.is_set():
+                if not self._replay_requested.is_set():
                     pause = _PAUSE
                     last_error = None
                     continue
@@ -282,30 +304,33 @@ class LogSubscription:
             pause = min(2 * pause, _LONGEST_PAUSE)
 
     async def _wait_for_replay(self) -> None:
-        while not self._read_again.is_set():
+        while not self._replay_requested.is_set():
             try:
                 async with asyncio.timeout(random.uniform(0.75, 1.25) * _REPLAY_INTERVAL):
-                    await self._read_again.wait()
+                    await self._replay_requested.wait()
             except TimeoutError:
                 if self._connection.clustered:
                     self.read_again()
 
     async def _read(self) -> None:
-        while self._read_again.is_set():
+        """Replay until no further replay is requested, and then enter the live phase."""
+        while self._replay_requested.is_set():
             self._reading = True
-            self._read_again.clear()
+            self._replay_requested.clear()
             self.readings += 1
-            self._reached = self._complete
+            self._replay_position = self._complete_through
             restarts = self._restarts
             await self._event_log.replay(
-                self._filters, self._complete + 1, partial(self._on_stored, restarts)
+                self._filters, self._complete_through + 1, partial(self._on_stored, restarts)
             )
             if restarts != self._restarts:
                 continue  # The log was replaced during the replay, so start over.
-            self._covered = max(self._covered, self._reached)
-            self._complete = self._covered
+            self._replayed_through = max(self._replayed_through, self._replay_position)
+            self._complete_through = self._replayed_through
             self._delivered = {
-                subject: seq for subject, seq in self._delivered.items() if seq > self._covered
+                subject: seq
+                for subject, seq in self._delivered.items()
+                if seq > self._replayed_through
             }
 
         self._reading = False
@@ -317,7 +342,7 @@ class LogSubscription:
     def _on_stored(self, restarts: int, stored: StoredMessage) -> None:
         if restarts != self._restarts:
             return
-        self._reached = stored.seq
+        self._replay_position = stored.seq
         if not self._is_delivered(stored) and not self._stopped:
             self._deliver(stored)
 
@@ -388,6 +413,7 @@ class MergedSubscription(LogSubscription):
         self._schedule_drain()
 
     def _release(self) -> None:
+        """Deliver the oldest held record, or drop it if it belongs to another event log."""
         record = self._held.popleft()
         if belongs_to(record, self._event_log.name):
             self._sink(record)

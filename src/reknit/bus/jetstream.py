@@ -14,22 +14,31 @@ from reknit.events.subjects import LIVE
 
 from .connection import Connection, RequestError
 
-OLDEST = (2, 10, 0)  # The oldest supported version of nats-server.
-OPENS_WITHIN = 2.0  # Seconds that a broker may take to open its store after it starts.
+# The oldest supported version of nats-server.
+OLDEST = (2, 10, 0)
+# Seconds that a broker may take to open its store after it starts.
+OPENS_WITHIN = 2.0
 API = "$JS.API"
+# Compare-and-set header: the expected latest sequence number on the subject, or 0 if there should
+# be none.
 EXPECT_LAST = "Nats-Expected-Last-Subject-Sequence"
-"""Compare-and-set header: the expected latest sequence number on the subject, or 0 if there should
-be none.
-"""
-STALE = frozenset({10070, 10071, 10164})  # Error codes for a failed compare-and-set.
+# Error codes for a failed compare-and-set.
+STALE = frozenset({10070, 10071, 10164})
 NO_STREAM = 10059
-NOT_FOUND = frozenset({10037, NO_STREAM})  # Error codes for a missing message or stream.
-NAME_IN_USE = 10058  # A stream with this name exists with a different configuration.
-SUBJECTS_IN_USE = 10065  # Another stream already stores these subjects.
-WRONG_STREAM = 10060  # The message expects another stream than the one that stores its subject.
-NO_JETSTREAM = frozenset({10039, 10076})  # JetStream is not enabled for the account or the broker.
-NO_STORAGE = 10047  # The broker or the account cannot reserve the size limit of a stream.
-NO_PEERS = 10005  # The cluster currently has fewer brokers than the requested replicas.
+# Error codes for a missing message or stream.
+NOT_FOUND = frozenset({10037, NO_STREAM})
+# A stream with this name exists with a different configuration.
+NAME_IN_USE = 10058
+# Another stream already stores these subjects.
+SUBJECTS_IN_USE = 10065
+# The message expects another stream than the one that stores its subject.
+WRONG_STREAM = 10060
+# JetStream is not enabled for the account or the broker.
+NO_JETSTREAM = frozenset({10039, 10076})
+# The broker or the account cannot reserve the size limit of a stream.
+NO_STORAGE = 10047
+# The cluster currently has fewer brokers than the requested replicas.
+NO_PEERS = 10005
 TRANSIENT = frozenset(  # Error codes of temporary failures whose status is not `NOT_NOW`.
     {
         10026,  # The stream is at its consumer limit.
@@ -40,7 +49,8 @@ TRANSIENT = frozenset(  # Error codes of temporary failures whose status is not 
 )
 # Status of a temporary failure: no leader, no disk space, or the stream is not open yet.
 NOT_NOW = 503
-_SHORT_ACK_TOKENS = 9  # The length of a `$JS.ACK` subject without a domain and an account hash.
+# The length of a `$JS.ACK` subject without a domain and an account hash.
+_SHORT_ACK_TOKENS = 9
 
 
 class JetStreamError(ReknitError):

@@ -19,9 +19,11 @@ from .jetstream import API, StoredMessage, call, parse_ack_number, parse_ack_pos
 
 _REPLY_TIMEOUT = 5.0
 _STALL_TIMEOUT = 5.0
-# With three replicas, all of these miss the leader once in 200,000 reads. The caller then retries.
+# Attempts to place a consumer on the stream's leader. With three replicas, all of them miss the
+# leader once in 200,000 reads, and the caller then retries.
 _ATTEMPTS = 30
-_NEXT_ATTEMPT = 0.2  # Seconds without a reply before the next attempt to create a consumer starts.
+# Seconds without a reply before the next attempt to create a consumer starts.
+_NEXT_ATTEMPT = 0.2
 _BACKOFF = 1.2
 _BATCH = 500
 # Above the largest message size, and below the broker's slow consumer limit.
@@ -246,7 +248,8 @@ async def _receive_pushed(
     subject as the reply subject, such a client could make the broker store an old event, such as a
     stop request, a second time. The broker prevents this for push consumers.
     """
-    queue: asyncio.Queue[Msg | None] = asyncio.Queue()  # Bounded by JetStream flow control.
+    # JetStream flow control bounds this queue. None marks the loss of the connection.
+    queue: asyncio.Queue[Msg | None] = asyncio.Queue()
     lost = functools.partial(queue.put_nowait, None)
     subscriber = await connection.subscribe(inbox, queue.put_nowait, bounded=False)
     connection.on_lost.append(lost)

@@ -21,8 +21,10 @@ class Stream:
     prefix: str
     description: str
     subjects: tuple[str, ...]
-    lookup_subject: str  # Identifies the current incarnation.
-    discard: str  # Whether a full stream rejects `new` messages or deletes `old` ones.
+    # Identifies the current incarnation.
+    lookup_subject: str
+    # Whether a full stream rejects `new` messages or deletes `old` ones.
+    discard: str
     # The stream gets the first limit that the broker can reserve.
     byte_limits: tuple[int | None, ...] = (None,)
 

@@ -31,20 +31,22 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True):
     url: str
     user: str = ""
     password: str = ""
+    # User of the NATS system account, which receives disconnect advisories. If empty, advisories
+    # are unavailable.
     system_user: str = ""
-    """User of the NATS system account, which receives disconnect advisories.
-
-    If empty, advisories are unavailable.
-    """
     system_password: str = ""
     # Replicas of the event log in a broker cluster. 0 uses 3 if possible, and otherwise 1.
     replicas: int = 0
     # Path of the credentials file that a secured broker requires instead of a password.
     key: str = ""
-    store: str = ""  # Name of the broker's store, if reknit manages the broker.
-    role: str = ""  # Role to connect as with a credentials file. Empty uses the file's own role.
+    # Name of the broker's store, if reknit manages the broker.
+    store: str = ""
+    # Role to connect as with a credentials file. Empty uses the file's own role.
+    role: str = ""
+    # The job to which the role applies, or `*` for all jobs.
     job: str = "*"
-    member: str = "-"  # The worker or node whose heartbeats this connection may publish.
+    # The worker or node whose heartbeats this connection may publish. `-` stands for neither.
+    member: str = "-"
 
     def acting_as(self, role: str, job: str, member: str = "-") -> Endpoint:
         """Return a copy that connects with the permissions of one role in one job.
@@ -75,58 +77,71 @@ class RunContext(msgspec.Struct, frozen=True, kw_only=True):
     block_size: int = 0
     # Seed for random numbers that the script does not seed itself. -1 derives it from the run ID.
     seed: int = -1
-    min_nodes: int = 1  # Training waits until this many nodes have joined.
-    max_nodes: int = 1  # Maximum number of nodes that train at the same time.
-    nproc_per_node: int = 0  # Number of workers per node at the start of the run.
-    grace: float = 30.0  # Seconds between SIGTERM and SIGKILL during a drain.
-    labels: dict[str, str] = {}  # The node's labels, such as rack and zone.
+    # Training waits until this many nodes have joined.
+    min_nodes: int = 1
+    # Maximum number of nodes that train at the same time.
+    max_nodes: int = 1
+    # Number of workers per node at the start of the run.
+    nproc_per_node: int = 0
+    # Seconds between SIGTERM and SIGKILL during a drain.
+    grace: float = 30.0
+    # The node's labels, such as rack and zone.
+    labels: dict[str, str] = {}
     # Restart mode: seconds for which a rank or node may be unresponsive.
     unresponsive_timeout: float = 60.0
-    health_port: int = 0  # Port of the agent's health check endpoint. 0 disables it.
+    # Port of the agent's health check endpoint. 0 disables it.
+    health_port: int = 0
     checkpoint_dir: str = ""
     checkpoint_every_steps: int = 0
     checkpoint_every_seconds: float = 0.0
-    keep_best: str = ""  # The `--keep-best` metric. A checkpoint is saved whenever it is evaluated.
+    # The `--keep-best` metric. A checkpoint is saved whenever it is evaluated.
+    keep_best: str = ""
     # Number of object store checkpoints to keep in the node's local cache.
     checkpoint_keep: int = 3
-    upload_limit: float = 0.0  # Upload bandwidth limit per node in MiB/s. 0 means no limit.
+    # Upload bandwidth limit per node in MiB/s. 0 means no limit.
+    upload_limit: float = 0.0
     # MiB per node for snapshots. 0 derives the budget from the free memory.
     snapshot_memory: int = 0
+    # Whether the run may start from a checkpoint of an earlier run if no worker holds the training
+    # state.
     resume: bool = False
-    """Whether the run may start from a checkpoint of an earlier run if no worker holds the training
-    state.
-    """
     # Last run of the resumed lineage. Empty selects the run of the job's latest checkpoint.
     resume_run: str = ""
-    first_run: str = ""  # First run of the resumed lineage. Empty if this run starts a new lineage.
+    # First run of the resumed lineage. Empty if this run starts a new lineage.
+    first_run: str = ""
     # The term in which this node has joined the run, or None if the run claims none.
     term: int | None = None
     # Path of the initial weights, used if there is no checkpoint. May be empty.
     init_from: str = ""
-    init_digest: str = ""  # Hash of the initial weights.
+    # Hash of the initial weights.
+    init_digest: str = ""
     # Whether workers on the same host communicate through shared memory.
     shared_memory: bool = True
-    encrypt_links: bool = True  # Whether connections between workers use TLS in a secured cluster.
-    overlap: bool = False  # Whether the reduction starts during the backward pass.
+    # Whether connections between workers use TLS in a secured cluster.
+    encrypt_links: bool = True
+    # Whether the reduction starts during the backward pass.
+    overlap: bool = False
     # The all-reduce transport, such as `tcp` or `nccl`. Equal on all workers.
     transport: str = "tcp"
     reduction: ReductionMethod = "auto"
     gradient_dtype: GradientDtype = "fp32"
+    # Whether the workers compare their weights at every step. The value is the same on all workers.
     verify_weights: bool = False
-    """Whether the workers compare their weights at every step.
-
-    The value is the same on all workers.
-    """
     # With `relaxed`, different gradients do not evict a worker.
     numerics: Literal["strict", "relaxed"] = "strict"
     mode: Mode = "ring"
-    max_restarts: int = 0  # Maximum number of worker restarts after failures, across the whole job.
-    last_call: float = 3.0  # Seconds to wait for more workers once the minimum number has joined.
-    chaos: bool = False  # Whether workers act on `job.chaos` fault injection requests.
+    # Maximum number of worker restarts after failures, across the whole job.
+    max_restarts: int = 0
+    # Seconds to wait for more workers once the minimum number has joined.
+    last_call: float = 3.0
+    # Whether workers act on `job.chaos` fault injection requests.
+    chaos: bool = False
     # Directory of the file cache used by `reknit.open`. Empty disables the cache.
     data_dir: str = ""
-    data_size: int = 0  # Maximum size of the file cache in GiB. 0 uses all but 10% of the disk.
-    data_copies: int = 2  # Number of nodes that cache each file.
+    # Maximum size of the file cache in GiB. 0 uses all but 10% of the disk.
+    data_size: int = 0
+    # Number of nodes that cache each file.
+    data_copies: int = 2
 
 
 def matching_fields(
@@ -149,33 +164,36 @@ class RankOptions(msgspec.Struct, frozen=True, kw_only=True):
     Fields named after a torchrun flag have that flag's meaning.
     """
 
-    run_id: str = "none"  # The value of `--rdzv-id`, passed on as TORCHELASTIC_RUN_ID.
+    # The value of `--rdzv-id`, passed on as TORCHELASTIC_RUN_ID.
+    run_id: str = "none"
     role: str = "default"
-    node_rank: int = -1  # -1 if not given.
-    master_port: int = 0  # Port for the store of rank 0; 0 selects a free port for each attempt.
+    # -1 if not given.
+    node_rank: int = -1
+    # Port for the store of rank 0; 0 selects a free port for each attempt.
+    master_port: int = 0
     no_python: bool = False
     virtual_local_rank: bool = False
     numa_binding: str = "off"
-    log_dir: str = ""  # Empty selects a temporary directory.
+    # Empty selects a temporary directory.
+    log_dir: str = ""
+    # Maps a local rank to the streams that go to log files, as a bit mask (1 is stdout, 2 is
+    # stderr). The key -1 applies to all ranks.
     redirects: dict[int, int] = {}
-    """The output to redirect to log files, as a bit mask (1 is stdout, 2 is stderr) per local rank,
-    or -1 for all.
-    """
-    tee: dict[int, int] = {}  # Same format as `redirects`.
+    # The streams that go to log files and the console, as in `redirects`.
+    tee: dict[int, int] = {}
     local_ranks_filter: tuple[int, ...] = ()
     duplicate_stdout_filters: tuple[str, ...] = ()
     duplicate_stderr_filters: tuple[str, ...] = ()
+    # The value of `--signals-to-handle`. The agent forwards these signals to the ranks and then
+    # leaves the job.
     stop_signals: tuple[int, ...] = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
-    """The value of `--signals-to-handle`.
-
-    The agent forwards these signals to the ranks and then leaves the job.
-    """
-    tf_config: bool = False  # Set TF_CONFIG for TensorFlow.
-    allow_remote_ranks: bool = True  # False in a secured cluster without `--trust-network`.
+    # Set TF_CONFIG for TensorFlow.
+    tf_config: bool = False
+    # False in a secured cluster without `--trust-network`.
+    allow_remote_ranks: bool = True
+    # The file descriptors through which the agent reaches the launcher's stdin, stdout and stderr,
+    # if any.
     console: tuple[int, ...] = ()
-    """The file descriptors through which the agent reaches the launcher's stdin, stdout and stderr,
-    if any.
-    """
 
 
 class AgentContext(RunContext, frozen=True, kw_only=True):
@@ -184,25 +202,33 @@ class AgentContext(RunContext, frozen=True, kw_only=True):
     nproc: int
     script: str
     args: tuple[str, ...] = ()
-    module: bool = False  # Whether `script` is a module name, as with `python -m`.
+    # Whether `script` is a module name, as with `python -m`.
+    module: bool = False
     log_dir: str = ""
-    log_bytes: int = 0  # Size at which a worker's log file is rotated. 0 disables rotation.
-    memory_bytes: int = 0  # Memory limit for all workers of the node together. 0 means no limit.
+    # Size at which a worker's log file is rotated. 0 disables rotation.
+    log_bytes: int = 0
+    # Memory limit for all workers of the node together. 0 means no limit.
+    memory_bytes: int = 0
+    # Seconds that an evicted but running worker has to rejoin before the agent kills and replaces
+    # it.
     evict_grace: float = 10.0
-    """Seconds that an evicted but running worker has to rejoin before the agent kills and replaces
-    it.
-    """
     # Ring mode: seconds without a broker and without a step; 0 means no limit.
     join_timeout: float = 0.0
-    failure_grace: float = 5.0  # Replaces `grace` when the ranks stop because of a failure.
-    health_check: str = ""  # A shell command. Empty disables the check.
+    # Replaces `grace` when the ranks stop because of a failure.
+    failure_grace: float = 5.0
+    # A shell command. Empty disables the check.
+    health_check: str = ""
     health_check_timeout: float = 120.0
+    # Intra-op threads per worker. 0 uses OMP_NUM_THREADS, or 1 if that is unset.
     threads: int = 0
-    """Intra-op threads per worker. 0 uses OMP_NUM_THREADS, or 1 if that is unset."""
-    identity: str = ""  # The scheduler's ID for the run.
-    gossip: str = "off"  # `train` enables the gossip protocol, and `off` disables it.
-    preload: bool = True  # Restart ranks from a process that has the script's imports loaded.
-    preload_packages: str = ""  # Comma-separated names that replace the recorded imports.
+    # The scheduler's ID for the run.
+    identity: str = ""
+    # `train` enables the gossip protocol, and `off` disables it.
+    gossip: str = "off"
+    # Restart ranks from a process that has the script's imports loaded.
+    preload: bool = True
+    # Comma-separated names that replace the recorded imports.
+    preload_packages: str = ""
     ranks: RankOptions = RankOptions()
 
 
@@ -216,9 +242,12 @@ class WorkerContext(RunContext, frozen=True, kw_only=True):
     device: int = 0
     # File with the script's source at the start of the run, written by the node's first worker.
     sources: str = ""
-    trace: str = ""  # The `traceparent` of the trace that records this worker's startup.
-    asked_at: int = 0  # Unix time in nanoseconds at which the agent requested this process.
-    memory: tuple[str, ...] = ()  # The files in which the agent holds snapshots of the state.
+    # The `traceparent` of the trace that records this worker's startup.
+    trace: str = ""
+    # Unix time in nanoseconds at which the agent requested this process.
+    asked_at: int = 0
+    # The files in which the agent holds snapshots of the state.
+    memory: tuple[str, ...] = ()
     # The number of workers that this node was started with. Other nodes may differ.
     local_workers: int = 1
 

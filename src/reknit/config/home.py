@@ -43,20 +43,21 @@ class ProcessId(msgspec.Struct, frozen=True, kw_only=True):
 
     pid: int
     started: int  # Start time in clock ticks since boot (field 22 of /proc/<pid>/stat).
-    what: str = ""
+    what: str = ""  # A label for the process.
 
     @property
     def alive(self) -> bool:
         """Whether this process still exists and is not a zombie."""
-        return self.started != _NOT_RUNNING and self.started == _started(self.pid)
+        return self.started != _NOT_RUNNING and self.started == _start_time(self.pid)
 
     @classmethod
     def of(cls, pid: int, what: str = "") -> ProcessId:
         """Identify the process that currently has a PID."""
-        return cls(pid=pid, started=_started(pid), what=what)
+        return cls(pid=pid, started=_start_time(pid), what=what)
 
 
-def _started(pid: int) -> int:
+def _start_time(pid: int) -> int:
+    """Return the start time of a process, or `_NOT_RUNNING` if it is gone or a zombie."""
     try:
         stat = Path(f"/proc/{pid}/stat").read_text(errors="replace")
     except OSError:
@@ -84,12 +85,10 @@ class RunFile(msgspec.Struct, frozen=True, kw_only=True):
 
     job: str
     nodes: dict[str, NodeRun] = {}
-    checkpoint_dir: str = ""  # Checkpoint directory of the latest run on this machine.
+    # Checkpoint directory of the latest run on this machine.
+    checkpoint_dir: str = ""
+    # The outcome of the job's latest run. Empty while `reknit run` is running, or if it was killed.
     ended: str = ""
-    """The outcome of the job's latest run.
-
-    Empty while `reknit run` is running, or if it was killed.
-    """
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -155,7 +154,7 @@ class ControlDirectory:
         The context manager yields False if another process holds the lock. The kernel releases the
         lock when the process exits, even after a crash.
         """
-        with _lock_file(self.path / "control.lock") as fd:
+        with _open_lock_file(self.path / "control.lock") as fd:
             acquired = lock(fd, wait)
             if acquired:
                 name_holder(fd, f"{owner} {os.getpid()}")
@@ -166,7 +165,7 @@ class ControlDirectory:
         """Whether a process holds this directory's lock, so that its broker is running."""
         if not (self.path / "control.lock").is_file():
             return False
-        with _lock_file(self.path / "control.lock") as fd:
+        with _open_lock_file(self.path / "control.lock") as fd:
             return not lock(fd)
 
     def holder(self) -> str:
@@ -206,7 +205,7 @@ class JobDirectory(ControlDirectory):
 
         Yield False if another `reknit run` command holds the lock.
         """
-        with _lock_file(self.path / "name.lock") as fd:
+        with _open_lock_file(self.path / "name.lock") as fd:
             yield lock(fd)
 
     @contextlib.contextmanager
@@ -214,7 +213,7 @@ class JobDirectory(ControlDirectory):
         """Lock a node name on this machine. Yield False if another launcher is using the name."""
         directory = self.path / "nodes"
         directory.mkdir(mode=0o700, exist_ok=True)
-        with _lock_file(directory / f"{node}.lock") as fd:
+        with _open_lock_file(directory / f"{node}.lock") as fd:
             yield lock(fd)
 
     def launchers(self) -> dict[str, bool]:
@@ -247,7 +246,7 @@ class JobDirectory(ControlDirectory):
 
         A file lock protects against concurrent updates.
         """
-        with _lock_file(self.path / "run.lock") as fd:
+        with _open_lock_file(self.path / "run.lock") as fd:
             fcntl.flock(fd, fcntl.LOCK_EX)
             before = self.runs()
             nodes = {key: run for key, run in before.nodes.items() if run.launcher.alive}
@@ -317,7 +316,8 @@ class Home:
 
 
 @contextlib.contextmanager
-def _lock_file(path: Path) -> Iterator[int]:
+def _open_lock_file(path: Path) -> Iterator[int]:
+    """Open a lock file without locking it. Leaving the context releases any lock on it."""
     fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         yield fd

@@ -7,15 +7,15 @@ from collections.abc import Iterable, Mapping
 
 from reknit._utils.errors import UsageError
 
-MAX_BYTES = 256  # Maximum total size of a node's labels, which must fit in a gossip datagram.
+# Maximum total size of a node's labels, which must fit in a gossip datagram.
+MAX_BYTES = 256
 # Set on every node, so that host lists can refer to the node by its host name.
 HOSTNAME = "hostname"
-SPEED = "speed"  # The speed of the node's workers, relative to those on nodes without this label.
+# The speed of the node's workers, relative to those on nodes without this label.
+SPEED = "speed"
+# The labels that describe a node's location, from coarse to fine. Nodes that lack a label are
+# grouped together.
 LEVELS = ("region", "zone", "rack")
-"""The labels that describe a node's location, from coarse to fine.
-
-Nodes that lack a label are grouped together.
-"""
 _MIN_SPEED = 1e-6
 _MAX_SPEED = 1e6
 _KEY = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]*")

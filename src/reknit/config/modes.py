@@ -36,6 +36,7 @@ class _Mismatch:
         return self.describe(flag)
 
     def remove_from(self, settings: Settings) -> Settings:
+        """Return the settings without these items, or with the default if nothing remains."""
         if self.items:
             remaining = [item for item in split_list(self.value) if item not in self.items]
             if remaining:

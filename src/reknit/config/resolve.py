@@ -30,6 +30,7 @@ MONITOR_PORT_FILE = "REKNIT_MONITOR_PORT_FILE"
 # Replaces the memory limit of the machine or cgroup in tests, in MiB.
 MEMORY_LIMIT = "REKNIT_MEMORY_LIMIT"
 
+# Environment variables that reknit uses internally to configure its child processes.
 INTERNAL_ENV = (
     MONITOR_PORT_FILE,
     MEMORY_LIMIT,
@@ -42,21 +43,18 @@ INTERNAL_ENV = (
     "REKNIT_PRELOAD_MODULES",
     "REKNIT_NODES_CURRENT",
 )
-"""Environment variables that reknit uses internally to configure its child processes."""
 
 _SECRET_NAMES = [name for name in NAMES if about(name).metadata["secret"]]
+# Environment variables that hold secrets. The agent, and therefore the user's script, must not
+# inherit them.
 SECRET_ENV = tuple(variable for name in _SECRET_NAMES for variable in env_names(name))
-"""Environment variables that hold secrets.
 
-The agent, and therefore the user's script, must not inherit them.
-"""
-
+# Environment variables that are removed when the autoscaler starts a new node.
 NOT_FOR_NEW_NODES = (
     *INTERNAL_ENV,
     *SECRET_ENV,
     *(env_names(name)[0] for name in NAMES if about(name).metadata["exported"]),
 )
-"""Environment variables that are removed when the autoscaler starts a new node."""
 
 
 class InvalidSettingError(UsageError):

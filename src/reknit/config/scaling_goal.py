@@ -26,8 +26,10 @@ class Goal:
     kind: Literal["efficiency", "deadline", "cost"] = "efficiency"
     # Minimum efficiency (0 to 1), or the deadline as seconds or Unix time. Unused for cost.
     value: float = EFFICIENCY
-    act: bool = False  # Whether to scale the job, instead of only suggesting a number of workers.
-    least: int = 1  # Minimum number of workers.
+    # Whether to scale the job, instead of only suggesting a number of workers.
+    act: bool = False
+    # Minimum number of workers.
+    least: int = 1
     # Maximum number of workers. 0 leaves only the limits of node capacity and micro-batch count.
     most: int = 0
 

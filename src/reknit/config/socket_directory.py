@@ -13,12 +13,11 @@ from pathlib import Path
 
 from reknit._utils.errors import UsageError
 
-_MAX_SOCKET_PATH = 107  # Maximum length of a socket path in bytes, excluding the terminating NUL.
+# Maximum length of a socket path in bytes, excluding the terminating NUL.
+_MAX_SOCKET_PATH = 107
 _PREFIX = "reknit-"
+# The number of bytes that reknit and multiprocessing append to a directory's path to name a socket.
 _SUFFIX_LENGTH = len(f"/{_PREFIX}12345678/listener-12345678")
-"""The number of bytes that reknit and multiprocessing append to a directory's path to name a
-socket.
-"""
 _FALLBACKS = ("/tmp", "/var/tmp", "/dev/shm")  # noqa: S108 - mkdtemp creates a private directory
 
 

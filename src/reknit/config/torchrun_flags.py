@@ -62,7 +62,8 @@ class Rendezvous:
     port: int
     # Whether this node starts the broker. With None, the address decides.
     is_host: bool | None = None
-    timeout: float = JOIN_TIMEOUT  # Seconds to wait for the broker; may be infinite.
+    # Seconds to wait for the broker; may be infinite.
+    timeout: float = JOIN_TIMEOUT
 
     def __str__(self) -> str:
         return join(self.host, self.port)
@@ -72,14 +73,17 @@ class Rendezvous:
 class TorchrunConfig:
     """The job name, rendezvous and rank options that result from the torchrun flags."""
 
-    job: str  # The job name from --job or --rdzv-id; empty if neither applies.
+    # The job name from --job or --rdzv-id; empty if neither applies.
+    job: str
     module: bool
     # None if the job has one node, or finds its broker through reknit's own flags.
     rendezvous: Rendezvous | None
     ranks: RankOptions
     last_call: float
-    join_timeout: float  # 0 means no limit.
-    notes: tuple[str, ...]  # One line for each flag that was given and has no effect.
+    # 0 means no limit.
+    join_timeout: float
+    # One line for each flag that was given and has no effect.
+    notes: tuple[str, ...]
 
 
 def full_name(typed: str) -> str:

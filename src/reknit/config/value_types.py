@@ -28,7 +28,8 @@ from .host_discovery import source_of
 # The longest node name. A worker is called `<node>-<number>`, which must be a valid name too.
 MAX_NODE = 56
 _MAX_INT = 2**31 - 1
-_MAX_FLOAT = sys.float_info.max  # Excludes infinity.
+# Excludes infinity.
+_MAX_FLOAT = sys.float_info.max
 _BOOLEANS = {
     **dict.fromkeys(("1", "true", "yes", "on"), True),
     **dict.fromkeys(("0", "false", "no", "off"), False),
@@ -113,6 +114,7 @@ def _node_span(value: Any) -> NodeSpan:
 
 
 def _node_counts(text: str) -> Sequence[int]:
+    """Parse `1,2,4`, `MIN:MAX` or `MIN:MAX:STEP` into ascending numbers of nodes."""
     if ":" not in text:
         return sorted({int(count) for count in text.split(",")})
     match [int(number) for number in text.split(":")]:
@@ -209,7 +211,8 @@ def _name(longest: int) -> Meta:
 
 NonNegativeInt = Annotated[int, _integer(0)]
 PositiveInt = Annotated[int, _integer(1)]
-OptionalIndex = Annotated[int, _integer(-1)]  # -1 means that the value is not set.
+# -1 means that the value is not set.
+OptionalIndex = Annotated[int, _integer(-1)]
 OptionalStep = Annotated[
     int | None, Meta(description="the step of a checkpoint, which is at least 1"), _optional_step
 ]

@@ -47,6 +47,7 @@ from .key_file import (
 from .nats_jwt import ACCOUNT, OPERATOR, NKey
 from .permissions import JOB_OF_USER, permissions
 
+# Maps the role of a credentials file to the roles with which its holder may connect.
 _SIGNABLE_ROLES = {
     "service": ("service", "system", "agent", "worker"),
     "agent": ("agent", "worker"),
@@ -93,7 +94,8 @@ class Authority(msgspec.Struct, kw_only=True):
     # Secret for the NATS operator and account keys. Never rotated, because the account owns the
     # event log.
     seed: str
-    issuers: list[Issuer]  # One issuer, or the old and the new one during a rotation.
+    # One issuer, or the old and the new one during a rotation.
+    issuers: list[Issuer]
     holders: dict[str, Holder] = {}
 
     def add(

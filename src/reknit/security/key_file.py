@@ -20,23 +20,18 @@ from reknit._utils import memfd
 from reknit._utils.background_writer import BackgroundWriter
 from reknit._utils.errors import MALFORMED, Unauthorized, UsageError
 
+# The role of a credentials file. The `agent` role also lets the node's workers connect with the
+# worker role.
 Role = Literal["service", "agent", "reader"]
-"""The role of a credentials file.
-
-The `agent` role also lets the node's workers connect with the worker role.
-"""
 ALL_JOBS = "*"
-CONTROL = "control"  # Name of the credentials of the machine that hosts the certificate authority.
+# Name of the credentials of the machine that hosts the certificate authority.
+CONTROL = "control"
+# The fixed host name in the broker's TLS certificate. Clients verify it instead of the address,
+# which may change.
 BROKER_NAME = "broker.reknit.invalid"
-"""The fixed host name in the broker's TLS certificate.
-
-Clients verify it instead of the address, which may change.
-"""
+# The host name in the TLS certificates of nodes that may connect to workers. Read-only credentials
+# do not have it.
 NODE_NAME = "node.reknit.invalid"
-"""The host name in the TLS certificates of nodes that may connect to workers.
-
-Read-only credentials do not have it.
-"""
 RENEW = (
     "renew the credentials with `reknit secure rotate` on the machine where `reknit secure init` "
     "was run"
@@ -44,9 +39,10 @@ RENEW = (
 DAY = 86_400
 _WARN_DAYS = 30
 _MAX_FILE_BYTES = 1 << 16
-# Seconds. New connections reread the file on loops that also send heartbeats.
+# Seconds to wait for a reread. This is short, because the waiting event loop also sends heartbeats.
 _REREAD_TIMEOUT = 0.25
 
+# The last valid contents of each credentials file, by path.
 _last_read: dict[str, Key] = {}
 _reader = BackgroundWriter("credentials")
 
@@ -54,14 +50,15 @@ _reader = BackgroundWriter("credentials")
 class Credentials(msgspec.Struct, frozen=True, kw_only=True):
     """The TLS certificates and signing keys that were issued to one machine or user."""
 
-    authority: str  # The CA certificate, in PEM format.
-    identity: str  # The holder's certificate and private key, in PEM format.
+    # The CA certificate, in PEM format.
+    authority: str
+    # The holder's certificate and private key, in PEM format.
+    identity: str
+    # Maps each role to the seed of the key that signs its NATS users. The broker enforces the
+    # role's permissions.
     signing: dict[str, Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]]
-    """Maps each role to the seed of the key that signs its NATS users.
-
-    The broker enforces the role's permissions.
-    """
-    gossip: str  # Secret for the gossip protocol. See `Key.for_job`.
+    # Secret for the gossip protocol. See `Key.for_job`.
+    gossip: str
 
     def __repr__(self) -> str:
         return "Credentials(…)"
@@ -72,18 +69,20 @@ class Key(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str
     role: Role
-    job: str  # The only job that the credentials are valid for, or `ALL_JOBS`.
-    url: str  # The broker's URL.
+    # The only job that the credentials are valid for, or `ALL_JOBS`.
+    job: str
+    # The broker's URL.
+    url: str
     # Expiry of the certificates, as Unix time.
     expires: Annotated[int, msgspec.Meta(ge=0, lt=1 << 36)]
-    account: str  # Public key of the broker's reknit account.
+    # Public key of the broker's reknit account.
+    account: str
     system_account: str
-    secret: str  # Secret from which each job's secret is derived. See `for_job`.
+    # Secret from which each job's secret is derived. See `for_job`.
+    secret: str
+    # The current credentials. During a key rotation, this holds the old credentials followed by the
+    # new ones.
     credentials: Annotated[tuple[Credentials, ...], msgspec.Meta(min_length=1, max_length=2)]
-    """The current credentials.
-
-    During a key rotation, this holds the old credentials followed by the new ones.
-    """
 
     def __repr__(self) -> str:
         return f"Key({self.name!r})"
@@ -161,6 +160,7 @@ def read_key(path: str, *, wait: bool = True) -> Key:
 
 
 def _load(path: str) -> None:
+    """Validate a file and store it in `_last_read`. Raise only if it has no earlier entry."""
     try:
         with Path(path).open("rb") as file:
             key = msgspec.json.decode(file.read(_MAX_FILE_BYTES), type=Key)

@@ -85,7 +85,7 @@ def permissions(role: str, job: str) -> Permissions:
         )
 
     subscribe += [f"{LIVE}.*.{job}.>"]
-    # The broker enforces this as the consumer's filter.
+    # The subject of this request ends with the consumer's filter, which limits reads to `job`.
     publish += [f"{_API}.CONSUMER.CREATE.*.*.*.{job}.>"]
     for area, names in _EVENTS[role].items():
         publish += [f"{root_of(area)}.{job}.{area}.{name}" for name in names.split()]

@@ -39,7 +39,8 @@ TRACE_DIR = "REKNIT_TRACE_DIR"
 Value = str | int | float | bool
 _W3C = TraceContextTextMapPropagator()
 _MIN_SPAN_NANOSECONDS = 1000
-_TRACE_ID = slice(3, 35)  # The position of the trace ID in a `traceparent`.
+# The position of the trace ID in a `traceparent`.
+_TRACE_ID = slice(3, 35)
 _provider: TracerProvider | None = None
 _tracer: otel.Tracer = otel.NoOpTracer()
 _ids: TraceIds | None = None

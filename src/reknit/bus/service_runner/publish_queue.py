@@ -118,6 +118,11 @@ class PublishQueue:
     async def _publish(
         self, job: str, publication: Publication, trace: str, reason: str, timeout: float
     ) -> None:
+        """Publish one event and record its span.
+
+        The root span of a new trace is sent only if the event may have been stored, so that an
+        instance that loses a compare-and-set leaves no empty trace.
+        """
         started_ns = time.time_ns()
         root = None
         parent = trace

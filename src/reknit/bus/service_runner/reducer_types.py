@@ -31,15 +31,22 @@ class Disconnected:
 class ReducerInput:
     """An event, heartbeat, tick or disconnect that is passed to a service's decision function."""
 
-    job: str  # Name of the job that the input belongs to.
+    # Name of the job that the input belongs to.
+    job: str
     # Ticks and disconnect notifications are delivered to every job.
     event: Event | AnyHeartbeat | Tick | Disconnected
-    now: float  # Time of receipt in seconds, on this service's monotonic clock.
-    seq: int = 0  # Stream sequence of the event; 0 for inputs that are not in the event log.
-    live: bool = True  # False during replay at startup, when the reducer's outputs are discarded.
-    trace: str = ""  # Traceparent of the event, if any.
-    id: str = ""  # ID of the event; empty for inputs that are not in the event log.
-    source: str = ""  # Publisher of the event; empty for inputs that are not in the event log.
+    # Time of receipt in seconds, on this service's monotonic clock.
+    now: float
+    # Stream sequence of the event; 0 for inputs that are not in the event log.
+    seq: int = 0
+    # False during replay at startup, when the reducer's outputs are discarded.
+    live: bool = True
+    # Traceparent of the event, if any.
+    trace: str = ""
+    # ID of the event; empty for inputs that are not in the event log.
+    id: str = ""
+    # Publisher of the event; empty for inputs that are not in the event log.
+    source: str = ""
     # The publisher's timestamp in seconds since the epoch, for display only; 0 for inputs that are
     # not in the event log.
     wall: float = 0.0
@@ -53,8 +60,10 @@ class ReducerInput:
 class TraceStart:
     """Describes a new distributed trace to start when an event is successfully published."""
 
-    name: str  # Name of the root span, such as `worker.died`.
-    error: str = ""  # Error message of the root span, if any.
+    # Name of the root span, such as `worker.died`.
+    name: str
+    # Error message of the root span, if any.
+    error: str = ""
     # Start of the trace in seconds since the epoch; 0 means the time of publication.
     since: float = 0.0
 
@@ -69,10 +78,12 @@ class Publication:
     # For compare-and-set: the expected sequence of the job's latest event of this type, or 0 if
     # there is none.
     expect_last: int | None = None
-    trace: str = ""  # Traceparent of the cause. Defaults to the trace of the input.
+    # Traceparent of the cause. Defaults to the trace of the input.
+    trace: str = ""
     # A new trace to start instead of the input's trace, if `trace` is empty.
     new_trace: TraceStart | None = None
-    error: str = ""  # If the event reports a failure, the error message for its span.
+    # If the event reports a failure, the error message for its span.
+    error: str = ""
     # Seconds after which the event is dropped, because its evidence may be outdated. None means no
     # limit.
     ttl: float | None = None
@@ -99,9 +110,12 @@ def not_yet_requested(
 class Decision(Generic[S]):
     """The result of a reducer: the new state, the events to publish and the actions to perform."""
 
-    state: S  # The new state.
-    publications: tuple[Publication, ...] = ()  # The events to publish.
-    reason: str = ""  # An explanation for the service's log.
+    # The new state.
+    state: S
+    # The events to publish.
+    publications: tuple[Publication, ...] = ()
+    # An explanation for the service's log.
+    reason: str = ""
     # Service-specific actions (frozen, hashable dataclasses), which `Service.act` performs in
     # order.
     actions: tuple[Any, ...] = ()

@@ -58,39 +58,49 @@ __all__ = [
 ]
 
 PING = "ping"
+# Name of the environment variable that holds the job name for tracing, if a service serves only one
+# job.
 JOB = "REKNIT_TRACE_JOB"
-"""Name of the environment variable that holds the job name for tracing, if a service serves only
-one job.
-"""
 _CONNECT_TIMEOUT = 60.0
+# Garbage collector thresholds for service processes, raised because their state has no reference
+# cycles. In a large job, the defaults cause frequent full collections, each of which pauses the
+# service.
 _GC_THRESHOLDS = (20_000, 20, 50)
-"""Garbage collector thresholds for service processes, raised because their state has no reference
-cycles.
-
-In a large job, the defaults cause frequent full collections, each of which pauses the service.
-"""
-_SHUTDOWN_TIMEOUT = 2.0  # Seconds to finish pending publications and actions at shutdown.
-_MEASURE_EVERY = 30.0  # Seconds between two measurements of the broker's clock offset.
-_HISTORY_RETRY = 30.0  # Seconds between two attempts to replay the whole log.
-_TICKS_AFTER_END = 30.0  # Seconds for which a finished job still receives ticks.
+# Seconds to finish pending publications and actions at shutdown.
+_SHUTDOWN_TIMEOUT = 2.0
+# Seconds between two measurements of the broker's clock offset.
+_MEASURE_EVERY = 30.0
+# Seconds between two attempts to replay the whole log.
+_HISTORY_RETRY = 30.0
+# Seconds for which a finished job still receives ticks.
+_TICKS_AFTER_END = 30.0
 # The part of `quiet_tick` after which any input triggers the tick, which saves a wakeup.
 _EARLY_TICK = 0.75
 # Seconds for which a reducer error appears in the service's health status.
 _UNHEALTHY_SECONDS = 60.0
-_MAX_REASON_LENGTH = 200  # Maximum length of the health status message.
+# Maximum length of the health status message.
+_MAX_REASON_LENGTH = 200
 
 S = TypeVar("S")
 
 
 @dataclass(slots=True)
 class _Job(Generic[S]):
+    """The reducer's state for one job, and the runner's queues and timers for it."""
+
     state: S
+    # The ID of the latest run, which is empty before the first submission.
     run: str = ""
-    ended_at: float | None = None  # Time of the latest event since `job.finished`.
+    # Monotonic time of the latest event since `job.finished`, or None if the run has not ended.
+    ended_at: float | None = None
+    # The latest `Decision.reason` that was logged, so that ticks do not repeat it.
     last_reason: str = ""
     actions: asyncio.Queue[Any] = field(default_factory=asyncio.Queue)
+    # The queued and running actions. The runner ignores a repeated request for one of them.
     pending: set[Any] = field(default_factory=set)
+    # The task that performs `actions`. It starts with the first action.
     worker: asyncio.Task[None] | None = None
+    # The timer of the extra tick that `Decision.wake` has requested.
     alarm: asyncio.TimerHandle | None = None
 
     @property
@@ -117,9 +127,12 @@ class _Job(Generic[S]):
 class Service(Generic[S]):
     """A control plane service: its decision function, its inputs and its actions."""
 
-    name: str  # The service's name, which is also the source of its events.
-    about: str  # A one-line description for service discovery.
-    initial: Callable[[str], S]  # Creates the initial state for a job name.
+    # The service's name, which is also the source of its events.
+    name: str
+    # A one-line description for service discovery.
+    about: str
+    # Creates the initial state for a job name.
+    initial: Callable[[str], S]
     # The reducer. If it raises an exception, the error is logged and the state is left unchanged.
     decide: Callable[[S, ReducerInput], Decision[S]]
     # The events that the reducer needs, which must include the area `job`.
@@ -128,19 +141,22 @@ class Service(Generic[S]):
     # background. The function receives a job's current state, at first with None, and later with
     # the state after that replay.
     with_history: Callable[[S, S | None], S] | None = None
-    tick: float = 0.125  # Seconds between ticks. The default is half the heartbeat interval.
+    # Seconds between ticks. The default is half the heartbeat interval.
+    tick: float = 0.125
     # Whether a job's state needs no prompt ticks. While that holds for all jobs, `quiet_tick`
     # replaces `tick`.
     is_quiet: Callable[[S], bool] = lambda _state: False
     # If this is infinite, quiet jobs need neither ticks nor heartbeats.
     quiet_tick: float = math.inf
-    heartbeats: bool = False  # Whether to subscribe to heartbeats.
+    # Whether to subscribe to heartbeats.
+    heartbeats: bool = False
     # Whether to subscribe to disconnect advisories, if the broker provides them.
     disconnects: bool = False
     # Performs one action from `Decision.actions`. If it raises, the error is logged and the reducer
     # may request it again.
     act: Callable[[Bus, str, Any], Awaitable[None]] | None = None
-    span: str = "decide"  # Each traced publication creates a span named `<name>.<span>`.
+    # Each traced publication creates a span named `<name>.<span>`.
+    span: str = "decide"
     # Creates a context for extra resources, such as an HTTP server. It is entered once the bus is
     # connected.
     resources: Callable[[Bus, Runner[S]], AbstractAsyncContextManager[object]] | None = None
@@ -214,6 +230,16 @@ class Runner(Generic[S]):
     """Runs a control plane service on an existing broker connection.
 
     Most callers should use `run_service` instead.
+
+    Everything runs on the event loop of the bus. `run` passes through three phases:
+
+    * Replay: the stored events rebuild each job's state, and the reducer's outputs are discarded.
+      The runner forgets all jobs and returns to this phase if the broker loses its event log.
+
+    * Live (`_live`): ticks start, and the outputs are queued. Publications share one queue, and
+      each job has a separate queue for actions.
+
+    * Shutdown: ticks stop, and the queued outputs get `_SHUTDOWN_TIMEOUT` to finish.
     """
 
     def __init__(self, service: Service[S], bus: Bus) -> None:
@@ -223,13 +249,16 @@ class Runner(Generic[S]):
         self._log = log.get("service")
         self._jobs: dict[str, _Job[S]] = {}
         self._live = False
+        # The sequence number of the latest event of the event log.
         self._seq = 0
-        self._record_seq = 0  # The sequence number of the latest record of the sample ledger.
+        # The sequence number of the latest record of the sample ledger.
+        self._record_seq = 0
         self._history_task: asyncio.Task[None] | None = None
-        # The events that arrive while that task runs.
+        # The events that arrive during `_replay_all`, or None at other times.
         self._during_history: list[Received] | None = None
         self._tasks = Tasks()
-        self.about: dict[str, Any] = {}  # Extra fields for the service's reply to a ping.
+        # Extra fields for the service's reply to a ping.
+        self.about: dict[str, Any] = {}
         self._errors: Counter[str] = Counter()
         self._failed_at = -math.inf
         self._failure = ""
@@ -278,6 +307,7 @@ class Runner(Generic[S]):
             await self._drain()
 
     async def _subscribe(self) -> None:
+        """Replay the abridged event log, enter the live phase, and subscribe to other inputs."""
         self._bus.on_new_log.append(self._forget_jobs)
         subscription = await self._bus.follow(
             self._on_event, areas=self._service.areas, abridged=True
@@ -299,6 +329,7 @@ class Runner(Generic[S]):
             )
 
     async def _load_history(self, with_history: Callable[[S, S | None], S]) -> None:
+        """Replay the unabridged log, and merge the result into the state of each job."""
         for job in self._jobs.values():
             job.state = with_history(job.state, None)
         complete = None
@@ -315,7 +346,10 @@ class Runner(Generic[S]):
         self._log.info("loaded the history of the jobs")
 
     async def _replay_all(self) -> dict[str, S]:
-        """Return the states that result from the unabridged log, up to the last delivery."""
+        """Return the states that result from the unabridged log, up to the last delivery.
+
+        A second runner reduces the events. It never becomes live, so it publishes nothing.
+        """
         replica = Runner(self._service, self._bus)
         last_event = self._seq
         last_record = self._record_seq
@@ -336,6 +370,7 @@ class Runner(Generic[S]):
         return replica.states
 
     def _expire(self, name: str) -> None:
+        """Forget an expired job, unless it has an open run."""
         job = self._jobs.get(name)
         if job is not None and not lifecycle.is_open(job.run, over=job.has_ended):
             self._forget(name)
@@ -400,6 +435,7 @@ class Runner(Generic[S]):
         return ReducerInput(job, event, now, at=now + self._bus.ahead)
 
     def _tick(self) -> None:
+        """Send a tick to each job that needs one, and schedule the next tick."""
         now = time.monotonic()
         self._quiet_since = None
         active = {name: job for name, job in self._jobs.items() if job.needs_ticks(now)}
@@ -418,6 +454,7 @@ class Runner(Generic[S]):
         self._schedule_tick(until_next_period(time.monotonic(), self._service.tick))
 
     def _schedule_tick(self, seconds: float) -> None:
+        """Replace the pending tick with one in `seconds`. Infinity only cancels it."""
         if self._next_tick is not None:
             self._next_tick.cancel()
             self._next_tick = None
@@ -432,6 +469,7 @@ class Runner(Generic[S]):
                 await self._bus.measure()
 
     def _dispatch(self, input_: ReducerInput) -> None:
+        """Run the reducer on an input, store the new state, and queue the outputs if live."""
         job = self._jobs.get(input_.job)
         try:
             if job is None:
@@ -512,6 +550,7 @@ class Runner(Generic[S]):
         return self._publications.enqueue(input_.job, publication, trace, reason)
 
     def _queue_action(self, name: str, job: _Job[S], action: Any) -> bool:
+        """Queue an action unless an equal one is pending, and return whether it was queued."""
         if self._service.act is None or action in job.pending:
             return False
         job.pending.add(action)

@@ -111,9 +111,11 @@ class AntiEntropy:
 
         target = self._outbox.rng.choice(targets)
         if isinstance(target, MemberUpdate):
+            # No probe has sequence number 0, so the reply cannot be mistaken for a probe's.
             self._outbox.send(target.name, (Ping(0, self._view.digest),), target)
         else:
             self._contact(target)
 
     def _contact(self, address: Address) -> None:
+        """Start a sync with a node whose name is unknown. Any node accepts the empty name."""
         self._outbox.post(address, "", (Sync(self._view.sums()),), self._handler.own_update)

@@ -19,6 +19,8 @@ class BroadcastQueue:
     It holds one update per node and sends each a limited number of times.
 
     Updates with the fewest transmissions are sent first, and among those the latest.
+
+    In a cluster of n nodes, an update is sent `multiple * ceil(log10(n + 1))` times.
     """
 
     def __init__(self, multiple: int) -> None:

@@ -24,12 +24,14 @@ from reknit._utils.errors import WireError
 
 from .messages import Packet
 
-MAX_DATAGRAM: Final = 1400  # Maximum datagram size in bytes.
+# Maximum datagram size in bytes.
+MAX_DATAGRAM: Final = 1400
 _MAGIC: Final = b"RKG2"
 _ROTATION_MAGIC: Final = b"RKGR"
 _HEADER: Final = struct.Struct(">4s16sQ")
 _TAG_SIZE: Final = 16
-OVERHEAD: Final = _HEADER.size + _TAG_SIZE  # Bytes added by the header and the authentication tag.
+# Bytes added by the header and the authentication tag.
+OVERHEAD: Final = _HEADER.size + _TAG_SIZE
 # Size of the replay window, which limits how far datagrams can be reordered.
 REPLAY_WINDOW: Final = 1024
 _WINDOW_MASK: Final = (1 << REPLAY_WINDOW) - 1

@@ -14,41 +14,59 @@ from reknit.config.address import Address
 class LocalNode:
     """The name, start time and address that identify the local node in the gossip protocol."""
 
-    name: str  # The node's name, which is unique in the job.
+    # The node's name, which is unique in the job.
+    name: str
     # Start time of this process in milliseconds since 1970, which orders processes with the same
     # name.
     epoch: int
-    address: Address  # The advertised address at which other nodes reach this node.
+    # The advertised address at which other nodes reach this node.
+    address: Address
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Preset:
     """Parameters of the gossip protocol, which must be the same on all nodes of a job."""
 
-    name: str = "train"  # The name by which users select the preset.
-    rings: int = 5  # K, the number of observers of each node.
-    high: int = 4  # H, the number of observer reports that make a node unreachable.
-    low: int = 2  # L, the number of observer reports that make a node unstable.
-    interval: float = 0.5  # Interval between an observer's pings of a subject.
-    silence: float = 1.5  # Time without an acknowledgment after which a subject is reported.
+    # The name by which users select the preset.
+    name: str = "train"
+    # K, the number of observers of each node.
+    rings: int = 5
+    # H, the number of observer reports that make a node unreachable.
+    high: int = 4
+    # L, the number of observer reports that make a node unstable.
+    low: int = 2
+    # Interval between an observer's pings of a subject.
+    interval: float = 0.5
+    # Time without an acknowledgment after which a subject is reported.
+    silence: float = 1.5
     # Fraction of unresponsive subjects above which the local node considers itself isolated.
     isolated: float = 0.6
-    probe: float = 0.5  # SWIM's probe interval, before scaling by the local health multiplier.
-    timeout: float = 0.2  # Timeout of a direct probe, after which indirect probes are sent.
-    indirect_probes: int = 3  # Number of members that are asked to probe indirectly.
+    # SWIM's probe interval, before scaling by the local health multiplier.
+    probe: float = 0.5
+    # Timeout of a direct probe, after which indirect probes are sent.
+    timeout: float = 0.2
+    # Number of members that are asked to probe indirectly.
+    indirect_probes: int = 3
     # Time after a failed probe during which a late acknowledgment still prevents a suspicion.
     ack_grace: float = 2.0
-    suspicion: float = 4.0  # Minimum suspicion timeout, as a multiple of log10(n) probe intervals.
-    suspicion_max: float = 6.0  # Maximum suspicion timeout, as a multiple of the minimum.
+    # Minimum suspicion timeout, as a multiple of log10(n) probe intervals.
+    suspicion: float = 4.0
+    # Maximum suspicion timeout, as a multiple of the minimum.
+    suspicion_max: float = 6.0
     # Interval between gossip rounds, which only carry membership updates.
     gossip_interval: float = 0.1
-    fanout: int = 3  # Number of recipients in each gossip round.
-    retransmit: int = 6  # Number of transmissions of each update, as a multiple of log10(n + 1).
+    # Number of recipients in each gossip round.
+    fanout: int = 3
+    # Number of transmissions of each update, as a multiple of log10(n + 1).
+    retransmit: int = 6
     # Minimum interval between anti-entropy syncs. Digests are compared on every probe.
     sync: float = 1.0
-    reconnect: float = 5.0  # Interval between attempts to contact a dead member.
-    tombstone: float = 60.0  # How long the update about a dead member is retained.
-    health: int = 8  # Maximum local health multiplier.
+    # Interval between attempts to contact a dead member.
+    reconnect: float = 5.0
+    # How long the update about a dead member is retained.
+    tombstone: float = 60.0
+    # Maximum local health multiplier.
+    health: int = 8
 
     def for_size(self, size: int) -> Preset:
         """Return the gossip parameters adjusted for a cluster of `size` nodes.

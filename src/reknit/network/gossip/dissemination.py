@@ -50,7 +50,12 @@ class GossipEvent:
 
 
 class UpdateHandler:
-    """Applies and forwards membership updates, and times out suspected nodes."""
+    """Applies and forwards membership updates, and times out suspected nodes.
+
+    The handler has no timer. It calls `schedule` with each time at which `time_out` or
+    `gossip_round` must run. It calls `degrade` when it has to refute a failure of the local node,
+    because that suggests that the local node is slow.
+    """
 
     def __init__(
         self,
@@ -163,6 +168,12 @@ class UpdateHandler:
             self.apply(with_state(member, MemberState.DEAD, self._me), now)
 
     def _handle_own_update(self, update: MemberUpdate, now: float) -> None:
+        """Respond to a peer's update about the local node's name.
+
+        A later epoch at another address means that a new process has superseded this one. An
+        earlier epoch is outdated, so this node announces itself again. Within the current epoch,
+        the node refutes a reported failure by raising its incarnation.
+        """
         own = self.own_update
         if update.epoch > own.epoch and update.address == own.address:
             # The update is about an earlier process at this address, so the clock must have been
@@ -196,6 +207,7 @@ class UpdateHandler:
             self._on_event(GossipEvent("refuted", update.name))
 
     def _broadcast(self, update: MemberUpdate, now: float) -> None:
+        """Queue an update for gossip, unless it is about a peer and precedes the initial sync."""
         self.last_update_at = now
         if self.settled or update.name == self._me:
             if not len(self._broadcasts):

@@ -40,11 +40,16 @@ class LocalHealth:
 class Suspicion:
     """The timer after which a suspected node is declared dead, unless it proves to be alive."""
 
-    since: float  # Start time of the suspicion.
-    minimum: float  # Minimum timeout in seconds.
-    maximum: float  # Timeout in seconds without any confirmation.
-    needed: int  # Number of independent confirmations that reduce the timeout to the minimum.
-    by: set[str]  # The nodes that suspect the member.
+    # Start time of the suspicion.
+    since: float
+    # Minimum timeout in seconds.
+    minimum: float
+    # Timeout in seconds without any confirmation.
+    maximum: float
+    # Number of independent confirmations that reduce the timeout to the minimum.
+    needed: int
+    # The nodes that suspect the member.
+    by: set[str]
     # When the member is declared dead unless it refutes.
     deadline: float = dataclasses.field(init=False)
 
@@ -82,6 +87,7 @@ def suspect(preset: Preset, size: int, by: str, now: float) -> Suspicion:
     The timeout grows with the cluster `size`.
     """
     minimum = preset.suspicion * max(1.0, math.log10(max(1, size))) * preset.probe
+    # Neither the suspect nor its first accuser can confirm, which leaves `size - 2` nodes.
     needed = int(preset.suspicion) - 2
     if size - 2 < needed:
         needed = 0  # The cluster is too small for confirmations.

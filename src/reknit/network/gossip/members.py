@@ -23,7 +23,8 @@ import xxhash
 
 from reknit.config.address import Address
 
-BUCKETS: Final = 64  # Number of buckets of a member list, which anti-entropy compares by digest.
+# Number of buckets of a member list, which anti-entropy compares by digest.
+BUCKETS: Final = 64
 # Maximum number of dead members whose addresses are kept for reconnecting.
 MAX_DEAD_ADDRESSES = 4096
 
@@ -43,15 +44,19 @@ class MemberState(enum.IntEnum):
 class MemberUpdate(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A statement that a node is alive, is suspected of failure, is dead or has left."""
 
-    name: str  # The member's name.
+    # The member's name.
+    name: str
     # Identifies the member's process. A later process with the same name or address has a higher
     # epoch.
     epoch: int
-    incarnation: int  # Incremented each time the process refutes a suspicion.
-    state: int  # A `MemberState` value.
+    # Incremented each time the process refutes a suspicion.
+    incarnation: int
+    # A `MemberState` value.
+    state: int
     host: str
     port: int
-    by: str = ""  # The node that originated the update.
+    # The node that originated the update.
+    by: str = ""
 
     @property
     def address(self) -> Address:
@@ -191,16 +196,21 @@ class MemberList:
 
     def __init__(self, roster: Roster | None = None) -> None:
         self._roster = roster if roster is not None else get_shared_roster({}, 0)
+        # The updates since the roster was built, which take precedence over its entries.
         self._changed: dict[str, MemberUpdate] = {}
-        self._extra: list[str] = []  # Live members that are not in the roster.
+        # Live members that are not in the roster.
+        self._extra: list[str] = []
         # Tombstones: when each member died or left, in that order.
         self._tombstones: dict[str, float] = {}
         # Addresses of dead members with expired tombstones, for reconnecting.
         self._lost: dict[str, Address] = {}
         self._names_by_address: dict[Address, str] = {}
-        self.digest = self._roster.digest  # A 64-bit hash of the live members.
-        self.size = len(self._roster.names)  # Number of alive or suspect members.
-        self.version = 0  # Incremented whenever a member is added or removed.
+        # A 64-bit hash of the live members.
+        self.digest = self._roster.digest
+        # Number of alive or suspect members.
+        self.size = len(self._roster.names)
+        # Incremented whenever a member is added or removed.
+        self.version = 0
         self.changed_at = 0.0
 
     def get(self, name: str) -> MemberUpdate | None:
@@ -299,6 +309,11 @@ class MemberList:
         return self._neighbors(name, rings, -1)
 
     def _neighbors(self, name: str, rings: int, step: int) -> tuple[str, ...]:
+        """Return the nearest live node on each ring, forward (`step` 1) or backward (-1).
+
+        The roster's rings lack the nodes in `_extra`, so these are compared by their distance. A
+        node that is nearest on several rings appears only once.
+        """
         neighbors: dict[str, None] = {}
         for number in range(rings):
             position = _ring_position(number, name)

@@ -10,8 +10,10 @@ from .members import MemberUpdate
 
 # Upper bounds on sizes in msgpack.
 _INTEGER_BYTES = 9
-_SYNC_BYTES = 8  # A `Sync` without its checksums.
-_FIXED_BYTES = 24  # Any other message or an empty packet, without the characters of its strings.
+# A `Sync` without its checksums.
+_SYNC_BYTES = 8
+# Any other message or an empty packet, without the characters of its strings.
+_FIXED_BYTES = 24
 
 
 class Ping(msgspec.Struct, frozen=True, array_like=True, tag=0, gc=False):
@@ -71,11 +73,13 @@ class Packet(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The content of one gossip datagram."""
 
     sender: str
-    epoch: int  # The epoch of the sender's process.
+    # The epoch of the sender's process.
+    epoch: int
     # The receiver's name, or empty if only its address is known. Other nodes ignore the packet.
     to: str
     parts: tuple[Message, ...] = ()
-    updates: tuple[MemberUpdate, ...] = ()  # Piggybacked membership updates.
+    # Piggybacked membership updates.
+    updates: tuple[MemberUpdate, ...] = ()
 
     @property
     def size(self) -> int:

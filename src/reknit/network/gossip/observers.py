@@ -21,8 +21,9 @@ from .config import Preset
 from .members import MemberList, MemberState, MemberUpdate, Roster
 
 # With fewer subjects than this, a node considers itself isolated only if no member at all responds.
-FEW = 4
-_TOLERANCE = 1e-9  # Keeps rounding from postponing a timeout past the timer that is set for it.
+_MIN_CONCLUSIVE_SUBJECTS = 4
+# Keeps rounding from postponing a timeout past the timer that is set for it.
+_TOLERANCE = 1e-9
 
 
 class Observer:
@@ -63,7 +64,9 @@ class Observer:
         silent = frozenset(name for name, at in self._last_ack.items() if now - at >= timeout)
 
         most_are_silent = len(silent) > self._preset.isolated * len(self._last_ack)
-        is_conclusive = len(self._last_ack) >= FEW or now - self._last_any_ack >= timeout
+        is_conclusive = (
+            len(self._last_ack) >= _MIN_CONCLUSIVE_SUBJECTS or now - self._last_any_ack >= timeout
+        )
         self.isolated = most_are_silent and is_conclusive
         self.silent = frozenset() if self.isolated else silent
         return before != (self.silent, self.isolated)
@@ -80,7 +83,8 @@ class Reachability:
 
     # The unreachable nodes, each with the observers that reported it.
     out: Mapping[str, tuple[str, ...]]
-    unstable: frozenset[str]  # Nodes with at least L but fewer than H reports.
+    # Nodes with at least L but fewer than H reports.
+    unstable: frozenset[str]
 
 
 def observers(names: Iterable[str], preset: Preset) -> dict[str, tuple[str, ...]]:

@@ -24,7 +24,7 @@ class Probe:
 
     target: MemberUpdate  # The target's state when the probe started.
     seq: int  # Sequence number of the probe's pings.
-    indirect_at: float  # When the indirect probes are sent.
+    indirect_at: float  # When the indirect probes are due; infinite once they have been sent.
     ends_at: float  # When the probe fails.
     indirect_probes: int = 0  # Number of indirect probes sent.
     nacks: int = 0  # Number of negative acknowledgments received.
@@ -68,7 +68,12 @@ class ProbeOrder:
 
 
 class Prober:
-    """Checks whether nodes are alive by pinging them, first directly and then through peers."""
+    """Checks whether nodes are alive by pinging them, first directly and then through peers.
+
+    At most one probe is in progress. It starts with a direct ping, asks peers to relay pings at
+    `indirect_at`, and moves to `_failed` at `ends_at`. A reply within `Preset.ack_grace` still
+    clears it. Otherwise, `unanswered` yields the target for the caller to suspect.
+    """
 
     def __init__(
         self,
@@ -84,7 +89,7 @@ class Prober:
         self._sequence = sequence
         self._order = ProbeOrder(outbox.me.name, outbox.rng)
         self._probe: Probe | None = None
-        # Target and grace deadline of each failed probe.
+        # Target and grace deadline of each failed probe, by sequence number.
         self._failed: dict[int, tuple[MemberUpdate, float]] = {}
         self._next_probe_at = first_probe_at
 

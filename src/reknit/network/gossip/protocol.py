@@ -49,7 +49,15 @@ class _Relay:
 
 
 class Gossip:
-    """The gossip protocol state of one node."""
+    """The gossip protocol state of one node.
+
+    Two failure detectors share the member list. `observer` tracks this node's successors on the
+    hash rings, its *subjects*, and supplies `report`. `_prober` pings all members in turn, and its
+    failures become suspicions. `_handler` applies and spreads membership updates, and
+    `_anti_entropy` repairs the list if updates were lost.
+
+    The class is not thread-safe. After `leave`, it ignores packets and timer calls.
+    """
 
     def __init__(
         self,
@@ -61,18 +69,24 @@ class Gossip:
         seeds: Iterable[Address] = (),
         roster: Roster | None = None,
     ) -> None:
-        self.rounds = 0  # Number of times that all subjects have been pinged.
+        # Number of times that all subjects have been pinged.
+        self.rounds = 0
         self._base = preset
+        # The base preset, adjusted for the current size of the cluster.
         self._preset = preset
         self._rng = random.Random(seed)
-        self.view = MemberList(roster)  # The local member list.
+        # The local member list.
+        self.view = MemberList(roster)
         self.observer = Observer(preset)
         self._health = LocalHealth(preset.health)
+        # Pending pings on behalf of peers, by the sequence number that this node gave them.
         self._relays: dict[int, _Relay] = {}
-        self.rtt: dict[str, float] = {}  # Smoothed round-trip time to each subject, in seconds.
+        # Smoothed round-trip time to each subject, in seconds.
+        self.rtt: dict[str, float] = {}
         self._sequence = itertools.count(1)
         # Sequence number and time of the latest ping round.
         self._round: tuple[int, float] = (0, now)
+        # The `view.version` for which the subjects were last selected.
         self._watched_version: int | None = None
         self._events: list[GossipEvent] = []
         self._has_left = False
@@ -189,6 +203,7 @@ class Gossip:
         self._due = self._next_deadline(now)
 
     def _time_out(self, now: float) -> None:
+        """Handle expired relayed pings, probes and suspicions."""
         expired = [seq for seq, relay in self._relays.items() if now >= relay.until]
         for seq in expired:
             relay = self._relays.pop(seq)
@@ -198,6 +213,7 @@ class Gossip:
         self._handler.time_out(now)
 
     def _housekeeping(self, now: float) -> None:
+        """Contact a lost node, expire tombstones and compact the member list when these are due."""
         if now >= self._next_reconnect:
             self._next_reconnect = now + self._preset.reconnect
             self._anti_entropy.reconnect()
@@ -227,6 +243,7 @@ class Gossip:
             self._outbox.send(name, ping)
 
     def _handle_ping(self, name: str, source: Address, ping: Ping, now: float) -> None:
+        """Acknowledge a ping, and compare the member lists if it carries a digest."""
         if ping.view:
             self._outbox.answer(name, source, Ack(ping.seq, self.view.digest))
             self._anti_entropy.compare(name, ping.view, now)
@@ -240,6 +257,7 @@ class Gossip:
             self.rtt[name] = seconds
 
     def _handle_ack(self, name: str, ack: Ack, now: float) -> None:
+        """Match a reply to a ping round, a probe or a relayed ping, which share one sequence."""
         self.observer.acknowledged(name, now)
         seq, sent_at = self._round
         if ack.seq == seq:

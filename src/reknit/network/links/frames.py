@@ -25,17 +25,15 @@ from reknit._utils.errors import WireError
 MAGIC = b"RKN3"
 HEADER = struct.Struct("<4sBB2xIIIIqII")
 _CHECK = struct.Struct("<I")
+# Payloads below this size in bytes have a checksum.
 CHECKED = 16 << 10
 MAX_PAYLOAD = 64 << 20
+# The chunk size in bytes. It amortizes system calls, and a chunk still stays in the CPU cache while
+# it is summed.
 PIECE = 256 << 10
-"""The chunk size in bytes.
-
-It amortizes system calls, and a chunk still stays in the CPU cache while it is summed.
-"""
+# The chunk size for flat buffers of at least `LARGE` bytes, which have enough chunks to keep all
+# links busy.
 LARGE_PIECE = 512 << 10
-"""The chunk size for flat buffers of at least `LARGE` bytes, which have enough chunks to keep all
-links busy.
-"""
 LARGE = 16 << 20
 
 

@@ -67,6 +67,12 @@ class Link:
     A link lasts for one membership generation. A send is first attempted on the calling thread. If
     it would block, a sender thread, which is started on demand, completes it. A slow peer therefore
     never blocks the caller.
+
+    Only one thread at a time may send, and only one may receive. `_cv` protects the queue that the
+    caller shares with the sender thread. After `receive_header`, consume the payload with
+    `receive_into`, `receive_payload`, or `payload` and `release`, before reading the next header.
+
+    `abort` makes the link permanently unusable, and `close` also frees its resources.
     """
 
     def __init__(
@@ -82,22 +88,28 @@ class Link:
         _configure(sock)
         self.side = side
         self.generation = generation
-        self.issued = 0  # The ticket of the latest frame.
-        self.done = 0  # The ticket of the latest frame that was sent completely.
+        # The ticket of the latest frame.
+        self.issued = 0
+        # The ticket of the latest frame that was sent completely.
+        self.done = 0
         self._sock = sock
         self._on_error = on_error
         self._aborted = False
-        self._freed = False  # Whether some thread has started to close the descriptors.
+        # Whether some thread has started to close the descriptors.
+        self._freed = False
         self._outgoing = outgoing
         self._incoming = incoming
+        # These two fields describe the frame whose header was received last.
         self._payload_is_shared = False
         self._payload_checksum = 0
-        self._deferred = b""  # The frames from `send_with_next`.
+        # The frames from `send_with_next`.
+        self._deferred = b""
         self._queue: collections.deque[_Frame] = collections.deque()
         self._cv = threading.Condition()
         self._sender: threading.Thread | None = None
         self.closed = False
-        self.failure = ""  # The error that ended the sender thread, if any.
+        # The error that ended the sender thread, if any.
+        self.failure = ""
         self._header = bytearray(frames.HEADER.size)
         self._spin_seconds = 0.0
 
@@ -166,6 +178,7 @@ class Link:
         return self._issue(_Frame([memoryview(header.pack())]))
 
     def _issue(self, frame: _Frame) -> int:
+        """Assign the next ticket to a frame, and send it now or queue it for the sender thread."""
         if self._deferred:
             frame.parts.insert(0, memoryview(self._deferred))
             self._deferred = b""
@@ -218,6 +231,7 @@ class Link:
         return True
 
     def _run(self) -> None:
+        """Send the queued frames on the sender thread until the link is aborted or fails."""
         while True:
             with self._cv:
                 while not self._queue and not self._aborted:

@@ -62,7 +62,12 @@ class _PeerConnection(NamedTuple):
 
 
 class Listener:
-    """Accepts and authenticates the incoming connections of a worker, agent or server."""
+    """Accepts and authenticates the incoming connections of a worker, agent or server.
+
+    The constructor starts the accepting thread. A connection is in `_pending` during its handshake.
+    It then moves to `_waiting` if it is a ring link, or else to `_peer_connections`. `take` and
+    `take_any` transfer its ownership to the caller. `_lock` protects all three collections.
+    """
 
     def __init__(
         self,
@@ -99,6 +104,7 @@ class Listener:
         self._log_all = log_all
         # The client's host for each handshake in progress, oldest first.
         self._pending: dict[socket.socket, str] = {}
+        # The time at which each recent (host, reason) pair was logged.
         self._logged: dict[tuple[str, str], float] = {}
         self._thread = threading.Thread(target=self._accept, name="ring-listen", daemon=True)
         self._thread.start()
@@ -152,6 +158,7 @@ class Listener:
         _log.warning("connection refused", host=host, reason=str(error))
 
     def _handshake(self, accepted: socket.socket, host: str) -> None:
+        """Authenticate a client on a dedicated thread, and queue or close its connection."""
         sock = accepted
         try:
             choose_congestion_control(sock)
@@ -180,6 +187,7 @@ class Listener:
         self._enqueue(hello, Accepted(sock, segment))
 
     def _enqueue(self, hello: Hello, arrived: Accepted) -> None:
+        """Queue a connection unless it is stale. A repeated ring connection replaces the first."""
         with self._lock:
             if self._closed or hello.generation < self._oldest_generation:
                 arrived.close()

@@ -31,13 +31,12 @@ from reknit.security.key_file import ALL_JOBS, NODE_NAME, Credentials, read_key,
 
 from .peer_authentication import HandshakeTransport, Refused, receive_message, send_message
 
+# Maximum number of plaintext bytes that one send call encrypts. The largest all-reduce chunk fits
+# in one call.
 MAX_SEND = 1 << 20
-"""Maximum number of plaintext bytes that one send call encrypts.
-
-The largest all-reduce chunk fits in one call.
-"""
 _RECEIVE_BUFFER = 256 << 10
-_MAX_RECORD = 16 << 10  # TLS limits a record to this many plaintext bytes.
+# TLS limits a record to this many plaintext bytes.
+_MAX_RECORD = 16 << 10
 _PLAIN = b"p"
 _ENCRYPTED = b"e"
 
@@ -115,6 +114,7 @@ class MutualTls:
         return sock if plain else handshake.wrap(sock)
 
     def _credentials(self) -> dict[str, Credentials]:
+        """Return the current credentials by a hash of their authority, oldest first."""
         return {
             hashlib.sha256(credentials.authority.encode()).hexdigest()[:16]: credentials
             for credentials in read_key(self.key_file).credentials
@@ -125,6 +125,9 @@ class _Handshake:
     """One side of a TLS handshake without I/O.
 
     Its methods take bytes from the peer and return bytes for the peer.
+
+    Call `step` with each message until the handshake is complete, and then `check_peer`. `write`
+    and `read` then negotiate encryption, and `wrap` passes the session to a socket.
     """
 
     def __init__(self, credentials: Credentials, *, server: bool) -> None:
@@ -156,6 +159,7 @@ class _Handshake:
         return self._outgoing.read()
 
     def check_peer(self, job: str) -> None:
+        """Raise `Refused` unless the peer has presented a node certificate valid for `job`."""
         if not self._done:
             raise _invalid_handshake()
         certificate: Any = self._tls.getpeercert()

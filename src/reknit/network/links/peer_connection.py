@@ -29,20 +29,19 @@ from .peer_authentication import Hello
 if TYPE_CHECKING:  # Agents import this module and must not load NumPy.
     from .listener import Listener
 
+# The timeout, in seconds, of a send or receive that makes no progress.
 SILENCE = 5.0
-"""The timeout, in seconds, of a send or receive that makes no progress."""
+# Seconds between the keepalive messages of a peer that has nothing else to send.
 ALIVE = 0.5
-"""Seconds between the keepalive messages of a peer that has nothing else to send."""
+# Maximum number of bytes that one socket call sends or receives.
 SLICE = 1 << 20
-"""Maximum number of bytes that one socket call sends or receives."""
 _LENGTH = struct.Struct("<I")
 _MAX_MESSAGE = 64 << 20
+# Maximum number of concurrent connections per server. Further clients are disconnected and try
+# another worker.
 _MAX_CONNECTIONS = 256
-"""Maximum number of concurrent connections per server.
-
-Further clients are disconnected and try another worker.
-"""
-send = peer_authentication.send_message  # Messages have the same framing as those of the handshake.
+# Messages have the same framing as those of the handshake.
+send = peer_authentication.send_message
 
 
 class Broken(ReknitError):
@@ -204,6 +203,7 @@ class SideServer:
             thread.join()
 
     def _run(self, sock: socket.socket) -> None:
+        """Serve one connection. A network error or malformed request only closes it."""
         try:
             with sock, contextlib.suppress(OSError, Broken, KeyError, TypeError, ValueError):
                 sock.settimeout(SILENCE)

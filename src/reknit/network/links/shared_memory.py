@@ -32,25 +32,24 @@ from reknit._utils.large_buffers import Buffer
 
 from .frames import LARGE_PIECE
 
+# A segment is a circular buffer of `CHUNKS` chunks with `CHUNK` bytes each.
 CHUNK = LARGE_PIECE
 CHUNKS = 16
+# Minimum size in bytes of a payload that is sent through shared memory instead of the socket.
 MIN_PAYLOAD = 16 << 10
-"""Minimum size in bytes of a payload that is sent through shared memory instead of the socket."""
+# The number of chunks that the receiver releases together, because each release may wake the
+# sender's thread.
 BATCH = 4
-"""The number of chunks that the receiver releases together, because each release may wake the
-sender's thread.
-"""
 
 _SEALS = memfd.SEAL_SHRINK | memfd.SEAL_GROW | memfd.SEAL_FUTURE_WRITE | memfd.SEAL_SEAL
 _SIZE = CHUNK * CHUNKS
 _UNMAPPED: Buffer = np.empty(0, np.uint8)
-_CLOSED = -1  # The value of a closed file descriptor, as in `socket.fileno`.
+# The value of a closed file descriptor, as in `socket.fileno`.
+_CLOSED = -1
 _FD = struct.Struct("i")
 _TOKEN_SIZE = 16
+# Maximum number of received shared-memory segments that are kept while their senders authenticate.
 _MAX_UNCLAIMED = 32
-"""Maximum number of received shared-memory segments that are kept while their senders
-authenticate.
-"""
 
 
 def fits(size: int) -> bool:
@@ -227,6 +226,11 @@ class HandoffSocket:
             self._unclaimed.clear()
 
     def _receive_pending(self) -> None:
+        """Move the queued offers from the socket to `_unclaimed`. The caller holds `_lock`.
+
+        The senders are not yet authenticated, so the descriptors of invalid and excess offers are
+        closed.
+        """
         while self._sock is not None:
             try:
                 token, ancillary, _, _ = self._sock.recvmsg(

@@ -19,14 +19,13 @@ from collections.abc import Callable
 from reknit._utils import log
 from reknit.config.address import split
 
+# Seconds between checks for cancellation.
 POLL_INTERVAL = 0.05
-"""Seconds between checks for cancellation."""
+# The round-trip time, in seconds, from which a connection uses BBR. Connections within a data
+# center stay below it.
 HIGH_LATENCY = 0.002
-"""The round-trip time, in seconds, from which a connection uses BBR.
-
-Connections within a data center stay below it.
-"""
-_MIN_RTT = struct.Struct("=148xI")  # The field tcpi_min_rtt of Linux's tcp_info, in microseconds.
+# The field tcpi_min_rtt of Linux's tcp_info, in microseconds.
+_MIN_RTT = struct.Struct("=148xI")
 _UNKNOWN_RTT = 0xFFFFFFFF
 
 

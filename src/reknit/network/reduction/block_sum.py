@@ -53,7 +53,8 @@ class SlotSum:
 class Blocks:
     """The division of one step's slots into blocks."""
 
-    size: int = 1  # The number of slots per block.
+    # The number of slots per block.
+    size: int = 1
     # The number of slots that contain samples. The last block ends with them.
     used: int = sys.maxsize
 
