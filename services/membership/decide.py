@@ -58,9 +58,9 @@ def is_quiet(state: MembershipState) -> bool:
     Only long timeouts, such as that of a hang, can expire in this state.
     """
     attempt = state.log_state.attempts.latest
-    if attempt is None or state.log_state.over is not None:
+    if attempt is None or state.log_state.finish_event is not None:
         return False
-    if state.local.reports or state.local.disconnected:
+    if state.local.reachability_reports or state.local.disconnected:
         return False
     return attempt.is_intact
 
@@ -141,7 +141,7 @@ def _on_tick(state: MembershipState, now: float) -> Decision[MembershipState]:
 
     if log_state.spec is None:
         return Decision(state)
-    if log_state.over is not None:
+    if log_state.finish_event is not None:
         world = final_membership(state)
         publications = [] if world is None else [world_event(state, world)]
         return publish(state, publications, now, "the run has ended")

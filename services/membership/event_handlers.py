@@ -68,7 +68,7 @@ def apply_event(log_state: LogState, event: Event, seq: int, at: float = 0.0) ->
 
 
 def _dispatch(log_state: LogState, event: Event, seq: int) -> LogState:  # noqa: C901, PLR0911, PLR0912 - one case per event type
-    is_over = log_state.over is not None
+    is_over = log_state.finish_event is not None
     match event:
         case JobSubmitted() if lifecycle.is_run_start(event, log_state.run, over=is_over):
             return _on_submitted(log_state, event)
@@ -87,7 +87,7 @@ def _dispatch(log_state: LogState, event: Event, seq: int) -> LogState:  # noqa:
             announced = log_state.inexact_announced | {(event.worker, event.incarnation)}
             return frozen.replace(log_state, inexact_announced=announced)
         case JobFinished() if lifecycle.is_run_end(event, log_state.run, over=is_over):
-            return frozen.replace(log_state, over=event)
+            return frozen.replace(log_state, finish_event=event)
         case AgentJoined(run=log_state.run):
             return _on_node_joined(log_state, event, seq)
         case AgentLeft():
@@ -121,14 +121,14 @@ def _on_scaled(log_state: LogState, event: JobScaled, seq: int) -> LogState:
     workers = max(0, event.workers)
     per_node = largest_share(log_state, workers)
     log_state = frozen.replace(
-        log_state, scaled=workers, scaled_for=event.alert, scaled_per_node=per_node
+        log_state, requested_workers=workers, scaling_alert=event.alert, requested_per_node=per_node
     )
     return remediation.mark_requested(log_state, event)
 
 
 def _on_stop_requested(log_state: LogState, event: JobStopRequested) -> LogState:
-    if log_state.stop is None or event.at_once:
-        return frozen.replace(log_state, stop=event)
+    if log_state.stop_request is None or event.at_once:
+        return frozen.replace(log_state, stop_request=event)
     return log_state
 
 
@@ -153,7 +153,7 @@ def _on_submitted(log_state: LogState, event: JobSubmitted) -> LogState:
         drain_seq=log_state.drain_seq,
         scale_seq=log_state.scale_seq,
         clock=log_state.clock,
-        content=content,
+        resumed_fingerprint=content,
     )
 
 
@@ -195,12 +195,14 @@ def _on_node_joined(log_state: LogState, event: AgentJoined, seq: int) -> LogSta
 
     # Forget the old agent's workers.
     started = {
-        name: process for name, process in log_state.started.items() if process.node != event.node
+        name: process
+        for name, process in log_state.started_processes.items()
+        if process.node != event.node
     }
     return frozen.replace(
         log_state,
         nodes=put(log_state.nodes, event.node, node),
-        started=started,
+        started_processes=started,
         node_histories=_histories_after_join(log_state, event.node),
         last_exit=None,
     )
@@ -230,9 +232,12 @@ def _retain_node_workers(log_state: LogState, node: str, seq: int) -> LogState:
 def _on_node_left(log_state: LogState, event: AgentLeft) -> LogState:
     """Mark a node as left and end its processes, unless the event is stale."""
     node = log_state.nodes.get(event.node)
-    affected = [process for process, where in log_state.living.items() if where == event.node]
+    affected = [
+        process for process, where in log_state.live_process_nodes.items() if where == event.node
+    ]
     has_joined = any(
-        process in log_state.leasing or live_worker(log_state, *process) for process in affected
+        process in log_state.leasing_workers or live_worker(log_state, *process)
+        for process in affected
     )
     has_live_process = has_joined and log_state.mode == "ring"
     arrival = -1 if node is None else node.seq
@@ -254,7 +259,7 @@ def _on_node_left(log_state: LogState, event: AgentLeft) -> LogState:
 
 
 def _termination_with_node(log_state: LogState, event: AgentLeft, worker: str) -> Termination:
-    if event.swept and log_state.stop is None:
+    if event.swept and log_state.stop_request is None:
         detail = f"{event.reason}; remaining processes on node {event.node} were killed"
         evidence = make_evidence("dying", worker, f"subreaper of {event.node}", detail)
         return Termination("died", evidence, event.node)
@@ -266,13 +271,15 @@ def _termination_with_node(log_state: LogState, event: AgentLeft, worker: str) -
 
 
 def _on_restored(log_state: LogState, event: CheckpointRestored) -> LogState:
-    base = log_state.base if log_state.has_committed else event.step
+    base = log_state.start_step if log_state.has_committed else event.step
     # The other workers sync from this worker.
     if restorer := find_live_worker(log_state, event.worker):
         log_state = update_worker(log_state, restorer, current=True)
     # A state restored from memory was committed, even if the event log does not show that yet.
     has_committed = log_state.has_committed or event.memory
-    return frozen.replace(log_state, committed=event.step, base=base, has_committed=has_committed)
+    return frozen.replace(
+        log_state, committed=event.step, start_step=base, has_committed=has_committed
+    )
 
 
 def _on_world_changed(log_state: LogState, event: WorldChanged, seq: int) -> LogState:

@@ -22,12 +22,12 @@ class LinkHistory:
     later is not.
 
     Attributes:
-        unmade: Links that failed to connect at least once.
-        made: Links of the same attempts that were not reported as failed.
+        failed_links: Links that failed to connect at least once.
+        working_links: Links of the same attempts that were not reported as failed.
     """
 
-    unmade: frozenset[Link] = frozenset()
-    made: frozenset[Link] = frozenset()
+    failed_links: frozenset[Link] = frozenset()
+    working_links: frozenset[Link] = frozenset()
 
     def after(self, members: Sequence[Member], breaks: Sequence[RingBroken]) -> LinkHistory:
         """Return the history after one more attempt to connect these workers in a ring.
@@ -37,15 +37,15 @@ class LinkHistory:
         failed = frozenset((report.worker, report.peer) for report in breaks if report.unmade)
         if not failed:
             return self
-        unmade = self.unmade | failed
-        return LinkHistory(unmade, (self.made | ring_links(members)) - unmade)
+        failed_links = self.failed_links | failed
+        return LinkHistory(failed_links, (self.working_links | ring_links(members)) - failed_links)
 
     def among(self, workers: Collection[str]) -> LinkHistory:
         """Return the history of the links between the given workers."""
         names = set(workers)
         return LinkHistory(
-            unmade=frozenset(link for link in self.unmade if names.issuperset(link)),
-            made=frozenset(link for link in self.made if names.issuperset(link)),
+            failed_links=frozenset(link for link in self.failed_links if names.issuperset(link)),
+            working_links=frozenset(link for link in self.working_links if names.issuperset(link)),
         )
 
 

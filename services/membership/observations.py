@@ -26,7 +26,7 @@ from reknit.events.heartbeats import INTERVAL, RESTART_MODE_INTERVAL
 
 from . import tracing
 from .participants import WorkerIncarnation
-from .phi_accrual import EVIDENCE, LATE, Window
+from .phi_accrual import LATE_PHI, UNRESPONSIVE_PHI, Window
 from .quarantine import Quarantine, active_quarantines
 from .state import (
     Computation,
@@ -43,13 +43,13 @@ from .state import (
 # Intervals without any heartbeat after which the service assumes a local outage.
 OUTAGE_INTERVALS = 3
 # Seconds without any heartbeat after which disconnects and failed probes count as evidence again.
-CUT_OFF = 60.0
+MAX_CUT_OFF_SECONDS = 60.0
 # A new member's first heartbeat may take a second or two.
-NEW_MEMBER = Window(0.0, expected=1.0)
+INITIAL_WINDOW = Window(0.0, expected=1.0)
 # Typical size of an all-reduce chunk, in bytes.
 CHUNK_BYTES = 512 << 10
 # Bytes per second. Above this rate, a short probe measures CPU load rather than bandwidth.
-SLOW_LINK = 50e6
+SLOW_LINK_BANDWIDTH = 50e6
 
 COMPUTING_PHASES = ("compute", "user", "evaluate")
 
@@ -76,12 +76,12 @@ def is_local_outage(local: LocalObservations, now: float) -> bool:
 
 
 def is_cut_off(local: LocalObservations, now: float) -> bool:
-    """Return whether this service lost contact with all workers less than `CUT_OFF` seconds ago.
+    """Return whether this service lost contact with all workers within `MAX_CUT_OFF_SECONDS`.
 
     If the broker and this service are partitioned from all workers, every worker appears both
     disconnected and unreachable. These two kinds of evidence then have a single, local cause.
     """
-    return is_local_outage(local, now) and now - local.last_heartbeat < CUT_OFF
+    return is_local_outage(local, now) and now - local.last_heartbeat < MAX_CUT_OFF_SECONDS
 
 
 def apply_heartbeats(
@@ -93,14 +93,14 @@ def apply_heartbeats(
 
     This copies mappings that grow with the job, so the caller passes heartbeats in batches.
     """
-    streams = dict(local.streams)
+    windows = dict(local.heartbeat_windows)
     latest = dict(local.heartbeats)
-    working = dict(local.working)
+    computations = dict(local.computations)
     rtt = dict(local.rtt)
-    reports = dict(local.reports)
+    reports = dict(local.reachability_reports)
     stalls = dict(local.stalls)
     disconnected = dict(local.disconnected)
-    noticed = local.noticed
+    report_times = local.failure_reported_at
     last_heartbeat = local.last_heartbeat
     snapshot_parts = dict(local.snapshot_parts)
     snapshot_addresses = dict(local.snapshot_addresses)
@@ -109,11 +109,11 @@ def apply_heartbeats(
     for heartbeat, now in heartbeats:
         # After a total outage, senders that are still reconnecting get a new timeout.
         if now - last_heartbeat > OUTAGE_INTERVALS * interval:
-            streams = {key: window.restart_timeout(now) for key, window in streams.items()}
+            windows = {key: window.restart_timeout(now) for key, window in windows.items()}
             disconnected = {}
-            noticed = {
+            report_times = {
                 (source, worker): at
-                for (source, worker), at in noticed.items()
+                for (source, worker), at in report_times.items()
                 if source != "unreachable"
             }
         last_heartbeat = now
@@ -136,26 +136,26 @@ def apply_heartbeats(
         elif log_state.is_registered((heartbeat.worker, heartbeat.incarnation)):
             key = heartbeat.worker
             latest[key] = heartbeat
-            _update_working(working, heartbeat, now)
+            _update_computation(computations, heartbeat, now)
         else:
             # The worker has not registered yet, or the heartbeat is from an earlier incarnation.
             continue
 
-        window = streams.get(key)
-        streams[key] = window.with_heartbeat(now) if window else Window(now, last_received=now)
+        window = windows.get(key)
+        windows[key] = window.with_heartbeat(now) if window else Window(now, last_received=now)
         disconnected.pop(key, None)
 
     return frozen.replace(
         local,
         last_heartbeat=last_heartbeat,
         heartbeat_interval=interval,
-        streams=streams,
+        heartbeat_windows=windows,
         heartbeats=latest,
-        working=working,
+        computations=computations,
         disconnected=disconnected,
-        noticed=noticed,
+        failure_reported_at=report_times,
         rtt=rtt,
-        reports=reports,
+        reachability_reports=reports,
         stalls=stalls,
         snapshot_parts=snapshot_parts,
         snapshot_addresses=snapshot_addresses,
@@ -167,19 +167,21 @@ def _reported_unreachable(heartbeat: NodeHeartbeat) -> tuple[str, ...] | None:
     return None if heartbeat.isolated else heartbeat.silent
 
 
-def _update_working(
-    working: dict[str, Computation], heartbeat: WorkerHeartbeat, now: float
+def _update_computation(
+    computations: dict[str, Computation], heartbeat: WorkerHeartbeat, now: float
 ) -> None:
     """Record when the worker started to compute its current step."""
     if heartbeat.phase not in COMPUTING_PHASES:
-        working.pop(heartbeat.worker, None)
+        computations.pop(heartbeat.worker, None)
         return
 
-    before = working.get(heartbeat.worker)
+    before = computations.get(heartbeat.worker)
     position = (heartbeat.incarnation, heartbeat.step)
     if before is None or (before.incarnation, before.step) != position:
         started_at = now - heartbeat.in_phase
-        working[heartbeat.worker] = Computation(heartbeat.incarnation, heartbeat.step, started_at)
+        computations[heartbeat.worker] = Computation(
+            heartbeat.incarnation, heartbeat.step, started_at
+        )
 
 
 def note_event(
@@ -192,7 +194,7 @@ def note_event(
         case RingBroken() if event in log_state.breaks:
             if local.breaks_since is None:
                 local = frozen.replace(local, breaks_since=now)
-            if ("ring", event.peer) not in local.noticed:
+            if ("ring", event.peer) not in local.failure_reported_at:
                 local = _note_report(local, "ring", event.peer, now)
         case WorkerStuck():
             local = _note_report(local, "frozen", event.worker, now)
@@ -211,12 +213,17 @@ def note_event(
 def _note_report(
     local: LocalObservations, source: EvidenceSource, worker: str, now: float
 ) -> LocalObservations:
-    return frozen.replace(local, noticed=put(local.noticed, (source, worker), now))
+    return frozen.replace(
+        local, failure_reported_at=put(local.failure_reported_at, (source, worker), now)
+    )
 
 
 def _start_monitoring(local: LocalObservations, key: str, now: float) -> LocalObservations:
     """Start the timeout of a worker or agent, which may never send a heartbeat."""
-    return frozen.replace(local, streams=put(local.streams, key, NEW_MEMBER.restart_timeout(now)))
+    return frozen.replace(
+        local,
+        heartbeat_windows=put(local.heartbeat_windows, key, INITIAL_WINDOW.restart_timeout(now)),
+    )
 
 
 def _new_world(
@@ -228,28 +235,28 @@ def _new_world(
     if log_state.world is not event:
         return local  # `apply_event` has ignored the event, because it is stale.
 
-    streams = dict(local.streams)
+    windows = dict(local.heartbeat_windows)
     for member in event.members:
         heartbeat = local.heartbeats.get(member.worker)
         is_restarted = heartbeat is not None and heartbeat.incarnation != member.incarnation
-        if member.worker not in streams or is_restarted:
-            streams[member.worker] = NEW_MEMBER.restart_timeout(now)
+        if member.worker not in windows or is_restarted:
+            windows[member.worker] = INITIAL_WINDOW.restart_timeout(now)
 
     names = {member.worker for member in event.members}
     names.update(worker.worker for worker in log_state.waiting)
-    agents = set(filter(is_node_key, streams))
-    noticed = {
+    agents = set(filter(is_node_key, windows))
+    report_times = {
         (source, worker): at
-        for (source, worker), at in local.noticed.items()
+        for (source, worker), at in local.failure_reported_at.items()
         if source != "ring" and worker in names
     }
     return frozen.replace(
         tracing.reset(local, event),
-        streams=restrict(streams, names | agents),
+        heartbeat_windows=restrict(windows, names | agents),
         heartbeats=restrict(local.heartbeats, names),
-        working=restrict(local.working, names),
-        checks=restrict(local.checks, names),
-        noticed=noticed,
+        computations=restrict(local.computations, names),
+        pending_probes=restrict(local.pending_probes, names),
+        failure_reported_at=report_times,
         world_at=now,
         breaks_since=None,
         joins_since=None,
@@ -288,7 +295,7 @@ def phi_of(local: LocalObservations, key: str, now: float) -> float:
 
     The result is 0 if the sender is unknown, or if this service is not receiving any heartbeats.
     """
-    window = local.streams.get(key)
+    window = local.heartbeat_windows.get(key)
     if window is None or is_local_outage(local, now):
         return 0.0
     return window.phi(now)
@@ -298,19 +305,22 @@ def is_unresponsive(
     local: LocalObservations, key: str, now: float, *, at_least: float = 0.0
 ) -> bool:
     """Return whether a sender is suspected, and has sent nothing for `at_least` seconds."""
-    return phi_of(local, key, now) >= EVIDENCE and local.streams[key].silence(now) >= at_least
+    return (
+        phi_of(local, key, now) >= UNRESPONSIVE_PHI
+        and local.heartbeat_windows[key].silence(now) >= at_least
+    )
 
 
 def has_new_report(local: LocalObservations, heartbeat: NodeHeartbeat) -> bool:
     """Return whether the peers that a node cannot reach differ from those in its last report."""
-    report = local.reports.get(heartbeat.node)
+    report = local.reachability_reports.get(heartbeat.node)
     previous = () if report is None else report.unreachable
     return previous != _reported_unreachable(heartbeat)
 
 
 def is_late(local: LocalObservations, key: str, now: float) -> bool:
     """Return whether a sender's heartbeats are late enough to confirm that it is unreachable."""
-    return phi_of(local, key, now) >= LATE
+    return phi_of(local, key, now) >= LATE_PHI
 
 
 def node_is_gone(local: LocalObservations, node: str, now: float, *, at_least: float = 0.0) -> bool:
@@ -325,11 +335,11 @@ def has_open_report(
     log_state: LogState, local: LocalObservations, source: EvidenceSource, worker: str
 ) -> bool:
     """Return whether a worker was reported as failed, and has not sent a heartbeat since."""
-    reported_at = local.noticed.get((source, worker))
+    reported_at = local.failure_reported_at.get((source, worker))
     if reported_at is None:
         return False
 
-    window = local.streams.get(worker)
+    window = local.heartbeat_windows.get(worker)
     if window is None or window.last_received <= reported_at:
         return True
     heartbeat = local.heartbeats.get(worker)
@@ -345,7 +355,7 @@ def _estimate_latencies(heartbeat: NodeHeartbeat) -> dict[str, float]:
     transfer_ms = {
         node: 1e3 * CHUNK_BYTES / rate
         for node, rate in heartbeat.bandwidth.items()
-        if 0 < rate < SLOW_LINK
+        if 0 < rate < SLOW_LINK_BANDWIDTH
     }
     if not transfer_ms:
         return heartbeat.rtt

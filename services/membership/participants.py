@@ -168,7 +168,7 @@ class Failure:
         at: Time of the failure, on the broker's clock.
         leased: Whether the worker was processing a leased shard. The shards service handles such
             failures.
-        counts: False if another worker's failure in the same attempt already counts as the restart.
+        counts_as_restart: False if another worker's failure in this attempt has already counted.
     """
 
     worker: str
@@ -183,7 +183,7 @@ class Failure:
     committed: int = 0
     at: float = 0.0
     leased: bool = False
-    counts: bool = True
+    counts_as_restart: bool = True
 
     @property
     def is_script_error(self) -> bool:

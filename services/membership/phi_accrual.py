@@ -14,17 +14,17 @@ import math
 from reknit.events.heartbeats import INTERVAL
 
 # Threshold at which late heartbeats corroborate independent gossip reports.
-LATE = 2.0
+LATE_PHI = 2.0
 # Threshold at which a suspected worker delays the eviction of other workers.
-SLOW = 3.0
+SLOW_PHI = 3.0
 # Threshold at which missed heartbeats are evidence of a failure.
-EVIDENCE = 8.0
+UNRESPONSIVE_PHI = 8.0
 # Number of intervals in a window: 8 s at 4 Hz.
-SIZE = 32
+WINDOW_SIZE = 32
 # Number of intervals after which the measured statistics replace the initial estimate.
 MIN_SAMPLES = 4
 # Acceptable pause in seconds, which tolerates one lost heartbeat.
-PAUSE = 0.25
+ACCEPTABLE_PAUSE = 0.25
 # Seconds. A busy but healthy two-core machine can delay a thread by this much.
 MIN_DEVIATION = 0.15
 # Upper bound of phi. The normal tail underflows to 0 at about this value.
@@ -42,7 +42,7 @@ class Window:
     Attributes:
         last: Start of the current timeout: the latest heartbeat, or a later call of
             `restart_timeout`.
-        intervals: The latest `SIZE` intervals.
+        intervals: The latest `WINDOW_SIZE` intervals.
         expected: Mean interval; an estimate until enough intervals have been measured.
         last_received: Time of the latest actual heartbeat.
     """
@@ -59,7 +59,7 @@ class Window:
         """
         nominal = self.expected if len(self.intervals) < MIN_SAMPLES else INTERVAL
         gap = min(self.silence(now), _MAX_GAP * nominal)
-        intervals = (*self.intervals, gap)[-SIZE:]
+        intervals = (*self.intervals, gap)[-WINDOW_SIZE:]
 
         expected = self.expected
         if len(intervals) >= MIN_SAMPLES:
@@ -79,11 +79,11 @@ class Window:
 
     def phi(self, now: float) -> float:
         """Return how strongly the missing heartbeats suggest a failure, from 0 to `MAX_PHI`."""
-        if self.silence(now) <= PAUSE + self.expected:
+        if self.silence(now) <= ACCEPTABLE_PAUSE + self.expected:
             return 0.0  # This fast path keeps the check cheap with thousands of senders.
 
         deviation = max(math.sqrt(self._variance()), MIN_DEVIATION)
-        z_score = (self.silence(now) - self.expected - PAUSE) / deviation
+        z_score = (self.silence(now) - self.expected - ACCEPTABLE_PAUSE) / deviation
         tail = 0.5 * math.erfc(z_score / math.sqrt(2.0))
         if tail <= 0.0:
             return MAX_PHI

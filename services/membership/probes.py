@@ -62,34 +62,34 @@ def probe_agents(
     if attempt is None or not nodes:
         return state, ()
 
-    checks = dict(state.local.checks)
+    pending = dict(state.local.pending_probes)
     probes = []
     for member in attempt.members:
         if member.node not in nodes:
             continue
-        previous = checks.get(node_key(member.node))
+        previous = pending.get(node_key(member.node))
         is_due = previous is None or now - previous.at >= PROBE_INTERVAL
         address = state.log_state.nodes[member.node].liveness
         if is_due and address:
-            checks[node_key(member.node)] = PendingProbe(member.incarnation, now, urgent=False)
+            pending[node_key(member.node)] = PendingProbe(member.incarnation, now, urgent=False)
             probes.append(
                 TcpProbe(member.worker, member.incarnation, address, reports_timeout=False)
             )
-    return update_local(state, checks=checks), tuple(probes)
+    return update_local(state, pending_probes=pending), tuple(probes)
 
 
 def probe_workers(
     state: MembershipState, processes: tuple[WorkerIncarnation, ...], now: float, *, urgent: bool
 ) -> tuple[MembershipState, tuple[TcpProbe, ...]]:
     """Schedule probes of suspected workers, unless they have been probed recently."""
-    checks = dict(state.local.checks)
+    pending = dict(state.local.pending_probes)
     probes = []
     for worker, incarnation in processes:
         probe = PendingProbe(incarnation, now, urgent=urgent)
-        if _is_due(probe, checks.get(worker)):
-            checks[worker] = probe
+        if _is_due(probe, pending.get(worker)):
+            pending[worker] = probe
             probes.append(TcpProbe(worker, incarnation, state.log_state.workers[worker].address))
-    return update_local(state, checks=checks), tuple(probes)
+    return update_local(state, pending_probes=pending), tuple(probes)
 
 
 def _is_due(probe: PendingProbe, previous: PendingProbe | None) -> bool:

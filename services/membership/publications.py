@@ -96,7 +96,9 @@ def _lost_nodes(log_state: LogState, local: LocalObservations, now: float) -> li
         # No other check would detect the loss of a worker that has not registered, or that holds
         # leases and is not a member.
         monitored = {
-            worker.node for worker in log_state.live_workers if worker.key not in log_state.leasing
+            worker.node
+            for worker in log_state.live_workers
+            if worker.key not in log_state.leasing_workers
         }
     return [
         node

@@ -36,23 +36,23 @@ MAX_BACKOFF = 60.0
 # Seconds without a rejoin after which one flap is forgiven.
 FLAP_DECAY = 60.0
 # Evicted workers of one node that rejoin within this many seconds count as one flap.
-SAME_FLAP = 2.0
+SAME_FLAP_SECONDS = 2.0
 
 # Number of worker failures that quarantine a node.
-FAILURES = 3
+FAILURE_THRESHOLD = 3
 # Seconds for which a failure counts.
-WINDOW = 600.0
+FAILURE_WINDOW = 600.0
 # A node is not quarantined if another node has more than this fraction of its failures.
-OTHERS_SHARE = 0.5
+MAX_PEER_FAILURE_RATIO = 0.5
 # First quarantine in seconds; doubles each time.
-QUARANTINE = 60.0
+INITIAL_QUARANTINE = 60.0
 # Longest quarantine in seconds.
 MAX_QUARANTINE = 3600.0
 # Seconds after a quarantine after which one level is forgiven.
 QUARANTINE_DECAY = 3600.0
 
 # Seconds by which a service's estimate of the broker's clock may lag behind stored timestamps.
-SLACK = 5.0
+CLOCK_TOLERANCE = 5.0
 
 _MAX_DOUBLINGS = 32  # Prevents an overflow.
 _EXTERNAL_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGKILL, signal.SIGTERM)
@@ -105,7 +105,7 @@ def record_worker_rejoin(history: NodeFailureHistory, at: float) -> NodeFailureH
 
     Workers of one node that rejoin together are counted once.
     """
-    if history.rejoins and at - history.flapped_at < SAME_FLAP:
+    if history.rejoins and at - history.flapped_at < SAME_FLAP_SECONDS:
         return history
     return rejoined(history, at)
 
@@ -144,13 +144,13 @@ def failed(
 
     failures = (*_recent_failures(history, at), at)
     history = dataclasses.replace(history, failures=failures, failed=history.failed + 1)
-    if alone or len(failures) < FAILURES:
+    if alone or len(failures) < FAILURE_THRESHOLD:
         return {**histories, node: history}
 
     other_counts = [
         len(_recent_failures(other, at)) for name, other in histories.items() if name != node
     ]
-    if max(other_counts, default=0) <= OTHERS_SHARE * len(failures):
+    if max(other_counts, default=0) <= MAX_PEER_FAILURE_RATIO * len(failures):
         span = _format_span(at - failures[0])
         reason = f"{len(failures)} workers failed within {span} (last error: {text})"
         history = _quarantined(history, at, reason)
@@ -167,7 +167,7 @@ def quarantine(
 
 
 def _recent_failures(history: NodeFailureHistory, at: float) -> list[float]:
-    return [failed_at for failed_at in history.failures if at - failed_at < WINDOW]
+    return [failed_at for failed_at in history.failures if at - failed_at < FAILURE_WINDOW]
 
 
 def _quarantined(history: NodeFailureHistory, at: float, reason: str) -> NodeFailureHistory:
@@ -187,7 +187,7 @@ def quarantine_seconds(number: int) -> float:
     """Return the duration in seconds of a node's n-th quarantine."""
     if number == 0:
         return 0.0
-    return min(MAX_QUARANTINE, QUARANTINE * 2.0 ** min(number - 1, _MAX_DOUBLINGS))
+    return min(MAX_QUARANTINE, INITIAL_QUARANTINE * 2.0 ** min(number - 1, _MAX_DOUBLINGS))
 
 
 def active_quarantine(history: NodeFailureHistory, at: float) -> Quarantine | None:
@@ -197,14 +197,14 @@ def active_quarantine(history: NodeFailureHistory, at: float) -> Quarantine | No
     back.
     """
     periods = []
-    if history.flapped_at - SLACK <= at < history.backoff_until:
+    if history.flapped_at - CLOCK_TOLERANCE <= at < history.backoff_until:
         seconds = history.backoff_until - history.flapped_at
         reason = f"rejoined {history.rejoins} times; backing off for {seconds:g} s"
         periods.append(
             Quarantine("flapping", history.backoff_until, seconds, history.rejoins, reason)
         )
     seconds = quarantine_seconds(history.quarantines)
-    if history.quarantined_until - seconds - SLACK <= at < history.quarantined_until:
+    if history.quarantined_until - seconds - CLOCK_TOLERANCE <= at < history.quarantined_until:
         reason = f"quarantined for {seconds:g} s: {history.reason}"
         periods.append(
             Quarantine("failing", history.quarantined_until, seconds, history.failed, reason)

@@ -45,28 +45,28 @@ def apply(runs: RunRequests, log_state: LogState, event: Event, seq: int, at: fl
     Return the same object if the event has no effect.
     """
     match event:
-        case RunRequested(after=runs.submitted_seq) if event.spec.run not in runs.decided:
-            runs = replace(runs, new=event.spec, requested_at=at)
+        case RunRequested(after=runs.submitted_seq) if event.spec.run not in runs.decided_runs:
+            runs = replace(runs, requested_run=event.spec, requested_at=at)
         case RunRemembered():
             previous = runs.remembered.get(event.spec.run, event)
             latest = max(previous, event, key=_recency)
             runs = replace(runs, remembered=put(runs.remembered, event.spec.run, latest))
-        case RunEndRequested(run=log_state.run) if runs.end is None:
-            runs = replace(runs, end=event)
+        case RunEndRequested(run=log_state.run) if runs.end_request is None:
+            runs = replace(runs, end_request=event)
         case RunRefused():
-            runs = replace(runs, decided=runs.decided | {event.run})
+            runs = replace(runs, decided_runs=runs.decided_runs | {event.run})
         case JobSubmitted():
             runs = RunRequests(
                 submitted_seq=seq,
                 remembered=runs.remembered,
-                decided=runs.decided | {event.run},
+                decided_runs=runs.decided_runs | {event.run},
                 has_started=runs.has_started,
             )
         case WorldChanged(status="running") | WorkerLeasing() if event.run == log_state.run:
             if log_state.open and not runs.has_started:
                 runs = replace(runs, has_started=True)
         case JobScaled() | HostsListed() | JobStopRequested():
-            runs = replace(runs, standing=runs.standing | {type(event)})
+            runs = replace(runs, standing_requests=runs.standing_requests | {type(event)})
     return runs
 
 
@@ -79,13 +79,13 @@ def propose(
     remember from a lost event log, opens a new run, or republishes what agents remember of the
     current run.
     """
-    if log_state.open and runs.end is not None:
-        return _end_on_request(runs, log_state, runs.end)
-    undecided = [memory for run, memory in runs.remembered.items() if run not in runs.decided]
+    if log_state.open and runs.end_request is not None:
+        return _end_on_request(runs, log_state, runs.end_request)
+    undecided = [memory for run, memory in runs.remembered.items() if run not in runs.decided_runs]
     if undecided:
         return _continue(runs, log_state, max(undecided, key=_recency))
-    if runs.new is not None and broker_time - runs.requested_at < REQUEST_LIFETIME:
-        return _open(runs, log_state, runs.new, "replaced by a new run")
+    if runs.requested_run is not None and broker_time - runs.requested_at < REQUEST_LIFETIME:
+        return _open(runs, log_state, runs.requested_run, "replaced by a new run")
     memory = runs.remembered.get(log_state.run)
     if log_state.open and memory is not None:
         return _restate(runs, log_state, memory)
@@ -174,7 +174,7 @@ def _restate(runs: RunRequests, log_state: LogState, memory: RunRemembered) -> l
     publications = [
         Publication(request, id=f"remembered/{log_state.run}/{type(request).__name__}")
         for request in memory.requests
-        if type(request) not in runs.standing
+        if type(request) not in runs.standing_requests
     ]
     if memory.world is not None and memory.world.generation > log_state.generation:
         name = f"remembered/{log_state.run}/{memory.world.generation}"

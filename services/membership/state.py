@@ -64,7 +64,7 @@ class RingAttempt:
     step: int  # Only a run that gets beyond this step has made progress.
     failed_at: float  # On the broker's clock.
     pause: float  # Seconds until the next attempt.
-    first: WorkerIncarnation  # The process whose exit counts as the restart.
+    counted_process: WorkerIncarnation  # The process whose exit counts as the restart.
     workers: Mapping[str, int]  # The incarnation of each worker that has failed in this attempt.
 
 
@@ -76,9 +76,9 @@ class LogState:
     worker.
 
     A run is `open` from its `JobSubmitted`, which creates a new state, until its `JobFinished`. In
-    ring mode, a process appears in `started` when it is forked, in `workers` when its registration
-    is accepted, and in `members` when it is admitted. It gets an entry in `endings` when it
-    terminates or is evicted. Restart mode tracks its ranks in `attempts` instead.
+    ring mode, a process appears in `started_processes` when it is forked, in `workers` when its
+    registration is accepted, and in `members` when it is admitted. It gets an entry in
+    `endings` when it terminates or is evicted. Restart mode tracks its ranks in `attempts`.
     """
 
     # -------------------------------------------------------------------------------------- The run
@@ -87,9 +87,9 @@ class LogState:
     # The mode in `spec`.
     mode: Mode = "ring"
     # The event that has ended the run.
-    over: JobFinished | None = None
+    finish_event: JobFinished | None = None
     # The request to stop the run.
-    stop: JobStopRequested | None = None
+    stop_request: JobStopRequested | None = None
     # The highest broker timestamp seen so far, in seconds since the epoch.
     clock: float = 0.0
 
@@ -107,11 +107,11 @@ class LogState:
 
     # ----------------------------------------------------------------------------- Worker processes
     # The latest process that was forked for each worker.
-    started: Mapping[str, StartedProcess] = dataclasses.field(default_factory=dict)
+    started_processes: Mapping[str, StartedProcess] = dataclasses.field(default_factory=dict)
     # The latest accepted incarnation of each worker, even if it has ended.
     workers: Mapping[str, Worker] = dataclasses.field(default_factory=dict)
     # Workers that are processing leased shards.
-    leasing: frozenset[WorkerIncarnation] = frozenset()
+    leasing_workers: frozenset[WorkerIncarnation] = frozenset()
     # How each process stopped taking part in the job.
     endings: Mapping[WorkerIncarnation, Termination] = dataclasses.field(default_factory=dict)
 
@@ -119,15 +119,15 @@ class LogState:
     # Run configuration of the first accepted worker, which all others must match.
     terms: Terms | None = None
     # Dataset fingerprint of the run that this run resumes, if known.
-    content: Content = dataclasses.field(default_factory=Content)
+    resumed_fingerprint: Content = dataclasses.field(default_factory=Content)
     # Incarnations to reject, each with the reason.
     refusals: Mapping[WorkerIncarnation, str] = dataclasses.field(default_factory=dict)
     # Incarnations whose rejection has been published.
-    refused: frozenset[WorkerIncarnation] = frozenset()
+    announced_refusals: frozenset[WorkerIncarnation] = frozenset()
     # The workers that were accepted although their numerical settings or data differ, each with the
     # difference.
-    inexact: Mapping[WorkerIncarnation, str] = dataclasses.field(default_factory=dict)
-    # The workers in `inexact` for which `job.inexact` was published.
+    inexact_workers: Mapping[WorkerIncarnation, str] = dataclasses.field(default_factory=dict)
+    # The workers in `inexact_workers` for which `job.inexact` was published.
     inexact_announced: frozenset[WorkerIncarnation] = frozenset()
 
     # ----------------------------------------------------------------------------------- Membership
@@ -147,12 +147,12 @@ class LogState:
     # Broken-link reports of the current generation, in log order.
     breaks: tuple[RingBroken, ...] = ()
     # Number of link breaks between each sorted pair of live workers.
-    links: Mapping[tuple[str, str], int] = dataclasses.field(default_factory=dict)
+    link_break_counts: Mapping[tuple[str, str], int] = dataclasses.field(default_factory=dict)
     # Consecutive generations with the same members and no committed step.
-    relinks: int = 0
+    rebuilds_without_progress: int = 0
     # The connections between workers that succeeded or failed during the latest attempts to rebuild
     # the ring.
-    linkage: LinkHistory = dataclasses.field(default_factory=LinkHistory)
+    link_history: LinkHistory = dataclasses.field(default_factory=LinkHistory)
     # Workers that were evicted in a network partition and have not committed a step since.
     partitioned: frozenset[str] = frozenset()
 
@@ -160,7 +160,7 @@ class LogState:
     # Number of committed steps, including restored steps.
     committed: int = 0
     # The step at which the run started: 0, or the step of the restored checkpoint.
-    base: int = 0
+    start_step: int = 0
     # Whether this run has committed a step.
     has_committed: bool = False
     # Ring mode: the total duration of the committed steps.
@@ -174,11 +174,11 @@ class LogState:
 
     # -------------------------------------------------------------------------------------- Scaling
     # The number of workers in the latest scale request.
-    scaled: int | None = None
+    requested_workers: int | None = None
     # The alert that caused the latest scale request; empty if a user made it.
-    scaled_for: str = ""
+    scaling_alert: str = ""
     # The workers per node that the latest scale request needed when it was made.
-    scaled_per_node: int = 0
+    requested_per_node: int = 0
     # Stream sequence of the latest `job.scaled`, for compare-and-set.
     scale_seq: int = 0
     # The latest published number of workers for each node.
@@ -219,7 +219,7 @@ class LogState:
     @property
     def open(self) -> bool:
         """Whether a run has been submitted and has not ended."""
-        return lifecycle.is_open(self.run, over=self.over is not None)
+        return lifecycle.is_open(self.run, over=self.finish_event is not None)
 
     @property
     def is_running(self) -> bool:
@@ -234,7 +234,7 @@ class LogState:
     @property
     def is_ending(self) -> bool:
         """Whether a stop was requested, or a member has finished the last step."""
-        return self.stop is not None or self.completed()
+        return self.stop_request is not None or self.has_completed()
 
     @property
     def slots(self) -> int:
@@ -259,8 +259,8 @@ class LogState:
     @property
     def max_active(self) -> int:
         """The maximum number of active workers."""
-        if self.scaled is not None:
-            return self.scaled
+        if self.requested_workers is not None:
+            return self.requested_workers
         return self.settings.max_nodes * self.settings.nproc_per_node
 
     @functools.cached_property
@@ -320,13 +320,13 @@ class LogState:
         return frozenset((member.worker, member.incarnation) for member in self.members)
 
     @functools.cached_property
-    def living(self) -> dict[WorkerIncarnation, str]:
+    def live_process_nodes(self) -> dict[WorkerIncarnation, str]:
         """The node of each process that has started, and has neither terminated nor been evicted.
 
         A process that has not registered counts only while its node is present.
         """
         nodes = {worker.key: worker.node for worker in self.workers.values()}
-        for started in self.started.values():
+        for started in self.started_processes.values():
             if not self.has_left(started.node):
                 nodes[started.worker, started.incarnation] = started.node
         return {process: node for process, node in nodes.items() if process not in self.endings}
@@ -354,7 +354,7 @@ class LogState:
             worker.current for worker in self.workers_of(self.members) if worker.worker not in gone
         )
 
-    def completed(self) -> bool:
+    def has_completed(self) -> bool:
         """Return whether a member has finished the last step, so that the run only shuts down."""
         return any(ending.complete for ending in self.endings.values())
 
@@ -404,20 +404,20 @@ class LocalObservations:
     not hold.
 
     Attributes:
-        streams: The recent heartbeat intervals of each worker and agent, keyed by worker ID or
+        heartbeat_windows: The recent heartbeat intervals of each worker and agent, by worker ID or
             `node_key`.
         heartbeats: The latest heartbeat of each worker.
-        working: The current computation of each worker.
+        computations: The current computation of each worker.
         disconnected: Time of the broker's disconnect notification, by worker ID or `node_key`.
-        checks: The latest TCP probe, by worker ID or `node_key`.
-        noticed: When this service received each report of a broken connection or a frozen or
-            unreachable worker. The keys are (evidence source, worker ID) pairs. For broken
-            connections, only the first report counts.
+        pending_probes: The latest TCP probe, by worker ID or `node_key`.
+        failure_reported_at: When this service received each report of a broken connection or a
+            frozen or unreachable worker. The keys are (evidence source, worker ID) pairs.
+            For broken connections, only the first report counts.
         requested_at: When each recent event was queued for publishing, by message ID. This prevents
             duplicate requests.
         rtt: Latency in milliseconds from each node to other nodes, including a penalty for low
             bandwidth.
-        reports: The latest report of each node that has unreachable peers.
+        reachability_reports: The latest report of each node that has unreachable peers.
         stalls: The stalled ranks of each node, from its latest heartbeat (restart mode).
         snapshot_parts: The latest `NodeHeartbeat.snapshot_parts` of each node (restart mode).
         snapshot_addresses: The address at which each node serves its `snapshot_parts`.
@@ -434,24 +434,24 @@ class LocalObservations:
         no_ring_since: Since when there has been no ring.
         gone: Current members that are known to have died or left.
         gone_since: Since when `gone` has not been empty.
-        gone_changed: When `gone` last changed.
+        gone_changed_at: When `gone` last changed.
         stop_since: Since when a stop has been requested.
         clock_offset: The broker's clock minus the local monotonic clock, in seconds.
         join_traces: The traceparent of each registered worker that has not joined a running ring
             yet.
-        since: Timestamp of the first event that leads to the next membership change, for tracing; 0
-            if there is none.
+        trace_started_at: Timestamp of the first event that leads to the next membership change,
+            for tracing; 0 if there is none.
     """
 
-    streams: Mapping[str, Window] = dataclasses.field(default_factory=dict)
+    heartbeat_windows: Mapping[str, Window] = dataclasses.field(default_factory=dict)
     heartbeats: Mapping[str, WorkerHeartbeat] = dataclasses.field(default_factory=dict)
-    working: Mapping[str, Computation] = dataclasses.field(default_factory=dict)
+    computations: Mapping[str, Computation] = dataclasses.field(default_factory=dict)
     disconnected: Mapping[str, float] = dataclasses.field(default_factory=dict)
-    checks: Mapping[str, PendingProbe] = dataclasses.field(default_factory=dict)
-    noticed: Mapping[tuple[str, str], float] = dataclasses.field(default_factory=dict)
+    pending_probes: Mapping[str, PendingProbe] = dataclasses.field(default_factory=dict)
+    failure_reported_at: Mapping[tuple[str, str], float] = dataclasses.field(default_factory=dict)
     requested_at: Mapping[str, float] = dataclasses.field(default_factory=dict)
     rtt: Mapping[str, Mapping[str, float]] = dataclasses.field(default_factory=dict)
-    reports: Mapping[str, ReachabilityReport] = dataclasses.field(default_factory=dict)
+    reachability_reports: Mapping[str, ReachabilityReport] = dataclasses.field(default_factory=dict)
     stalls: Mapping[str, Mapping[WorkerIncarnation, Stall]] = dataclasses.field(
         default_factory=dict
     )
@@ -471,11 +471,11 @@ class LocalObservations:
     no_ring_since: float | None = None
     gone: frozenset[str] = frozenset()
     gone_since: float = 0.0
-    gone_changed: float = 0.0
+    gone_changed_at: float = 0.0
     stop_since: float | None = None
     clock_offset: float = 0.0
     join_traces: Mapping[str, str] = dataclasses.field(default_factory=dict)
-    since: float = 0.0
+    trace_started_at: float = 0.0
 
     def broker_time(self, now: float) -> float:
         """Convert a local monotonic time to Unix time on the broker's clock."""
@@ -489,22 +489,22 @@ class RunRequests:
     Attributes:
         submitted_seq: Stream sequence of the latest `job.submitted`, for compare-and-set.
         remembered: The most recent `RunRemembered` event of each run from an earlier event log.
-        decided: The runs that this log has opened or refused.
+        decided_runs: The runs that this log has opened or refused.
         has_started: Whether any run in this log has started its workers.
-        new: The run that a launcher has requested, until a run is submitted.
-        requested_at: When `new` was requested, on the broker's clock.
-        end: The first request to end the current run.
-        standing: The types of `RunRemembered.requests` that the current run has.
+        requested_run: The run that a launcher has requested, until a run is submitted.
+        requested_at: When `requested_run` was requested, on the broker's clock.
+        end_request: The first request to end the current run.
+        standing_requests: The types of `RunRemembered.requests` that the current run has.
     """
 
     submitted_seq: int = 0
     remembered: Mapping[str, RunRemembered] = dataclasses.field(default_factory=dict)
-    decided: frozenset[str] = frozenset()
+    decided_runs: frozenset[str] = frozenset()
     has_started: bool = False
-    new: JobSubmitted | None = None
+    requested_run: JobSubmitted | None = None
     requested_at: float = 0.0
-    end: RunEndRequested | None = None
-    standing: frozenset[type] = frozenset()
+    end_request: RunEndRequested | None = None
+    standing_requests: frozenset[type] = frozenset()
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -624,4 +624,7 @@ def links_with_this_break(log_state: LogState) -> dict[tuple[str, str], int]:
     """Return the number of link breaks for each pair of workers, including this break."""
     first = log_state.breaks[0]
     low, high = sorted((first.worker, first.peer))
-    return {**log_state.links, (low, high): log_state.links.get((low, high), 0) + 1}
+    return {
+        **log_state.link_break_counts,
+        (low, high): log_state.link_break_counts.get((low, high), 0) + 1,
+    }

@@ -37,12 +37,12 @@ def propose_targets(state: MembershipState) -> TargetsSet | None:
 
 def _describe_targets(log_state: LogState, targets: dict[str, int]) -> str:
     nodes = format_count(len(targets), "node")
-    if log_state.scaled is None:
+    if log_state.requested_workers is None:
         return f"the host list sets the worker count of {nodes}"
     if log_state.mode == "ring":
-        return f"scaled to {format_count(log_state.scaled, 'worker')} on {nodes}"
-    requester = "the autoscaler" if log_state.scaled_for else "`reknit scale`"
-    return f"{requester} requested {format_count(log_state.scaled, 'rank')}"
+        return f"scaled to {format_count(log_state.requested_workers, 'worker')} on {nodes}"
+    requester = "the autoscaler" if log_state.scaling_alert else "`reknit scale`"
+    return f"{requester} requested {format_count(log_state.requested_workers, 'rank')}"
 
 
 def target_worker_counts(log_state: LogState, *, lift_temporary: bool = False) -> dict[str, int]:
@@ -53,7 +53,7 @@ def target_worker_counts(log_state: LogState, *, lift_temporary: bool = False) -
     result depends only on the event log, so that two service instances never publish conflicting
     targets. ``lift_temporary`` ignores the temporary restrictions of the world size.
     """
-    if log_state.scaled is None:
+    if log_state.requested_workers is None:
         return host_slots(log_state)
     capacities = _healthy_capacities(log_state)
     if not capacities:
@@ -62,15 +62,15 @@ def target_worker_counts(log_state: LogState, *, lift_temporary: bool = False) -
     limits = sizes.in_effect(log_state.attempts.size_limits, log_state.clock)
     if lift_temporary:
         limits = sizes.without_temporary(limits)
-    if log_state.scaled_for and log_state.mode == "restart":
-        return _whole_nodes(log_state, log_state.scaled, capacities, limits)
+    if log_state.scaling_alert and log_state.mode == "restart":
+        return _whole_nodes(log_state, log_state.requested_workers, capacities, limits)
 
     capacities = {
         name: _scaling_limit(log_state, log_state.nodes[name], slots)
         for name, slots in capacities.items()
     }
     spec = log_state.settings
-    return _distribute_usable(log_state.scaled + spec.spares, capacities, spec, limits)
+    return _distribute_usable(log_state.requested_workers + spec.spares, capacities, spec, limits)
 
 
 def _scaling_limit(log_state: LogState, node: Node, slots: int | None) -> int | None:
@@ -78,9 +78,9 @@ def _scaling_limit(log_state: LogState, node: Node, slots: int | None) -> int | 
     if log_state.mode == "restart" and slots is None:
         # The remaining nodes do not take over the ranks of a lost node, because they may have no
         # GPUs for them.
-        return max(node.nproc, log_state.scaled_per_node)
+        return max(node.nproc, log_state.requested_per_node)
     # Only autoscaling respects a node's capacity. A user may oversubscribe it.
-    if not log_state.scaled_for or not node.capacity:
+    if not log_state.scaling_alert or not node.capacity:
         return slots
     if slots is None:
         return node.capacity

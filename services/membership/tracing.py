@@ -36,9 +36,9 @@ def record_trace_cause(
             return local
         return frozen.replace(local, join_traces={**local.join_traces, event.worker: trace})
     if wall and _may_cause_change(log_state, event):
-        is_stale = wall - local.since > STALE_AFTER
-        since = wall if is_stale else min(local.since, wall)
-        return frozen.replace(local, since=since)
+        is_stale = wall - local.trace_started_at > STALE_AFTER
+        since = wall if is_stale else min(local.trace_started_at, wall)
+        return frozen.replace(local, trace_started_at=since)
     return local
 
 
@@ -66,7 +66,7 @@ def _trace_of_disruption(
     log_state: LogState, local: LocalObservations, world: WorldChanged, dead: frozenset[str]
 ) -> TraceStart | None:
     """Return the trace to start if the ring has lost a worker or a link."""
-    since = max(local.since - START_MARGIN, 0.0)
+    since = max(local.trace_started_at - START_MARGIN, 0.0)
     if dead.intersection(world.removed):
         return TraceStart("worker.died", world.reason, since)
     if world.partitioned:
@@ -84,7 +84,7 @@ def reset(local: LocalObservations, world: WorldChanged) -> LocalObservations:
     if world.status == "running":
         for member in world.members:
             join_traces.pop(member.worker, None)
-    return frozen.replace(local, since=0.0, join_traces=join_traces)
+    return frozen.replace(local, trace_started_at=0.0, join_traces=join_traces)
 
 
 def _may_cause_change(log_state: LogState, event: Event) -> bool:

@@ -74,8 +74,12 @@ def apply_worker_event(log_state: LogState, event: Event, seq: int) -> LogState:
             log_state = _on_failed(log_state, event)
         case WorkerLeasing() if log_state.open:
             process = {(event.worker, event.incarnation)}
-            leasing = log_state.leasing - process if event.over else log_state.leasing | process
-            log_state = frozen.replace(log_state, leasing=leasing)
+            leasing = (
+                log_state.leasing_workers - process
+                if event.over
+                else log_state.leasing_workers | process
+            )
+            log_state = frozen.replace(log_state, leasing_workers=leasing)
         case (
             WorkerLeaving()
             | WorkerCaughtUp()
@@ -125,12 +129,14 @@ def _on_started(log_state: LogState, event: WorkerStarted) -> LogState:
         evidence = make_evidence("join", event.worker, event.node, detail)
         log_state = end_worker(log_state, previous, "died", evidence)
 
-    started = log_state.started
+    started = log_state.started_processes
     if log_state.mode == "ring":  # In restart mode, `node.ready` lists the processes.
         process = StartedProcess(event.worker, event.incarnation, event.node)
         started = put(started, event.worker, process)
     log_state = mark_node_found(log_state, event.node)
-    return frozen.replace(log_state, started=started, drains=log_state.drains - {event.worker})
+    return frozen.replace(
+        log_state, started_processes=started, drains=log_state.drains - {event.worker}
+    )
 
 
 def _is_older_on_same_node(worker: Worker, event: WorkerStarted) -> bool:
@@ -160,7 +166,7 @@ def _is_from_current_run(log_state: LogState, process: WorkerIncarnation) -> boo
     if process in log_state.endings or log_state.is_registered(process):
         return True
     name, incarnation = process
-    forked = log_state.started.get(name)
+    forked = log_state.started_processes.get(name)
     return forked is not None and forked.incarnation == incarnation
 
 
@@ -199,7 +205,7 @@ def _mark_exiting(log_state: LogState, event: WorkerDying) -> LogState:
 
 
 def _is_exit_requested(log_state: LogState, worker: Worker) -> bool:
-    return log_state.stop is not None or log_state.is_leaving(worker)
+    return log_state.stop_request is not None or log_state.is_leaving(worker)
 
 
 def _on_exited(log_state: LogState, event: WorkerExited) -> LogState:
@@ -229,7 +235,7 @@ def _on_exited(log_state: LogState, event: WorkerExited) -> LogState:
 
 
 def _is_graceful_exit(log_state: LogState, process: WorkerIncarnation, event: WorkerExited) -> bool:
-    if event.expected or log_state.stop is not None:
+    if event.expected or log_state.stop_request is not None:
         return True
     if event.code == 0 and not log_state.is_registered(process):
         return True  # The script succeeded without joining the ring.
@@ -249,7 +255,9 @@ def _count_unexpected_exit(
         registered = log_state.is_registered(process)
         log_state = _record_failure(log_state, process, event, registered=registered)
 
-    if not is_exempt and any(failure.counts for failure in _failures_of(log_state, process)):
+    if not is_exempt and any(
+        failure.counts_as_restart for failure in _failures_of(log_state, process)
+    ):
         return frozen.replace(log_state, restarts=log_state.restarts + 1)
     return log_state
 
@@ -334,7 +342,7 @@ def _record_failure(
         registered=registered,
         committed=log_state.committed,
         at=log_state.clock,
-        leased=process in log_state.leasing,
+        leased=process in log_state.leasing_workers,
     )
     if isinstance(event, WorkerFailed):
         failure = new_failure(
@@ -350,16 +358,16 @@ def _record_failure(
 
     if failure.is_script_error and not failure.leased:
         attempt = retries.with_failure(log_state, failure)
-        failure = frozen.replace(failure, counts=attempt.first == process)
+        failure = frozen.replace(failure, counts_as_restart=attempt.counted_process == process)
         log_state = frozen.replace(log_state, ring_attempt=attempt)
 
     # A failure in a leased shard counts against the shard.
     if not failure.leased and failure.cause != "external":
-        owner = log_state.workers.get(name, log_state.started.get(name))
+        owner = log_state.workers.get(name, log_state.started_processes.get(name))
         if owner is not None:
             log_state = count_node_failure(log_state, owner.node, failure.text)
 
-    if step > log_state.base:
+    if step > log_state.start_step:
         # The earlier steps are committed, even if their ledger records have not arrived yet.
         log_state = frozen.replace(log_state, has_committed=True)
     return frozen.replace(log_state, failures=(*log_state.failures, failure)[-_KEPT_FAILURES:])

@@ -64,7 +64,7 @@ def measure(view: View, now: float) -> ScalingState:
     """Return the autoscaler's state with the current speed of a steady job."""
     status = view.status
     if status.mode == "ring":
-        return view.scaling.measured(view.recent_heartbeats(now), status.slots, now)
+        return view.scaling.with_heartbeats(view.recent_heartbeats(now), status.slots, now)
     workload = _workload(view)
     if workload is None or status.reported.step is None or status.reported.step_seconds is None:
         return view.scaling
@@ -180,13 +180,13 @@ def bounds_of(view: View, goal: Goal) -> Bounds:
     """Return the range of worker counts, including the nodes that the provider can add."""
     spec = view.status.spec
     capacities = node_capacities(view)
-    least = max(goal.least, view.min_nodes)
+    minimum = max(goal.least, view.min_nodes)
     per_node = max(capacities.values(), default=1)
-    most = sum(capacities.values())
+    maximum = sum(capacities.values())
     if view.has_provider and spec is not None:
-        most += max(spec.max_nodes - len(capacities), 0) * per_node
+        maximum += max(spec.max_nodes - len(capacities), 0) * per_node
     if goal.most:
-        most = min(most, goal.most)
+        maximum = min(maximum, goal.most)
 
     active = sum(
         worker.heartbeat is not None and worker.heartbeat.slots > 0
@@ -194,7 +194,7 @@ def bounds_of(view: View, goal: Goal) -> Bounds:
     )
     if view.status.mode == "restart":
         active = len(view.status.members)
-    return Bounds(active, least, most, per_node)
+    return Bounds(active, minimum, maximum, per_node)
 
 
 def node_capacities(view: View) -> dict[str, int]:

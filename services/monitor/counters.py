@@ -66,7 +66,7 @@ class Totals:
         worlds: Number of membership changes, keyed by whether the change was planned.
         exits: Unexpected worker exits, by cause.
         alerts: Number of times that each (alert, severity) was raised.
-        saved: Time from the request of each checkpoint to its commit.
+        save_times: Time from the request of each checkpoint to its commit.
         saved_at: Unix time of the latest checkpoint.
     """
 
@@ -78,7 +78,7 @@ class Totals:
     worlds: Mapping[bool, int] = dataclasses.field(default_factory=dict)
     exits: Mapping[str, int] = dataclasses.field(default_factory=dict)
     alerts: Mapping[tuple[str, str], int] = dataclasses.field(default_factory=dict)
-    saved: Histogram = dataclasses.field(default_factory=Histogram)
+    save_times: Histogram = dataclasses.field(default_factory=Histogram)
     failed_saves: int = 0
     saved_at: float | None = None
     saved_bytes: int = 0
@@ -110,9 +110,9 @@ class Totals:
                     self, alerts=_increment(self.alerts, (event.alert, event.severity))
                 )
             case CheckpointCommitted():
-                saved = self.saved.observe(event.seconds)
+                saved = self.save_times.observe(event.seconds)
                 return dataclasses.replace(
-                    self, saved=saved, saved_at=wall, saved_bytes=event.bytes
+                    self, save_times=saved, saved_at=wall, saved_bytes=event.bytes
                 )
             case CheckpointFailed() if after.saving.failures > before.saving.failures:
                 return dataclasses.replace(self, failed_saves=self.failed_saves + 1)

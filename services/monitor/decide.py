@@ -59,7 +59,7 @@ def decide(view: View, item: ReducerInput) -> Decision[View]:
     elif item.at and abs(item.at - now - view.clock_offset) > CLOCK_TOLERANCE:
         # The tick shows that the clock offset is wrong. Correct it, and handle the tick again.
         return decide(dataclasses.replace(view, clock_offset=item.at - now), item)
-    elif now - view.last_evaluation < _evaluation_interval(view):
+    elif now - view.rules_evaluated_at < _evaluation_interval(view):
         return Decision(view, wake=_silence_ends(view, item.at))
 
     view, notifications = _notifications(before, view, item)
@@ -68,9 +68,11 @@ def decide(view: View, item: ReducerInput) -> Decision[View]:
         return Decision(view)
     actions = (*notifications, *traces, *autoscaler.provider_requests(view, event))
     is_large = len(view.status.workers) >= LARGE_JOB_WORKERS
-    is_burst = isinstance(event, Event) and now - view.last_evaluation < BATCH_SECONDS
+    is_burst = isinstance(event, Event) and now - view.rules_evaluated_at < BATCH_SECONDS
     if is_large and is_burst:
-        return Decision(dataclasses.replace(view, due=True), actions=actions, wake=BATCH_SECONDS)
+        return Decision(
+            dataclasses.replace(view, has_new_events=True), actions=actions, wake=BATCH_SECONDS
+        )
 
     view, publications = _evaluate_rules(view, now)
     events = (publication.event for publication in publications)
@@ -87,17 +89,17 @@ def is_quiet(view: View) -> bool:
 def _recovery_traces(view: View) -> tuple[View, tuple[RecoveryTrace, ...]]:
     """Return the new state, and the traces of the incidents that ended since the last call."""
     ended = count_ended(view.timeline)
-    if ended <= view.traced:
+    if ended <= view.traced_incidents:
         return view, ()
     traces: tuple[RecoveryTrace, ...] = ()
     if view.status.mode != "ring":
-        traces = traces_of(view.timeline, range(view.traced, ended))
-    return dataclasses.replace(view, traced=ended), traces
+        traces = traces_of(view.timeline, range(view.traced_incidents, ended))
+    return dataclasses.replace(view, traced_incidents=ended), traces
 
 
 def _evaluation_interval(view: View) -> float:
     """Return the number of seconds between rule evaluations when no events arrive."""
-    if view.due:
+    if view.has_new_events:
         return BATCH_SECONDS
     if view.status.finished is None:
         return EVALUATION_INTERVAL
@@ -154,5 +156,7 @@ def _evaluate_rules(view: View, now: float) -> tuple[View, tuple[Publication, ..
         view.pending_alerts, view.status, findings, evaluated, now
     )
     publications += autoscaler.nodes_due(view, now)
-    view = dataclasses.replace(view, pending_alerts=pending_alerts, last_evaluation=now, due=False)
+    view = dataclasses.replace(
+        view, pending_alerts=pending_alerts, rules_evaluated_at=now, has_new_events=False
+    )
     return view, publications

@@ -94,7 +94,7 @@ class MetricsCollector(Collector):
                     "notifications",
                     count,
                     "Alert notifications, by outcome.",
-                    to=sender.to,
+                    to=sender.recipient,
                     outcome=outcome,
                 )
         yield from samples

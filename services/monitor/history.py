@@ -46,7 +46,7 @@ MAX_CHANGES = 500
 # Maximum number of recent observations that are kept for the next membership change.
 MAX_OBSERVATIONS = 40
 # Only this many workers, the slowest to connect, have their spans recorded.
-MAX_LINKS = 12
+MAX_WORKERS_WITH_SPANS = 12
 # Only this many of the latest changes accept further spans.
 _OPEN_CHANGES = 3
 # The position of the trace ID in a W3C `traceparent` header.
@@ -104,13 +104,13 @@ class Changes:
     the relevant spans into a new `Change`, to which the events of the recovery add further spans.
 
     Attributes:
-        known: The latest `MAX_CHANGES` changes, oldest first.
+        recent: The latest `MAX_CHANGES` changes, oldest first.
         discarded: Number of older changes that were discarded.
         observations: Recent observations, with the worker or node that they concern.
         joining: The startup spans of each joining worker.
     """
 
-    known: tuple[Change, ...] = ()
+    recent: tuple[Change, ...] = ()
     discarded: int = 0
     observations: tuple[tuple[str, ChangeSpan], ...] = ()
     joining: Mapping[str, tuple[ChangeSpan, ...]] = dataclasses.field(default_factory=dict)
@@ -119,7 +119,7 @@ class Changes:
         """Return the history of membership changes updated with one event from the event log."""
         match event:
             case WorldChanged():
-                return self._changed(event, time, trace, step)
+                return self._on_world_changed(event, time, trace, step)
             case ShardsPlanned() if event.version == 1:
                 computing = sum(slots.end > slots.first for slots in event.ranges)
                 message = (
@@ -130,9 +130,9 @@ class Changes:
                     ChangeSpan("assigned", source or "shards", time, time, message),
                 )
             case RingLinked():
-                return self._linked(event, time)
+                return self._on_ring_linked(event, time)
             case RingRecovered():
-                return self._recovered(event, time)
+                return self._on_ring_recovered(event, time)
         observation = _observation(event, time)
         if observation is not None:
             return self._add_observation(*observation)
@@ -140,8 +140,8 @@ class Changes:
 
     # ----------------------------------------------------------------------------- A new generation
 
-    def _changed(self, event: WorldChanged, time: float, trace: str, step: int) -> Changes:
-        before = self.known[-1] if self.known else None
+    def _on_world_changed(self, event: WorldChanged, time: float, trace: str, step: int) -> Changes:
+        before = self.recent[-1] if self.recent else None
         kind = _kind(event, before)
         seen = self._evidence_spans(event, time)
         startup = [span for name in event.added[:3] for span in self.joining.get(name, ())]
@@ -163,11 +163,11 @@ class Changes:
             trace=trace[_TRACE_ID],
             spans=(*startup, *sorted(seen, key=lambda span: span.begin), decided),
         )
-        changes = (*self.known, change)
+        changes = (*self.recent, change)
         added = set(event.added)
         return dataclasses.replace(
             self,
-            known=changes[-MAX_CHANGES:],
+            recent=changes[-MAX_CHANGES:],
             discarded=self.discarded + max(len(changes) - MAX_CHANGES, 0),
             observations=(),
             joining={name: startup for name, startup in self.joining.items() if name not in added},
@@ -183,7 +183,7 @@ class Changes:
                 spans.append(span)
                 observed.add(name)
 
-        for evidence in event.evidence[:MAX_LINKS]:
+        for evidence in event.evidence[:MAX_WORKERS_WITH_SPANS]:
             if evidence.about not in observed:
                 observer = evidence.observer or evidence.source
                 detail = evidence.detail or evidence.source
@@ -195,7 +195,7 @@ class Changes:
         self, generation: int, *spans: ChangeSpan, recovered: float | None = None
     ) -> Changes:
         """Add spans to a membership change, if it is one of the latest changes."""
-        changes = list(self.known)
+        changes = list(self.recent)
         first_open = max(len(changes) - _OPEN_CHANGES, 0)
         for index in reversed(range(first_open, len(changes))):
             change = changes[index]
@@ -205,10 +205,10 @@ class Changes:
                 change = dataclasses.replace(change, recovered=recovered)
             kept = _keep_slowest_spans((*change.spans, *spans))
             changes[index] = dataclasses.replace(change, spans=kept)
-            return dataclasses.replace(self, known=tuple(changes))
+            return dataclasses.replace(self, recent=tuple(changes))
         return self
 
-    def _linked(self, event: RingLinked, time: float) -> Changes:
+    def _on_ring_linked(self, event: RingLinked, time: float) -> Changes:
         handshake_start = time - event.handshake_seconds
         link = ChangeSpan(
             "connected", event.worker, handshake_start - event.link_seconds, handshake_start
@@ -219,7 +219,7 @@ class Changes:
             ChangeSpan("handshake", event.worker, handshake_start, time, event.decision),
         )
 
-    def _recovered(self, event: RingRecovered, time: float) -> Changes:
+    def _on_ring_recovered(self, event: RingRecovered, time: float) -> Changes:
         message = f"step {event.step}"
         if event.computed_again:
             message += f", {format_count(event.computed_again, 'slot')} recomputed"
@@ -229,8 +229,8 @@ class Changes:
     # ------------------------------------------------------------ Events before a membership change
 
     def _add_observation(self, about: str, span: ChangeSpan) -> Changes:
-        if self.known:
-            latest = self.known[-1]
+        if self.recent:
+            latest = self.recent[-1]
             if about in latest.removed and span.begin - latest.time <= OBSERVATION_WINDOW:
                 # The report arrived after the worker had been removed.
                 return self._add_spans(latest.generation, span)
@@ -312,9 +312,9 @@ def _observation(event: Event, time: float) -> tuple[str, ChangeSpan] | None:  #
 
 
 def _keep_slowest_spans(spans: tuple[ChangeSpan, ...]) -> tuple[ChangeSpan, ...]:
-    """Keep the link spans of only the `MAX_LINKS` workers that took longest to connect."""
+    """Keep the link spans of only the `MAX_WORKERS_WITH_SPANS` slowest workers."""
     links = [span for span in spans if span.stage in _LINK_STAGES]
-    if len(links) <= 2 * MAX_LINKS:
+    if len(links) <= 2 * MAX_WORKERS_WITH_SPANS:
         return spans
     connections = (span for span in links if span.stage == "connected")
     fastest = min(connections, key=lambda span: span.end - span.begin).source
@@ -327,7 +327,7 @@ def _keep_slowest_spans(spans: tuple[ChangeSpan, ...]) -> tuple[ChangeSpan, ...]
 MAX_RUNS = 20
 MAX_CURVES = 64  # Maximum number of logged metrics, and of evaluation metrics.
 MAX_CHECKPOINTS = 100
-KEPT_AFTER = 400  # Points per time series that are kept after the run has finished.
+FINISHED_RUN_POINTS = 400  # Points per time series that are kept after the run has finished.
 SUMMARY_POINTS = 300  # Points of the loss curve in a run summary.
 
 
@@ -359,10 +359,10 @@ class JobHistory:
         step_seconds: The step time, in restart mode with `State`.
         collective_rate: Collectives per second, in restart mode without `State`.
         logged: Metrics that the script logs.
-        measured: Evaluation results, keyed by `name metric`.
-        compared: Number of slots that were verified by redundant computation.
+        evaluations: Evaluation results, keyed by `name metric`.
+        verified_slots: Number of slots that were verified by redundant computation.
         checkpoints: The checkpoints that have not been deleted, each with its commit time.
-        earlier: The summaries of the job's earlier runs.
+        earlier_runs: The summaries of the job's earlier runs.
     """
 
     started: float = 0.0
@@ -374,11 +374,11 @@ class JobHistory:
     step_seconds: Series = ()
     collective_rate: Series = ()
     logged: Mapping[str, Series] = dataclasses.field(default_factory=dict)
-    measured: Mapping[str, Series] = dataclasses.field(default_factory=dict)
-    compared: int = 0
+    evaluations: Mapping[str, Series] = dataclasses.field(default_factory=dict)
+    verified_slots: int = 0
     changes: Changes = dataclasses.field(default_factory=Changes)
     checkpoints: tuple[tuple[float, CheckpointCommitted], ...] = ()
-    earlier: tuple[Run, ...] = ()
+    earlier_runs: tuple[Run, ...] = ()
 
     def apply(
         self,
@@ -394,12 +394,14 @@ class JobHistory:
         history = self
         if after.run != before.run:
             earlier = self.all_runs(before)[-MAX_RUNS:]
-            history = JobHistory(started=time, earlier=earlier, checkpoints=self.checkpoints)
+            history = JobHistory(started=time, earlier_runs=earlier, checkpoints=self.checkpoints)
         changes = history.changes.apply(event, time, trace, source, _step(after))
         history = dataclasses.replace(history, latest=max(history.latest, time), changes=changes)
         match event:
             case StepsCommitted() if after.committed > before.committed:
-                return _committed(history, event, after, after.committed - before.committed, time)
+                return _on_steps_committed(
+                    history, event, after, after.committed - before.committed, time
+                )
             case WorldChanged():
                 size = _running_size(event)
                 if size and not history.training_started:
@@ -411,7 +413,8 @@ class JobHistory:
                     f"{event.name} {name}".strip(): value for name, value in event.means.items()
                 }
                 return dataclasses.replace(
-                    history, measured=_append_points(history.measured, means, time, event.step)
+                    history,
+                    evaluations=_append_points(history.evaluations, means, time, event.step),
                 )
             case CheckpointCommitted() | CheckpointDeleted():
                 kept = [
@@ -456,7 +459,7 @@ class JobHistory:
 
         def thin(series: Series) -> Series:
             if series:
-                return (tuple(points_between(series, 0.0, math.inf, KEPT_AFTER)),)
+                return (tuple(points_between(series, 0.0, math.inf, FINISHED_RUN_POINTS)),)
             return ()
 
         return dataclasses.replace(
@@ -467,14 +470,14 @@ class JobHistory:
             step_seconds=thin(self.step_seconds),
             collective_rate=thin(self.collective_rate),
             logged={name: thin(series) for name, series in self.logged.items()},
-            measured={name: thin(series) for name, series in self.measured.items()},
+            evaluations={name: thin(series) for name, series in self.evaluations.items()},
         )
 
     def all_runs(self, status: Status) -> tuple[Run, ...]:
         """Return the summaries of the earlier runs and of the current run, if there is one."""
         if not status.run:
-            return self.earlier
-        return (*self.earlier, self.summary(status))
+            return self.earlier_runs
+        return (*self.earlier_runs, self.summary(status))
 
     def summary(self, status: Status) -> Run:
         """Return a summary of the current run."""
@@ -488,7 +491,7 @@ class JobHistory:
             outcome=outcome,
             steps=status.completed_steps,
             samples=samples,
-            changes=max(len(self.changes.known) + self.changes.discarded - 1, 0),
+            changes=max(len(self.changes.recent) + self.changes.discarded - 1, 0),
             workers=int(max((point.high for level in self.workers for point in level), default=0)),
             loss=tuple(filter_increasing_steps(points)),
         )
@@ -498,7 +501,7 @@ def _step(status: Status) -> int:
     return status.completed_steps or 0
 
 
-def _committed(
+def _on_steps_committed(
     history: JobHistory, event: StepsCommitted, status: Status, steps: int, time: float
 ) -> JobHistory:
     samples = steps * status.slots
@@ -517,7 +520,7 @@ def _committed(
         samples=add(history.samples, time, status.committed, earlier_samples + samples),
         loss=loss,
         logged=logged,
-        compared=history.compared + event.compared,
+        verified_slots=history.verified_slots + event.compared,
     )
 
 

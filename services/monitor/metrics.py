@@ -201,7 +201,7 @@ def _add_totals(metrics: MetricSet, job: str, view: View) -> None:
         )
     metrics.histogram(
         "checkpoint_duration_seconds",
-        totals.saved,
+        totals.save_times,
         "Time from requesting a checkpoint to committing it.",
         job_name=job,
     )

@@ -38,7 +38,7 @@ class StepTimeModel:
     slot_seconds: float = 0.0
     overheads: Mapping[int, tuple[float, float]] = dataclasses.field(default_factory=dict)
 
-    def measured(
+    def with_heartbeats(
         self, heartbeats: Sequence[WorkerHeartbeat], slots: int, now: float
     ) -> StepTimeModel:
         """Return the step time model updated with the timings in worker heartbeats.
@@ -81,16 +81,16 @@ class StepTimeModel:
         """Return the predicted speedup over a single worker, divided by `workers`."""
         return self.step_seconds(1) / (workers * self.step_seconds(workers))
 
-    def candidate_counts(self, least: int, most: int) -> list[int]:
-        """Return the candidate worker counts for autoscaling, in the range from `least` to `most`.
+    def candidate_counts(self, minimum: int, maximum: int) -> list[int]:
+        """Return the candidate worker counts for autoscaling, from `minimum` to `maximum`.
 
-        The candidates are `least` and every count whose predicted step time is lower than that of
+        The candidates are `minimum` and every count whose predicted step time is lower than that of
         the preceding count. There are none before the first measurement.
         """
         if self.slot_seconds <= 0:
             return []
-        counts = range(least, min(most, self.slots) + 1)
-        return [count for count in counts if count == least or self._last_worker_helps(count)]
+        counts = range(minimum, min(maximum, self.slots) + 1)
+        return [count for count in counts if count == minimum or self._last_worker_helps(count)]
 
     def _last_worker_helps(self, workers: int) -> bool:
         without_last = max_slots_per_worker(self.slots, workers - 1)
@@ -160,11 +160,11 @@ class ScalingState:
                 )
         return self
 
-    def measured(
+    def with_heartbeats(
         self, heartbeats: Sequence[WorkerHeartbeat], slots: int, now: float
     ) -> ScalingState:
         """Return the state with step time estimates that include the given heartbeats."""
-        speed = self.speed.measured(heartbeats, slots, now)
+        speed = self.speed.with_heartbeats(heartbeats, slots, now)
         if speed is self.speed:
             return self
         return dataclasses.replace(self, speed=speed)
@@ -176,11 +176,11 @@ class ScalingState:
 
 
 # Efficiency by which the current count may miss the goal. A larger count must beat it by half this.
-SLACK = 0.05
+EFFICIENCY_TOLERANCE = 0.05
 # Safety factor on the predicted remaining time, which must fit before the deadline.
-RESERVE = 1.1
+DEADLINE_SAFETY_FACTOR = 1.1
 # The larger safety factor that applies before workers are released.
-SCALE_DOWN_RESERVE = 1.3
+SCALE_DOWN_SAFETY_FACTOR = 1.3
 # Another worker count must cost less than this fraction of the current cost.
 COST_THRESHOLD = 0.95
 
@@ -215,12 +215,12 @@ def choose(
         steps_left: The number of remaining steps, or 0 if unknown.
         now: The current Unix time.
     """
-    most = max(bounds.maximum, bounds.minimum)
-    candidates = speed.candidate_counts(bounds.minimum, most)
+    maximum = max(bounds.maximum, bounds.minimum)
+    candidates = speed.candidate_counts(bounds.minimum, maximum)
     if not candidates:
         return None
     # A worker count outside the allowed range is evaluated as if it were at the nearest bound.
-    current = min(max(bounds.current, bounds.minimum), most)
+    current = min(max(bounds.current, bounds.minimum), maximum)
     match goal.kind:
         case "efficiency":
             choice = _choose_by_efficiency(goal.value, speed, candidates, current)
@@ -232,7 +232,7 @@ def choose(
         choice = Choice(
             current,
             f"the job has {bounds.current} workers, but the allowed range is {bounds.minimum} to "
-            f"{most}",
+            f"{maximum}",
         )
     if choice is None or choice.workers == bounds.current:
         return None
@@ -246,14 +246,14 @@ def _choose_by_efficiency(
     larger = [
         count
         for count in candidates
-        if count > current and speed.efficiency(count) >= share + SLACK / 2
+        if count > current and speed.efficiency(count) >= share + EFFICIENCY_TOLERANCE / 2
     ]
     if larger:
         count = max(larger)
         faster = speed.step_seconds(current) / speed.step_seconds(count)
         reason = f"{count} workers would be {faster:.1f} times as fast"
         return Choice(count, f"{reason}, at {speed.efficiency(count):.0%} efficiency")
-    if speed.efficiency(current) >= share - SLACK:
+    if speed.efficiency(current) >= share - EFFICIENCY_TOLERANCE:
         return None
     efficient = [count for count in candidates if speed.efficiency(count) >= share]
     count = max(efficient, default=candidates[0])
@@ -272,14 +272,14 @@ def _meet_deadline(
     """Choose the smallest worker count that completes the remaining steps within `seconds`."""
     if steps_left <= 0:
         return None
-    needs = {count: steps_left * speed.step_seconds(count) for count in {*candidates, current}}
-    late = needs[current] * RESERVE > seconds
-    reserve = RESERVE if late else SCALE_DOWN_RESERVE
-    enough = [count for count in candidates if needs[count] * reserve <= seconds]
-    if late:
-        fastest = min(candidates, key=lambda count: (needs[count], count))
+    durations = {count: steps_left * speed.step_seconds(count) for count in {*candidates, current}}
+    misses_deadline = durations[current] * DEADLINE_SAFETY_FACTOR > seconds
+    safety_factor = DEADLINE_SAFETY_FACTOR if misses_deadline else SCALE_DOWN_SAFETY_FACTOR
+    enough = [count for count in candidates if durations[count] * safety_factor <= seconds]
+    if misses_deadline:
+        fastest = min(candidates, key=lambda count: (durations[count], count))
         count = min(enough, default=fastest)
-        if needs[count] >= needs[current]:
+        if durations[count] >= durations[current]:
             return None
     else:
         count = min(enough, default=current)
@@ -288,10 +288,10 @@ def _meet_deadline(
 
     remaining = _format_duration(max(seconds, 0.0))
     summary = (
-        f"{current} workers need another {_format_duration(needs[current])}, and the deadline is "
-        f"in {remaining}"
+        f"{current} workers need another {_format_duration(durations[current])}, and the deadline "
+        f"is in {remaining}"
     )
-    return Choice(count, f"{summary}; {count} would need {_format_duration(needs[count])}")
+    return Choice(count, f"{summary}; {count} would need {_format_duration(durations[count])}")
 
 
 def _choose_by_cost(

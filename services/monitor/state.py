@@ -62,7 +62,7 @@ class Incidents:
         diverged: The divergence of each worker that has not resynced yet.
         nodes_diverged: The divergences in this run that count against each node.
         not_finite: The current series of non-finite steps.
-        differed: The latest evaluation for which two workers computed different results.
+        evaluation_mismatch: The latest evaluation for which two workers computed different results.
     """
 
     failed: Mapping[str, WorkerFailed] = dataclasses.field(default_factory=dict)
@@ -72,7 +72,7 @@ class Incidents:
         default_factory=dict
     )
     not_finite: NonFiniteSteps | None = None
-    differed: EvaluationDiffers | None = None
+    evaluation_mismatch: EvaluationDiffers | None = None
 
     def apply(self, event: Event, status: Status) -> Incidents:  # noqa: PLR0911 - One case per event type.
         """Return the unresolved failures after one event, given the job status after it."""
@@ -95,7 +95,7 @@ class Incidents:
                 first = self.not_finite.first if self.not_finite is not None else event
                 return dataclasses.replace(self, not_finite=NonFiniteSteps(first, event))
             case EvaluationDiffers() if event.run == status.run:
-                return dataclasses.replace(self, differed=event)
+                return dataclasses.replace(self, evaluation_mismatch=event)
             case StepsCommitted() | CheckpointRestored() if self.not_finite is not None:
                 return self._finite_again(event, status)
             case JobFinished(outcome="completed" | "stopped"):
@@ -169,7 +169,7 @@ class View:
         history: The job's history, for the dashboard.
         timeline: The use of the job's time, for the report.
         is_abridged: Whether `history`, `timeline` and `totals` still lack the old periodic events.
-        traced: The number of the timeline's incidents that need no further trace.
+        traced_incidents: The number of the timeline's incidents that need no further trace.
         incidents: Failures that are not resolved yet.
         signals: Trends from which failures are predicted.
         scaling: The state of the autoscaler.
@@ -183,17 +183,17 @@ class View:
         subscribed_at: Monotonic time at which the replay of the event log ended, or None during
             replay.
         last_heartbeat: Monotonic time of the latest heartbeat from any worker or agent.
-        last_evaluation: Monotonic time at which the rules were last evaluated.
-        due: Whether events have arrived since the rules were last evaluated.
+        rules_evaluated_at: Monotonic time at which the rules were last evaluated.
+        has_new_events: Whether events have arrived since the rules were last evaluated.
         clock_offset: The broker's clock minus the local monotonic clock, in seconds.
-        evaluated: Monotonic time at which a worker last started a micro-batch of an evaluation.
+        model_evaluated_at: Monotonic time at which a worker last started an evaluation batch.
     """
 
     status: Status
     history: JobHistory = dataclasses.field(default_factory=JobHistory)
     timeline: Timeline = dataclasses.field(default_factory=Timeline)
     is_abridged: bool = False
-    traced: int = 0
+    traced_incidents: int = 0
     incidents: Incidents = dataclasses.field(default_factory=Incidents)
     signals: HealthSignals = dataclasses.field(default_factory=HealthSignals)
     scaling: ScalingState = dataclasses.field(default_factory=ScalingState)
@@ -205,10 +205,10 @@ class View:
     pending_heartbeats: tuple[tuple[AnyHeartbeat, float], ...] = ()
     subscribed_at: float | None = None
     last_heartbeat: float = float("-inf")
-    last_evaluation: float = float("-inf")
-    due: bool = False
+    rules_evaluated_at: float = float("-inf")
+    has_new_events: bool = False
     clock_offset: float = 0.0
-    evaluated: float = float("-inf")
+    model_evaluated_at: float = float("-inf")
 
     @property
     def job(self) -> str:
@@ -284,7 +284,7 @@ def with_event(view: View, event: Event, item: ReducerInput) -> View:
     incidents = view.incidents if status.run == before.run else Incidents()
     at = item.at or view.broker_time(item.now)
     timeline = report_reducer.apply_event(view.timeline, event, status, at)
-    traced = view.traced if timeline.first_run == view.timeline.first_run else 0
+    traced = view.traced_incidents if timeline.first_run == view.timeline.first_run else 0
     return dataclasses.replace(
         view,
         status=status,
@@ -294,7 +294,7 @@ def with_event(view: View, event: Event, item: ReducerInput) -> View:
         scaling=view.scaling.apply(event, before, status, at, item.seq),
         totals=view.totals.apply(event, before, status, item.wall),
         timeline=timeline,
-        traced=traced,
+        traced_incidents=traced,
     )
 
 
@@ -319,7 +319,7 @@ def with_history(view: View, complete: View | None) -> View:
         ),
         history=complete.history,
         timeline=complete.timeline,
-        traced=complete.traced,
+        traced_incidents=complete.traced_incidents,
         totals=complete.totals,
     )
 
@@ -346,7 +346,7 @@ def flush_heartbeats(view: View) -> View:
         return view
     status = apply_heartbeats(view.status, view.pending_heartbeats)
     signals = view.signals
-    evaluated = view.evaluated
+    evaluated = view.model_evaluated_at
     for heartbeat, now in view.pending_heartbeats:
         if isinstance(heartbeat, ServerHeartbeat):
             continue
@@ -366,6 +366,6 @@ def flush_heartbeats(view: View) -> View:
         status=status,
         history=history,
         signals=signals,
-        evaluated=evaluated,
+        model_evaluated_at=evaluated,
         pending_heartbeats=(),
     )

@@ -128,9 +128,9 @@ class ThroughputModel:
         smallest = self.sizes[0]
         return smallest * self.step_seconds(smallest) / (workers * self.step_seconds(workers))
 
-    def candidate_counts(self, least: int, most: int) -> list[int]:
-        """Return the usable sizes from `least` to `most` that are not too large to predict."""
-        allowed = [size for size in self.sizes if least <= size <= most]
+    def candidate_counts(self, minimum: int, maximum: int) -> list[int]:
+        """Return the usable sizes from `minimum` to `maximum` that are not too large to predict."""
+        allowed = [size for size in self.sizes if minimum <= size <= maximum]
         largest_measured = max(self.step_times)
         larger = [size for size in allowed if size > largest_measured]
         next_size = min(larger, default=largest_measured)

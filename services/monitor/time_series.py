@@ -12,11 +12,11 @@ from itertools import chain, groupby
 from typing import NamedTuple, TypeAlias
 
 # A level is full at twice this many points, and then moves this many to the next level.
-KEPT = 256
+POINTS_PER_LEVEL = 256
 # Number of points that are merged into one.
-JOINED = 4
+MERGE_FACTOR = 4
 # Values within this many seconds form one point. Such bursts follow a membership change.
-BURST = 0.1
+BURST_SECONDS = 0.1
 # Minimum number of seconds between two points from which a rate is computed.
 MIN_RATE_INTERVAL = 0.5
 
@@ -37,7 +37,9 @@ class Point(NamedTuple):
 Series: TypeAlias = tuple[tuple[Point, ...], ...]
 
 
-def add(curve: Series, time: float, step: int, value: float, burst: float = BURST) -> Series:
+def add(
+    curve: Series, time: float, step: int, value: float, burst: float = BURST_SECONDS
+) -> Series:
     """Return the series with one more value.
 
     A timestamp that goes backward is clamped to the previous one.
@@ -48,7 +50,7 @@ def add(curve: Series, time: float, step: int, value: float, burst: float = BURS
     if latest:
         time = max(time, latest[-1].time)
     point = Point(time, step, mean=value, low=value, high=value)
-    if latest and point.time - latest[-1].time < burst and latest[-1].weight < JOINED:
+    if latest and point.time - latest[-1].time < burst and latest[-1].weight < MERGE_FACTOR:
         return ((*latest[:-1], merge_points((latest[-1], point))), *older)
     return _compact(((*latest, point), *older), 0)
 
@@ -56,14 +58,16 @@ def add(curve: Series, time: float, step: int, value: float, burst: float = BURS
 def _compact(curve: Series, level: int) -> Series:
     """If a level is full, downsample its older half into the next coarser level."""
     points = curve[level]
-    if len(points) < 2 * KEPT:
+    if len(points) < 2 * POINTS_PER_LEVEL:
         return curve
 
-    merged = tuple(merge_points(points[i : i + JOINED]) for i in range(0, KEPT, JOINED))
+    merged = tuple(
+        merge_points(points[i : i + MERGE_FACTOR]) for i in range(0, POINTS_PER_LEVEL, MERGE_FACTOR)
+    )
     levels = list(curve)
     if level + 1 == len(levels):
         levels.append(())
-    levels[level] = points[KEPT:]
+    levels[level] = points[POINTS_PER_LEVEL:]
     levels[level + 1] += merged
     return _compact(tuple(levels), level + 1)
 

@@ -73,14 +73,14 @@ class Trend:
         return overall if recent > overall / 2 else 0.0
 
 
-def is_exhaustion_imminent(left: float, span: float, soon: float) -> bool:
-    """Return whether a resource that will last `left` more seconds should raise an alert.
+def is_exhaustion_imminent(seconds_left: float, span: float, max_horizon: float) -> bool:
+    """Return whether a resource that will last `seconds_left` more seconds should raise an alert.
 
-    A trend observed for a `span` of at least a minute is extrapolated `soon` seconds ahead. A
-    shorter trend is extrapolated for only three times its span.
+    A trend observed for a `span` of at least a minute is extrapolated `max_horizon` seconds ahead.
+    A shorter trend is extrapolated for only three times its span.
     """
-    horizon = soon if span >= 60.0 else 3.0 * span
-    return left < horizon
+    horizon = max_horizon if span >= 60.0 else 3.0 * span
+    return seconds_left < horizon
 
 
 def _slope(samples: tuple[Sample, ...]) -> float:

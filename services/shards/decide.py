@@ -97,14 +97,14 @@ def _next_plan(
         return None, state
 
     slots = state.sample_schedule.slots
-    chosen = _select_eligible_workers(world, state.current, state.leaving, state.min_nodes)
+    chosen = _select_eligible_workers(world, state.synced, state.leaving, state.min_nodes)
     plan = state.plan
     if plan is None or plan.generation != world.generation:
         ranges = _split(state, slots, chosen.workers)
         return _make_plan(state, 1, ranges, f"generation {world.generation}", chosen), state
 
     planned = tuple(share.worker for share in plan.ranges)
-    if chosen.workers != planned and not chosen.forced:
+    if chosen.workers != planned and not chosen.is_fallback:
         ranges = _split(state, slots, chosen.workers)
         reason = _describe_difference(planned, chosen.workers)
         return _make_plan(state, plan.version + 1, ranges, reason, chosen), state
@@ -119,18 +119,18 @@ def _rebalance(
 ) -> tuple[ShardsPlanned | None, ShardsState]:
     """Reassign micro-batches by measured speed, once several checks in a row predict a gain."""
     computing = {share.worker for share in plan.ranges if share.end > share.first}
-    if not computing.issubset(state.seconds):
+    if not computing.issubset(state.slot_seconds):
         return None, dataclasses.replace(state, tracker=state.tracker.check(0.0, now))
 
-    expected = speed.expected_seconds(state.speeds, state.ring, state.seconds)
+    expected = speed.expected_seconds(state.speeds, state.ring, state.slot_seconds)
     seconds = {share.worker: expected[share.worker] for share in plan.ranges}
     better = speed.assign_by_speed(plan.slots, seconds)
     tracker = state.tracker.check(speed.predicted_gain(plan.ranges, better, seconds), now)
-    if tracker.promising < tracker.required_checks:
+    if tracker.checks_with_gain < tracker.required_checks:
         return None, dataclasses.replace(state, tracker=tracker)
 
     reason = speed.describe(plan.ranges, better, seconds)
-    speeds = speed.relative_speeds(state.speeds, state.ring, state.seconds)
+    speeds = speed.relative_speeds(state.speeds, state.ring, state.slot_seconds)
     state = dataclasses.replace(state, tracker=tracker.changed())
     return _make_plan(state, plan.version + 1, better, reason, chosen, speeds=speeds), state
 
@@ -163,7 +163,7 @@ def _make_plan(
     notes = [_describe_size(ranges)]
     if not speeds and ranges != split(slots, [share.worker for share in ranges]):
         notes.append("weighted by known speeds")
-    if chosen.forced:
+    if chosen.is_fallback:
         notes.append("no active worker is eligible")
     return ShardsPlanned(
         generation=state.world.generation,
@@ -229,12 +229,12 @@ class EligibleWorkers:
     """The workers that may be assigned micro-batches."""
 
     workers: tuple[str, ...]  # In ring order. Empty only if there are no members.
-    forced: bool = False  # Whether no worker qualified, so that a fallback group was chosen.
+    is_fallback: bool = False  # Whether no worker qualified, so that a fallback group was chosen.
     notes: tuple[str, ...] = ()  # Explanations of why the other members get no slots.
 
 
 def _select_eligible_workers(
-    world: WorldChanged, current: frozenset[Key], leaving: frozenset[Key], min_nodes: int = 1
+    world: WorldChanged, synced: frozenset[Key], leaving: frozenset[Key], min_nodes: int = 1
 ) -> EligibleWorkers:
     """Choose the workers for micro-batches: active workers that are synced and not leaving.
 
@@ -248,7 +248,7 @@ def _select_eligible_workers(
     def departing(member: Member) -> bool:
         return key_of(member) in leaving or member.worker in world.leaving
 
-    holders = [member for member in world.members if key_of(member) in current]
+    holders = [member for member in world.members if key_of(member) in synced]
     staying = [member for member in holders if not departing(member)]
     if staying and len({member.node for member in staying}) < min_nodes:
         staying = holders
@@ -263,16 +263,16 @@ def _select_eligible_workers(
     excluded = [member for member in world.members if member.worker not in chosen]
     gone = frozenset(key_of(member) for member in excluded if departing(member))
     return EligibleWorkers(
-        workers, forced=not active, notes=_describe_excluded(excluded, current, gone)
+        workers, is_fallback=not active, notes=_describe_excluded(excluded, synced, gone)
     )
 
 
 def _describe_excluded(
-    excluded: Sequence[Member], current: frozenset[Key], departing: frozenset[Key]
+    excluded: Sequence[Member], synced: frozenset[Key], departing: frozenset[Key]
 ) -> tuple[str, ...]:
     by_status: dict[str, list[str]] = {"syncing": [], "leaving": [], "spare": []}
     for member in excluded:
-        if key_of(member) not in current:
+        if key_of(member) not in synced:
             by_status["syncing"].append(member.worker)
         elif key_of(member) in departing:
             by_status["leaving"].append(member.worker)

@@ -117,13 +117,13 @@ class SpeedTracker:
 
     Attributes:
         seconds: Smoothed compute seconds per slot, by worker and incarnation.
-        promising: Number of consecutive checks that predicted a sufficient gain.
+        checks_with_gain: Number of consecutive checks that predicted a sufficient gain.
         required_checks: Number of such checks that the next rebalancing requires.
         checked_at: Time of the latest check, in monotonic seconds.
     """
 
     seconds: Mapping[tuple[str, int], float] = dataclasses.field(default_factory=dict)
-    promising: int = 0
+    checks_with_gain: int = 0
     required_checks: int = MIN_CHECKS
     checked_at: float = float("-inf")
 
@@ -139,19 +139,23 @@ class SpeedTracker:
     def retain_workers(self, keys: frozenset[tuple[str, int]]) -> SpeedTracker:
         """Keep only the measurements of these workers, and restart the wait before rebalancing."""
         kept = {key: value for key, value in self.seconds.items() if key in keys}
-        return dataclasses.replace(self, seconds=kept, promising=0)
+        return dataclasses.replace(self, seconds=kept, checks_with_gain=0)
 
     def check(self, gain: float, now: float) -> SpeedTracker:
         """Record the fraction of the step time that rebalancing is now predicted to save."""
         if gain > MIN_GAIN:
-            return dataclasses.replace(self, promising=self.promising + 1, checked_at=now)
+            return dataclasses.replace(
+                self, checks_with_gain=self.checks_with_gain + 1, checked_at=now
+            )
         required = max(MIN_CHECKS, self.required_checks - 1)
-        return dataclasses.replace(self, promising=0, required_checks=required, checked_at=now)
+        return dataclasses.replace(
+            self, checks_with_gain=0, required_checks=required, checked_at=now
+        )
 
     def changed(self) -> SpeedTracker:
         """Record a rebalancing, and double the wait before the next one."""
         return dataclasses.replace(
-            self, promising=0, required_checks=min(MAX_CHECKS, 2 * self.required_checks)
+            self, checks_with_gain=0, required_checks=min(MAX_CHECKS, 2 * self.required_checks)
         )
 
 

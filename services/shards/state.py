@@ -1,7 +1,7 @@
 """The shards service's state for one job, derived from the event log and from heartbeats.
 
-Only *current* workers, which have the training state, can compute micro-batches. If no member has
-the state, as in a run's first generation, all members count as current, because they all receive
+Only *synced* workers, which have the training state, can compute micro-batches. If no member has
+the state, as in a run's first generation, all members count as synced, because they all receive
 the same state before their first step. Any later worker is syncing until it publishes
 `worker.caught_up`. If it syncs before it is admitted, it gets slots from its first step. A
 restarted worker must sync again, so workers are identified by ID and incarnation.
@@ -56,7 +56,7 @@ class ShardsState:
         world_trace: Traceparent of the latest membership change.
         registered: The latest registration of each worker in this run.
         sample_schedule: The run's sample schedule, once a member has reported it.
-        current: Workers that have the current training state, including non-members.
+        synced: Workers that have the current training state, including non-members.
         leaving: Workers that are leaving or being drained.
         plan: The run's latest assignment of slots.
         plan_seq: Stream sequence of the job's latest plan, for compare-and-set; 0 if there is none.
@@ -76,7 +76,7 @@ class ShardsState:
     members: frozenset[Key] = frozenset()
     registered: Mapping[str, WorkerRegistered] = dataclasses.field(default_factory=dict)
     sample_schedule: SampleSchedule | None = None
-    current: frozenset[Key] = frozenset()
+    synced: frozenset[Key] = frozenset()
     leaving: frozenset[Key] = frozenset()
     plan: ShardsPlanned | None = None
     plan_seq: int = 0
@@ -101,7 +101,7 @@ class ShardsState:
         return self.world
 
     @property
-    def seconds(self) -> dict[str, float]:
+    def slot_seconds(self) -> dict[str, float]:
         """The smoothed compute seconds per micro-batch of each member that has been measured."""
         return {
             member.worker: self.tracker.seconds[key_of(member)]
@@ -171,11 +171,11 @@ def _record_registration(state: ShardsState, event: WorkerRegistered) -> ShardsS
     """
     replaced = {
         (worker, incarnation)
-        for worker, incarnation in state.current - state.members
+        for worker, incarnation in state.synced - state.members
         if worker == event.worker and incarnation != event.incarnation
     }
     registered = {**state.registered, event.worker: event}
-    state = dataclasses.replace(state, registered=registered, current=state.current - replaced)
+    state = dataclasses.replace(state, registered=registered, synced=state.synced - replaced)
     # After a log loss, the membership precedes the registrations.
     return _with_sample_schedule(state)
 
@@ -184,7 +184,7 @@ def _mark_synced(state: ShardsState, event: WorkerCaughtUp) -> ShardsState:
     """Mark a member, or a worker that has registered in this run, as having the training state."""
     key = (event.worker, event.incarnation)
     if key in state.members or _is_registered(state, event.worker, event.incarnation):
-        return dataclasses.replace(state, current=state.current | {key})
+        return dataclasses.replace(state, synced=state.synced | {key})
     return state
 
 
@@ -198,7 +198,7 @@ def _is_registered(state: ShardsState, worker: str, incarnation: int) -> bool:
 def _mark_restored(state: ShardsState, event: CheckpointRestored) -> ShardsState:
     """Mark the worker that restored a checkpoint as having the training state."""
     restored = {key_of(member) for member in state.ring if member.worker == event.worker}
-    return dataclasses.replace(state, current=state.current | restored)
+    return dataclasses.replace(state, synced=state.synced | restored)
 
 
 def _reset_for_new_run(state: ShardsState, run: str) -> ShardsState:
@@ -224,7 +224,7 @@ def _on_world_changed(state: ShardsState, world: WorldChanged, trace: str) -> Sh
         world=world,
         world_trace=trace,
         members=keys,
-        current=_synced_workers(state, world, keys),
+        synced=_synced_workers(state, world, keys),
         leaving=state.leaving & keys,
         tracker=state.tracker.retain_workers(keys),
     )
@@ -235,10 +235,10 @@ def _synced_workers(
     state: ShardsState, world: WorldChanged, keys: frozenset[Key]
 ) -> frozenset[Key]:
     """Return the workers that have the current training state after a membership change."""
-    inside = keys & state.current
+    inside = keys & state.synced
     if world.status == "running" and not inside:
         inside = keys  # All members receive the same state before their first step.
-    return inside | (state.current - state.members)
+    return inside | (state.synced - state.members)
 
 
 def _with_sample_schedule(state: ShardsState) -> ShardsState:

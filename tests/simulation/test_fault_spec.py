@@ -8,7 +8,7 @@ import pytest
 
 from reknit.events import NodeQuarantined
 from reknit.network.gossip.config import TRAIN, Preset
-from reknit.services.membership.ring.failure_batching import MAX_BURST
+from reknit.services.membership.ring.failure_batching import MAX_BURST_WAIT
 from support.simulation.cluster import Cluster
 from support.simulation.fault_spec import parse
 from support.simulation.invariants import Invariants
@@ -33,7 +33,7 @@ def test_crash_of_quarter_of_nodes_causes_one_membership_change(how: str) -> Non
     assert len(worlds(outcome)) == 2
     assert " 30 -10 +0 " in worlds(outcome)[1]
     after = float(worlds(outcome)[1].split()[0]) - 3
-    assert after < (1.8 if how == "power" else MAX_BURST + 0.1)
+    assert after < (1.8 if how == "power" else MAX_BURST_WAIT + 0.1)
 
 
 @pytest.mark.parametrize(

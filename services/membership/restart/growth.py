@@ -23,7 +23,7 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.services.membership.attempts import Arrivals, Attempt, Growth
-from reknit.services.membership.quarantine import SLACK
+from reknit.services.membership.quarantine import CLOCK_TOLERANCE
 from reknit.services.membership.state import LogState
 
 # The highest cost in seconds that counts. It exceeds the default timeouts of torch's collectives.
@@ -249,7 +249,7 @@ def deferral(
     """Return why a running attempt does not restart for the waiting nodes yet, or ``None``."""
     if not waiting or attempt.plan.is_active:
         return None
-    if now < attempt.started_at - SLACK:
+    if now < attempt.started_at - CLOCK_TOLERANCE:
         return None  # The broker's clock was set back.
     if log_state.growth.requested.intersection(waiting):
         return None
@@ -289,7 +289,7 @@ def _deferral_for_arrivals(
     first, latest = growth.arrivals
     window = _arrival_window(log_state)
     until = min(latest + window, first + ARRIVAL_WINDOWS * window)
-    if not latest - SLACK <= now < until:
+    if not latest - CLOCK_TOLERANCE <= now < until:
         return None
     reason = "more nodes may arrive, and one restart admits them all"
     return GrowthDeferred(log_state.run, attempt.generation, waiting, reason, until)
@@ -302,7 +302,7 @@ def deferral_of_targets(
     attempt = log_state.attempts.latest
     if attempt is None or not attempt.is_running:
         return None
-    is_scaled_by_user = log_state.scaled is not None and not log_state.scaled_for
+    is_scaled_by_user = log_state.requested_workers is not None and not log_state.scaling_alert
     if not is_scaled_by_user:
         return None
     if not log_state.targets or not log_state.targets.keys() <= proposed.targets.keys():

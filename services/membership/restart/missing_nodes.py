@@ -57,7 +57,7 @@ def _lags_behind(local: LocalObservations, node: str) -> bool:
 
 
 def _last_heartbeat_at(local: LocalObservations, node: str) -> float | None:
-    window = local.streams.get(node_key(node))
+    window = local.heartbeat_windows.get(node_key(node))
     if window is None or not window.intervals:
         return None
     return window.last_received

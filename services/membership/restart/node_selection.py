@@ -25,7 +25,7 @@ def permitted_node_counts(log_state: LogState) -> Sequence[int]:
     ``reknit scale`` may exceed a range.
     """
     spec = log_state.settings
-    if log_state.scaled is None or spec.node_counts:
+    if log_state.requested_workers is None or spec.node_counts:
         return spec.permitted_node_counts
     with_ranks = sum(count > 0 for count in log_state.targets.values())
     return range(spec.min_nodes, max(spec.min_nodes, with_ranks) + 1)

@@ -96,8 +96,8 @@ def propose(state: MembershipState, now: float) -> Proposal | None:
         return _supervise(state, attempt, now)
     if end := _failed_end(log_state, state.local, now):
         return None if _must_delay_end(state, end, now) else end
-    if log_state.stop is not None:
-        reason = log_state.stop.reason or "a stop was requested"
+    if log_state.stop_request is not None:
+        reason = log_state.stop_request.reason or "a stop was requested"
         return JobFinished(run=log_state.run, outcome="stopped", reason=reason)
 
     if attempt is not None:
@@ -184,7 +184,7 @@ def _supervise(state: MembershipState, attempt: Attempt, now: float) -> Proposal
 
 def _hang_or_growth(state: MembershipState, attempt: Attempt, now: float) -> Proposal | None:
     """Check an attempt that has no reason to stop for a hang, and then for a resize."""
-    if state.log_state.stop is not None:
+    if state.log_state.stop_request is not None:
         return None
     # `decide` sets `outage_at` to the time of each tick during an outage.
     if state.local.outage_at == now:
@@ -222,15 +222,17 @@ def _resize(state: MembershipState, attempt: Attempt, now: float) -> Proposal | 
     running = attempt.nodes
     available = available_nodes(log_state, state.local, now)
     waiting = [report for node, report in available.items() if node not in running]
-    counts = resize_plan.candidates(attempt, waiting, live_nodes(log_state, state.local, now))
+    rank_counts = resize_plan.candidates(attempt, waiting, live_nodes(log_state, state.local, now))
     limits = sizes.in_effect(log_state.attempts.size_limits, broker_time)
 
     deferred = growth.deferral(log_state, attempt, [report.node for report in waiting], broker_time)
     may_grow = deferred is None
-    if limited := world_sizes.announce_limit(log_state, attempt, counts, limits, may_grow=may_grow):
+    if limited := world_sizes.announce_limit(
+        log_state, attempt, rank_counts, limits, may_grow=may_grow
+    ):
         return limited
 
-    selected = node_selection.select(log_state, counts, limits)
+    selected = node_selection.select(log_state, rank_counts, limits)
     if sum(selected.values()) <= len(attempt.members):
         layout = _layout_of(log_state, attempt, selected) if attempt.plan.requests else ()
         return _advance_resize(state, attempt, layout, joining=())
@@ -309,7 +311,7 @@ def _start_after_pause(
             _world(state, "paused", reason), retry_at=broker_time + previous.retry_pause
         )
     # A longer remainder means that the broker's clock was set back.
-    if 0 < previous.retry_at - broker_time <= previous.retry_pause + quarantine.SLACK:
+    if 0 < previous.retry_at - broker_time <= previous.retry_pause + quarantine.CLOCK_TOLERANCE:
         return None
     return _start(state, now)
 

@@ -27,7 +27,7 @@ def propose(
 
 def _is_stable(log_state: LogState, attempt: Attempt) -> bool:
     """Return whether a planned restart would lose no step, and no other change is in progress."""
-    if log_state.stop is not None:
+    if log_state.stop_request is not None:
         return False
     if not attempt.is_intact or attempt.has_reason_to_stop:
         return False

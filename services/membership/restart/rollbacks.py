@@ -79,7 +79,7 @@ def failed_end(log_state: LogState, local: LocalObservations, now: float) -> Job
 
     report = attempt.fault_report
     missing = attempt.nodes - live_nodes(log_state, local, now)
-    has_lost_node = bool(missing) and log_state.stop is None
+    has_lost_node = bool(missing) and log_state.stop_request is None
     has_faulty_node = has_lost_node or attempt.has_unhealthy_node
     is_unexplained = report.is_recurring_non_finite and not has_faulty_node
     is_looping = log_state.attempts.rollbacks.without_progress > MAX_ROLLBACKS_WITHOUT_PROGRESS
@@ -98,7 +98,7 @@ def awaits_health_checks(log_state: LogState, local: LocalObservations, now: flo
     attempt = attempts.latest
     if attempt is None or attempt.fault_report is None:
         return False
-    if log_state.stop is not None:
+    if log_state.stop_request is not None:
         return False
 
     nodes = attempt.nodes & live_nodes(log_state, local, now)

@@ -120,8 +120,8 @@ def _with_saved_size(log_state: LogState) -> Attempts:
     if size is None or attempts.size_limits.fallback is not None:
         return attempts
 
-    counts = node_selection.rank_counts(log_state, sorted(log_state.healthy_nodes))
-    nodes = node_selection.select_size(log_state, counts, [size])
+    rank_counts = node_selection.rank_counts(log_state, sorted(log_state.healthy_nodes))
+    nodes = node_selection.select_size(log_state, rank_counts, [size])
     if not nodes:
         return attempts
     limits = msgspec.structs.replace(attempts.size_limits, fallback=size)
@@ -175,7 +175,9 @@ def blame_size(
         return blamed
 
     # Uncertain evidence justifies an attempt at another size, but not a wait for nodes.
-    if log_state.scaled is not None or has_alternative(blamed, blamed.healthy_nodes, blamed.clock):
+    if log_state.requested_workers is not None or has_alternative(
+        blamed, blamed.healthy_nodes, blamed.clock
+    ):
         return blamed
     return None
 
@@ -246,16 +248,16 @@ def select_next(
     A failed size is retried only if the live nodes allow no other.
     """
     limits = sizes.in_effect(log_state.attempts.size_limits, broker_time)
-    counts = node_selection.rank_counts(log_state, ready)
+    rank_counts = node_selection.rank_counts(log_state, ready)
     if not has_alternative(log_state, live, broker_time):
-        return node_selection.select(log_state, counts, node_selection.last_resort(limits))
-    if selected := _select_fallback(log_state, counts, limits):
+        return node_selection.select(log_state, rank_counts, node_selection.last_resort(limits))
+    if selected := _select_fallback(log_state, rank_counts, limits):
         return selected
-    return node_selection.select(log_state, counts, limits)
+    return node_selection.select(log_state, rank_counts, limits)
 
 
 def _select_fallback(
-    log_state: LogState, counts: Mapping[str, int], limits: SizeLimits
+    log_state: LogState, rank_counts: Mapping[str, int], limits: SizeLimits
 ) -> dict[str, int]:
     """Return the nodes for the fallback size, if the latest attempt has failed for its size."""
     previous = log_state.attempts.latest
@@ -263,14 +265,14 @@ def _select_fallback(
         return {}
     if limits.fallback is None or not limits.failed:
         return {}
-    return node_selection.select_size(log_state, counts, [limits.fallback])
+    return node_selection.select_size(log_state, rank_counts, [limits.fallback])
 
 
 def has_alternative(log_state: LogState, nodes: Iterable[str], broker_time: float) -> bool:
     """Return whether some of these nodes give a usable size at which the ranks have not failed."""
     limits = sizes.in_effect(log_state.attempts.size_limits, broker_time)
-    counts = node_selection.rank_counts(log_state, sorted(nodes))
-    return bool(node_selection.select(log_state, counts, limits))
+    rank_counts = node_selection.rank_counts(log_state, sorted(nodes))
+    return bool(node_selection.select(log_state, rank_counts, limits))
 
 
 def failed_end(log_state: LogState) -> JobFinished | None:
@@ -294,7 +296,7 @@ def failed_end(log_state: LogState) -> JobFinished | None:
 def announce_limit(
     log_state: LogState,
     attempt: Attempt,
-    counts: Mapping[str, int],
+    rank_counts: Mapping[str, int],
     limits: SizeLimits,
     *,
     may_grow: bool,
@@ -304,19 +306,21 @@ def announce_limit(
     Args:
         log_state: The state of the job.
         attempt: The running attempt.
-        counts: The number of ranks of each node that is running or waiting.
+        rank_counts: The number of ranks of each node that is running or waiting.
         limits: The limits that are in effect.
         may_grow: Whether a restart for further nodes would pay now.
     """
     size = len(attempt.members)
-    if log_state.scaled is not None:
-        reason = _describe_rounding(log_state, size, log_state.scaled, limits)
+    if log_state.requested_workers is not None:
+        reason = _describe_rounding(log_state, size, log_state.requested_workers, limits)
         is_deferred = target_worker_counts(log_state, lift_temporary=True) != log_state.targets
     else:
-        reason = _describe_spares(log_state, attempt, counts, limits)
+        reason = _describe_spares(log_state, attempt, rank_counts, limits)
         is_deferred = False
         if reason is not None and may_grow:
-            is_deferred = _largest_size(log_state, counts, sizes.without_temporary(limits)) > size
+            is_deferred = (
+                _largest_size(log_state, rank_counts, sizes.without_temporary(limits)) > size
+            )
 
     announced = attempt.announced_limit
     if announced is None:
@@ -336,15 +340,15 @@ def _describe_rounding(
 
 
 def _describe_spares(
-    log_state: LogState, attempt: Attempt, counts: Mapping[str, int], limits: SizeLimits
+    log_state: LogState, attempt: Attempt, rank_counts: Mapping[str, int], limits: SizeLimits
 ) -> str | None:
-    spares = counts.keys() - attempt.nodes
-    if not spares or _largest_size(log_state, counts, limits) > len(attempt.members):
+    spares = rank_counts.keys() - attempt.nodes
+    if not spares or _largest_size(log_state, rank_counts, limits) > len(attempt.members):
         return None
-    if cause := node_selection.reason_against(log_state, counts, limits):
+    if cause := node_selection.reason_against(log_state, rank_counts, limits):
         return f"keeping {format_count(len(spares), 'spare node')}: {cause}"
     return None
 
 
-def _largest_size(log_state: LogState, counts: Mapping[str, int], limits: SizeLimits) -> int:
-    return sum(node_selection.select(log_state, counts, limits).values())
+def _largest_size(log_state: LogState, rank_counts: Mapping[str, int], limits: SizeLimits) -> int:
+    return sum(node_selection.select(log_state, rank_counts, limits).values())

@@ -124,8 +124,10 @@ def has_quorum(log_state: LogState, members: Collection[Member] | Collection[Wor
 
 def has_starting_workers(log_state: LogState) -> bool:
     """Return whether workers are still starting, on enough nodes to reach the quorum."""
-    starting = log_state.living.keys() - {worker.key for worker in log_state.workers.values()}
-    nodes = set(log_state.living.values())
+    starting = log_state.live_process_nodes.keys() - {
+        worker.key for worker in log_state.workers.values()
+    }
+    nodes = set(log_state.live_process_nodes.values())
     return bool(starting) and len(nodes) >= log_state.settings.min_nodes
 
 
@@ -172,7 +174,7 @@ def can_run(log_state: LogState, members: Collection[Member]) -> bool:
     """Return whether the job can run with these workers. Otherwise, it must pause."""
     if has_quorum(log_state, members):
         return True
-    if members and log_state.completed():
+    if members and log_state.has_completed():
         return True
     return needs_final_checkpoint(log_state, members)
 

@@ -38,10 +38,10 @@ from . import reconfiguration, remediation
 from .admission import JOIN_SYNC_WINDOW, JOIN_WINDOW, has_quorum, waiting_workers, workers_to_admit
 from .compatibility import mismatched_workers
 from .failure_batching import (
-    BURST,
-    CHECK_WAIT,
-    MAX_BURST,
-    SETTLE,
+    BURST_WAIT,
+    MAX_BURST_WAIT,
+    PROBE_WAIT,
+    SETTLE_SECONDS,
     UNSTABLE_WAIT,
     removable_workers,
     ring_rebuild_delay,
@@ -124,11 +124,11 @@ def _worker_events(
     log_state = state.log_state
     publications = []
     for process, reason in log_state.refusals.items():
-        if process not in log_state.refused:
+        if process not in log_state.announced_refusals:
             publications.append(_refusal_event(state, process, reason))
     for process, reason in mismatched.items():
         publications.append(_refusal_event(state, process, reason))
-    for process, difference in log_state.inexact.items():
+    for process, difference in log_state.inexact_workers.items():
         if process not in log_state.inexact_announced:
             publications.append(_inexact_event(state, process, difference))
 
@@ -203,7 +203,7 @@ def _update_timers(state: MembershipState, verdict: Verdict, now: float) -> Memb
     gone = removable_workers(log_state, verdict)
     if gone != local.gone:
         gone_since = local.gone_since if local.gone else now
-        state = update_local(state, gone=gone, gone_changed=now, gone_since=gone_since)
+        state = update_local(state, gone=gone, gone_changed_at=now, gone_since=gone_since)
 
     alive = log_state.members_except(verdict.gone)
     waiting = [worker.member("active") for worker in waiting_workers(log_state)]
@@ -217,7 +217,9 @@ def _update_timers(state: MembershipState, verdict: Verdict, now: float) -> Memb
         ready_since=update_timer(local.ready_since, now, is_active=could_start),
         no_ring_since=update_timer(local.no_ring_since, now, is_active=not has_ring),
         missing_since=update_timer(local.missing_since, now, is_active=lacks_nodes),
-        stop_since=update_timer(local.stop_since, now, is_active=log_state.stop is not None),
+        stop_since=update_timer(
+            local.stop_since, now, is_active=log_state.stop_request is not None
+        ),
     )
 
 
@@ -234,7 +236,7 @@ def _suspects(
     for name in verdict.suspect:
         if name not in log_state.workers:
             continue
-        broken_at = local.noticed.get(("ring", name))
+        broken_at = local.failure_reported_at.get(("ring", name))
         is_unexplained = not verdict.dead and has_elapsed(broken_at, LINK_PROBE_DELAY, now)
         if is_unexplained or is_unresponsive(local, name, now):
             suspects.append(log_state.workers[name].key)
@@ -247,9 +249,9 @@ def _next_wakeup(
     """Return the seconds until the next time-critical decision, or ``None`` if there is none."""
     due = []
     if verdict.gone:
-        due += [check.at + CHECK_WAIT for check in local.checks.values() if check.urgent]
-        due += [local.gone_changed + SETTLE, local.gone_since + UNSTABLE_WAIT]
-        due += [local.gone_changed + BURST, local.gone_since + MAX_BURST]
+        due += [check.at + PROBE_WAIT for check in local.pending_probes.values() if check.urgent]
+        due += [local.gone_changed_at + SETTLE_SECONDS, local.gone_since + UNSTABLE_WAIT]
+        due += [local.gone_changed_at + BURST_WAIT, local.gone_since + MAX_BURST_WAIT]
     if verdict.nearly_dead:
         due.append(now + RECHECK_DELAY)
     if local.breaks_since is not None and not verdict.dead:

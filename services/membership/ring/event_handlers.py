@@ -41,7 +41,7 @@ def _worked_seconds(log_state: LogState, record: StepsCommitted) -> float:
     """
     if log_state.worked_seconds:
         return log_state.worked_seconds + record.seconds
-    earlier_steps = max(0, record.first - log_state.base)
+    earlier_steps = max(0, record.first - log_state.start_step)
     recorded_steps = max(1, record.last + 1 - record.first)
     return record.seconds * (1 + earlier_steps / recorded_steps)
 
@@ -60,7 +60,10 @@ def _reset_link_history(log_state: LogState) -> LogState:
     """Reset the history of connection failures, because the ring has completed a step."""
     inside = {member.worker for member in log_state.members}
     return frozen.replace(
-        log_state, relinks=0, linkage=LinkHistory(), partitioned=log_state.partitioned - inside
+        log_state,
+        rebuilds_without_progress=0,
+        link_history=LinkHistory(),
+        partitioned=log_state.partitioned - inside,
     )
 
 
@@ -138,18 +141,19 @@ def _count_break(log_state: LogState, event: WorldChanged) -> LogState:
     if processes < log_state.member_keys and not event.partitioned:
         # Removing a dead worker does not repair other links.
         return frozen.replace(
-            log_state, linkage=log_state.linkage.among({worker for worker, _ in processes})
+            log_state,
+            link_history=log_state.link_history.among({worker for worker, _ in processes}),
         )
     if processes != log_state.member_keys or not log_state.breaks:
         return frozen.replace(
             log_state,
-            relinks=0,
-            linkage=LinkHistory(),
+            rebuilds_without_progress=0,
+            link_history=LinkHistory(),
             partitioned=log_state.partitioned | set(event.partitioned),
         )
     return frozen.replace(
         log_state,
-        relinks=log_state.relinks + 1,
-        links=links_with_this_break(log_state),
-        linkage=log_state.linkage.after(log_state.members, log_state.breaks),
+        rebuilds_without_progress=log_state.rebuilds_without_progress + 1,
+        link_break_counts=links_with_this_break(log_state),
+        link_history=log_state.link_history.after(log_state.members, log_state.breaks),
     )

@@ -3,7 +3,7 @@
 A death with certain evidence is only delayed for information that arrives within milliseconds: the
 result of a probe in progress or, if several workers died, further deaths, because processes that
 are killed together exit one by one. Other deaths wait until the set of failed workers has been
-stable for `SETTLE` and no other member is unstable, but at most `MAX_DELAY`. This is the cut
+stable for `SETTLE_SECONDS` and no other member is unstable, up to `MAX_DELAY`. This is the cut
 detection of Rapid (Suresh et al., 2018). A broken link without a death waits slightly longer, in
 case a death turns out to be the cause.
 """
@@ -18,25 +18,25 @@ from reknit.services.membership.state import LocalObservations, LogState
 from .failure_detector import Verdict
 
 # Seconds for which the set of failed workers must be stable.
-SETTLE = 0.1
+SETTLE_SECONDS = 0.1
 # Maximum seconds by which any membership change is delayed.
 MAX_DELAY = 3.0
 # Maximum seconds that a membership change waits for unstable members.
 UNSTABLE_WAIT = 0.5
 # Maximum seconds that a certain death waits for the results of urgent probes.
-CHECK_WAIT = 0.05
+PROBE_WAIT = 0.05
 # Seconds to wait for further failures after two workers have died.
-BURST = 0.03
+BURST_WAIT = 0.03
 # Extra seconds for each additional failure. A machine that is tearing down many processes is slow
 # to schedule the agent that reports them.
-BURST_EACH = 0.015
+BURST_WAIT_PER_FAILURE = 0.015
 # Maximum seconds to wait for further failures.
-MAX_BURST = 0.15
+MAX_BURST_WAIT = 0.15
 # Seconds from the first report of a broken connection until the ring is rebuilt. Doubles with each
 # retry.
-RELINK = 0.15
-# Replaces `RELINK` if a worker broke the link because results diverged, since no death will follow.
-DIVERGED = 0.01
+REBUILD_DELAY = 0.15
+# Replaces `REBUILD_DELAY` if a worker broke the link after a divergence, since no death follows.
+DIVERGENCE_REBUILD_DELAY = 0.01
 
 _MAX_DOUBLINGS = 8
 
@@ -52,18 +52,18 @@ def is_removal_due(
     if waited >= MAX_DELAY:
         return True
 
-    is_stable = now - local.gone_changed >= SETTLE
+    is_stable = now - local.gone_changed_at >= SETTLE_SECONDS
     if not verdict.certain:
         awaits_unstable = waited < UNSTABLE_WAIT and bool(verdict.unstable)
         return is_stable and not awaits_unstable
     if not verdict.dead and any(map(log_state.is_leaving, log_state.members_except(gone))):
         # Workers that leave at the same step boundary share one membership change.
         return is_stable
-    if waited < CHECK_WAIT and _has_pending_probes(log_state, local, verdict, now):
+    if waited < PROBE_WAIT and _has_pending_probes(log_state, local, verdict, now):
         return False
 
-    quiet_period = BURST + BURST_EACH * max(0, len(verdict.dead) - 2)
-    has_waited_enough = waited >= MAX_BURST or now - local.gone_changed >= quiet_period
+    quiet_period = BURST_WAIT + BURST_WAIT_PER_FAILURE * max(0, len(verdict.dead) - 2)
+    has_waited_enough = waited >= MAX_BURST_WAIT or now - local.gone_changed_at >= quiet_period
     return has_waited_enough or not _is_burst(log_state, local, verdict, now)
 
 
@@ -74,7 +74,7 @@ def removable_workers(log_state: LogState, verdict: Verdict) -> frozenset[str]:
     generation. Its new neighbors would otherwise wait for a worker that has already left the
     training loop.
     """
-    if not log_state.completed():
+    if not log_state.has_completed():
         return verdict.gone
     finished = {
         member.worker for member in log_state.members if _has_finished_earlier(log_state, member)
@@ -94,8 +94,8 @@ def _has_pending_probes(
 ) -> bool:
     probed = {
         (worker, probe.incarnation)
-        for worker, probe in local.checks.items()
-        if probe.urgent and now - probe.at < CHECK_WAIT
+        for worker, probe in local.pending_probes.items()
+        if probe.urgent and now - probe.at < PROBE_WAIT
     }
     return any(key_of(member) in probed for member in log_state.members_except(verdict.gone))
 
@@ -129,5 +129,7 @@ def is_ring_rebuild_due(
 def ring_rebuild_delay(log_state: LogState) -> float:
     """Return the seconds from a broken connection until the same workers rebuild the ring."""
     has_diverged = any(report.diverged for report in log_state.breaks)
-    first_delay = DIVERGED if has_diverged else RELINK
-    return min(first_delay * 2.0 ** min(log_state.relinks, _MAX_DOUBLINGS), MAX_DELAY)
+    first_delay = DIVERGENCE_REBUILD_DELAY if has_diverged else REBUILD_DELAY
+    return min(
+        first_delay * 2.0 ** min(log_state.rebuilds_without_progress, _MAX_DOUBLINGS), MAX_DELAY
+    )

@@ -26,14 +26,14 @@ from reknit.services.membership.observations import (
     phi_of,
 )
 from reknit.services.membership.participants import Worker
-from reknit.services.membership.phi_accrual import SLOW
+from reknit.services.membership.phi_accrual import SLOW_PHI
 from reknit.services.membership.state import LocalObservations, LogState, node_key
 
 # Minimum seconds that the ring must wait before the stall counts against a worker on an
 # unresponsive node.
-MIN_STALL = 1.0
+MIN_STALL_SECONDS = 1.0
 # The ring must also have waited this many step times, because a long step is not a failure.
-LONG_STEPS = 3.0
+MIN_STALL_STEPS = 3.0
 # Seconds for which an agent's reachability report is valid.
 REPORT_TTL = 3.0
 
@@ -85,14 +85,14 @@ class RingWaits:
 
     waiting: tuple[WorkerHeartbeat, ...]  # Latest heartbeats of the waiting workers.
     computing: frozenset[str]  # Workers whose heartbeats show that they are computing.
-    waited: float = 0.0  # Longest wait so far, in seconds.
-    step: float = 0.0  # Longest step time of the waiting workers, in seconds.
-    blocked: str = ""  # Names of the waiting workers, for messages.
+    wait_seconds: float = 0.0  # Longest wait so far, in seconds.
+    step_seconds: float = 0.0  # Longest step time of the waiting workers, in seconds.
+    waiting_names: str = ""  # Names of the waiting workers, for messages.
 
 
 def classify_workers(log_state: LogState, local: LocalObservations, now: float) -> Verdict:
     """Classify the members of a ring by the evidence of their failure."""
-    reported = {worker for _, worker in local.noticed} | local.disconnected.keys()
+    reported = {worker for _, worker in local.failure_reported_at} | local.disconnected.keys()
     candidates = [
         member
         for member in log_state.members
@@ -116,7 +116,7 @@ def classify_workers(log_state: LogState, local: LocalObservations, now: float) 
             continue
 
         phi = phi_of(local, member.worker, now)
-        if phi >= SLOW:
+        if phi >= SLOW_PHI:
             slow.add(member.worker)
 
         # Gossip counts only if heartbeats are late from both the worker and its agent.
@@ -152,8 +152,10 @@ def _is_healthy(log_state: LogState, local: LocalObservations, member: Member, n
     """Return whether a member is running, sends its heartbeats on time, and is not stuck."""
     if log_state.ending(member) is not None or phi_of(local, member.worker, now) > 0.0:
         return False
-    working = local.working.get(member.worker)
-    return working is None or now - working.started_at <= log_state.settings.ring_stuck_after
+    computation = local.computations.get(member.worker)
+    return (
+        computation is None or now - computation.started_at <= log_state.settings.ring_stuck_after
+    )
 
 
 def _collect_evidence(
@@ -192,7 +194,7 @@ def _heartbeat_evidence(
     If other nodes report the worker's node as unreachable, fewer missed heartbeats are required.
     """
     if reporters or is_unresponsive(local, member.worker, now):
-        silence = local.streams[member.worker].silence(now)
+        silence = local.heartbeat_windows[member.worker].silence(now)
         phi = phi_of(local, member.worker, now)
         detail = f"no heartbeat for {silence:.1f} s (phi {phi:.0f})"
         yield make_evidence("heartbeat", member.worker, "membership", detail)
@@ -265,7 +267,8 @@ def _longest_wait(
     local: LocalObservations, waiting: Sequence[WorkerHeartbeat], now: float
 ) -> float:
     waits = (
-        heartbeat.in_phase + local.streams[heartbeat.worker].silence(now) for heartbeat in waiting
+        heartbeat.in_phase + local.heartbeat_windows[heartbeat.worker].silence(now)
+        for heartbeat in waiting
     )
     return max(waits, default=0.0)
 
@@ -274,22 +277,22 @@ def _stuck_evidence(
     log_state: LogState, local: LocalObservations, member: Member, ring_waits: RingWaits, now: float
 ) -> Evidence | None:
     """Return certain evidence if a worker's computation has blocked its peers for too long."""
-    working = local.working.get(member.worker)
-    if working is None or working.incarnation != member.incarnation:
+    computation = local.computations.get(member.worker)
+    if computation is None or computation.incarnation != member.incarnation:
         return None
     timeout = log_state.settings.ring_stuck_after
-    if now - working.started_at <= timeout:
+    if now - computation.started_at <= timeout:
         return None
 
     peers = [heartbeat for heartbeat in ring_waits.waiting if heartbeat.worker != member.worker]
     # A worker that is between steps or evaluating blocks the next step.
-    blocked = [heartbeat for heartbeat in peers if heartbeat.step >= working.step]
-    seconds = min(now - working.started_at, _longest_wait(local, blocked, now))
+    blocked = [heartbeat for heartbeat in peers if heartbeat.step >= computation.step]
+    seconds = min(now - computation.started_at, _longest_wait(local, blocked, now))
     if seconds <= timeout:
         return None
 
     detail = (
-        f"stuck at step {working.step} for {seconds:.0f} s (timeout {timeout:g} s), blocking "
+        f"stuck at step {computation.step} for {seconds:.0f} s (timeout {timeout:g} s), blocking "
         f"{_waiting_names(peers)}"
     )
     return make_evidence("progress", member.worker, "membership", detail, certain=True)
@@ -304,10 +307,10 @@ def _blocking_evidence(
     if ring_waits.computing:
         return None  # The ring may be waiting for a worker that is still computing.
     # The unresponsive member itself is not in `ring_waits.waiting`.
-    if ring_waits.waited <= max(MIN_STALL, LONG_STEPS * ring_waits.step):
+    if ring_waits.wait_seconds <= max(MIN_STALL_SECONDS, MIN_STALL_STEPS * ring_waits.step_seconds):
         return None
 
-    detail = f"blocking {ring_waits.blocked} for {ring_waits.waited:.1f} s"
+    detail = f"blocking {ring_waits.waiting_names} for {ring_waits.wait_seconds:.1f} s"
     return make_evidence("progress", member.worker, "membership", detail)
 
 
@@ -320,7 +323,7 @@ def compute_reachability(log_state: LogState, local: LocalObservations, now: flo
     """Find the nodes that their neighbors cannot reach, from the agents' recent reports."""
     recent = {
         node: report.unreachable
-        for node, report in local.reports.items()
+        for node, report in local.reachability_reports.items()
         if now - report.at < REPORT_TTL
     }
     reports = {node: peers for node, peers in recent.items() if peers is not None}

@@ -133,10 +133,10 @@ def both_directions(links: Collection[Link]) -> frozenset[Link]:
 
 
 def route_around(
-    members: Sequence[Member], links: Mapping[Pair, int]
+    members: Sequence[Member], break_counts: Mapping[Pair, int]
 ) -> tuple[tuple[Member, ...], str | None]:
     """Return a ring order that avoids repeatedly broken links, and describe the change, if any."""
-    unreliable = {pair: count for pair, count in links.items() if count >= REROUTE_AFTER}
+    unreliable = {pair: count for pair, count in break_counts.items() if count >= REROUTE_AFTER}
     in_use = unreliable.keys() & neighbors(members)
     if not in_use:
         return tuple(members), None
@@ -160,19 +160,25 @@ def route_around(
 
 
 def order_without(
-    members: Sequence[Member], unmade: Collection[Link], links: Mapping[Pair, int] | None = None
+    members: Sequence[Member],
+    failed_links: Collection[Link],
+    break_counts: Mapping[Pair, int] | None = None,
 ) -> tuple[Member, ...] | None:
     """Return a ring order that avoids the links that failed to connect, or ``None``.
 
-    The preferred order also avoids the repeatedly broken links in `links`. The next best avoids the
-    failed links in both directions. The search is exhaustive for about ten members and bounded for
-    more.
+    The preferred order also avoids the repeatedly broken links in `break_counts`. The next best
+    avoids the failed links in both directions. The search is exhaustive for about ten members
+    and bounded for more.
     """
-    unreliable = set(unmade)
-    if links is not None:
-        unreliable.update(pair for pair, count in links.items() if count >= REROUTE_AFTER)
+    unreliable = set(failed_links)
+    if break_counts is not None:
+        unreliable.update(pair for pair, count in break_counts.items() if count >= REROUTE_AFTER)
 
-    preferences = (both_directions(unreliable), both_directions(unmade), frozenset(unmade))
+    preferences = (
+        both_directions(unreliable),
+        both_directions(failed_links),
+        frozenset(failed_links),
+    )
     for avoided in dict.fromkeys(preferences):  # Equal sets are searched only once.
         order = _search_order(members, avoided)
         if order is not None:
@@ -227,7 +233,9 @@ def _search_order(
     return None
 
 
-def exploratory_order(members: Sequence[Member], linkage: LinkHistory) -> tuple[Member, ...] | None:
+def exploratory_order(
+    members: Sequence[Member], link_history: LinkHistory
+) -> tuple[Member, ...] | None:
     """Return a ring order that tries many links that have not been tested yet.
 
     This gathers connectivity information for `surviving_partition` when no order avoids the failed
@@ -236,7 +244,7 @@ def exploratory_order(members: Sequence[Member], linkage: LinkHistory) -> tuple[
     """
     if len(members) < 2:
         return None
-    tested = linkage.made | linkage.unmade
+    tested = link_history.working_links | link_history.failed_links
     actives = _with_role(members, "active")
     spares = _with_role(members, "spare")
 

@@ -18,23 +18,23 @@ from reknit.services.membership.participants import Worker
 from .order import both_directions, exploratory_order, order_without
 
 # Consecutive failed attempts to connect the same members before any are evicted (about 10 s).
-TRIES = 4
-# Replaces `TRIES` once the connection between every pair of workers has been tested. A single
+TRIES_BEFORE_EVICTION = 4
+# Replaces `TRIES_BEFORE_EVICTION` once every pair of workers has been tested. A single
 # attempt suffices if every failure occurred in both directions, which indicates a partition rather
 # than packet loss.
-TRIES_KNOWN = 2
+TRIES_IF_NO_ORDER = 2
 # Attempts after which workers are evicted even if untested orders remain.
 MAX_TRIES = 8
-# Replaces `TRIES` if all failed links involve workers that have not committed a step since their
-# last eviction.
-TRIES_AGAIN = 1
+# Replaces `TRIES_BEFORE_EVICTION` if all failed links involve workers that have not committed
+# a step since their last eviction.
+TRIES_IF_EVICTED_BEFORE = 1
 # The maximum number of failed links that are reported for an evicted worker.
 _MAX_EVIDENCE = 4
 
 
 def surviving_partition(
     members: Sequence[Member],
-    linkage: LinkHistory,
+    link_history: LinkHistory,
     tries: int,
     workers: Mapping[str, Worker],
     before: Collection[str] = (),
@@ -48,28 +48,28 @@ def surviving_partition(
     step since. They are evicted sooner.
     """
     all_members = tuple(members)
-    if not linkage.unmade or tries < TRIES_AGAIN:
+    if not link_history.failed_links or tries < TRIES_IF_EVICTED_BEFORE:
         return all_members
-    if tries < _tries_before_eviction(members, linkage):
-        return _exclude_previously_evicted(members, before, linkage, workers)
+    if tries < _tries_before_eviction(members, link_history):
+        return _exclude_previously_evicted(members, before, link_history, workers)
 
-    groups = _components(members, linkage)
+    groups = _components(members, link_history)
     may_retry = tries < MAX_TRIES or len(groups) == 1
-    if may_retry and order_without(members, linkage.unmade) is not None:
+    if may_retry and order_without(members, link_history.failed_links) is not None:
         return all_members
 
     survivors = max(groups, key=lambda group: _partition_priority(group, workers))
-    while len(survivors) > 1 and order_without(survivors, linkage.unmade) is None:
-        evicted = _choose_eviction(survivors, linkage, workers)
+    while len(survivors) > 1 and order_without(survivors, link_history.failed_links) is None:
+        evicted = _choose_eviction(survivors, link_history, workers)
         survivors = tuple(member for member in survivors if member is not evicted)
     return survivors
 
 
 def _choose_eviction(
-    group: Sequence[Member], linkage: LinkHistory, workers: Mapping[str, Worker]
+    group: Sequence[Member], link_history: LinkHistory, workers: Mapping[str, Worker]
 ) -> Member:
     """Choose a member without the state, then with the most failed links, then the newest."""
-    failed_links = linkage.among([member.worker for member in group]).unmade
+    failed_links = link_history.among([member.worker for member in group]).failed_links
 
     def priority(member: Member) -> tuple[bool, int, int]:
         failures = sum(member.worker in link for link in failed_links)
@@ -78,45 +78,47 @@ def _choose_eviction(
     return max(group, key=priority)
 
 
-def _tries_before_eviction(members: Sequence[Member], linkage: LinkHistory) -> int:
+def _tries_before_eviction(members: Sequence[Member], link_history: LinkHistory) -> int:
     """Return how many attempts to connect must fail before unreachable workers are evicted."""
-    if exploratory_order(members, linkage) is not None:
-        return TRIES
-    if order_without(members, linkage.unmade) is not None:
-        return TRIES
-    is_symmetric = linkage.unmade == both_directions(linkage.unmade)
-    return 1 if is_symmetric else TRIES_KNOWN
+    if exploratory_order(members, link_history) is not None:
+        return TRIES_BEFORE_EVICTION
+    if order_without(members, link_history.failed_links) is not None:
+        return TRIES_BEFORE_EVICTION
+    is_symmetric = link_history.failed_links == both_directions(link_history.failed_links)
+    return 1 if is_symmetric else TRIES_IF_NO_ORDER
 
 
 def _exclude_previously_evicted(
     members: Sequence[Member],
     before: Collection[str],
-    linkage: LinkHistory,
+    link_history: LinkHistory,
     workers: Mapping[str, Worker],
 ) -> tuple[Member, ...]:
     """Exclude the workers evicted in an earlier partition, if all failed links involve them."""
     rest = tuple(member for member in members if member.worker not in before)
-    are_at_fault = all(source in before or target in before for source, target in linkage.unmade)
+    are_at_fault = all(
+        source in before or target in before for source, target in link_history.failed_links
+    )
     if are_at_fault and any(_has_state(member, workers) for member in rest):
         return rest
     return tuple(members)
 
 
 def partition_evidence(
-    evicted: Iterable[str], survivors: Collection[str], linkage: LinkHistory
+    evicted: Iterable[str], survivors: Collection[str], link_history: LinkHistory
 ) -> tuple[Evidence, ...]:
     """Return the failed links that justify the eviction of each worker."""
     evidence: list[Evidence] = []
     for worker in evicted:
-        evidence += _evidence_against(worker, survivors, linkage)
+        evidence += _evidence_against(worker, survivors, link_history)
     return tuple(evidence)
 
 
 def _evidence_against(
-    worker: str, survivors: Collection[str], linkage: LinkHistory
+    worker: str, survivors: Collection[str], link_history: LinkHistory
 ) -> list[Evidence]:
     evidence = []
-    for source, target in sorted(linkage.unmade):
+    for source, target in sorted(link_history.failed_links):
         if source == worker and target in survivors:
             evidence.append(make_evidence("ring", worker, source, f"cannot connect to {target}"))
         elif target == worker and source in survivors:
@@ -127,7 +129,7 @@ def _evidence_against(
     return [make_evidence("ring", worker, "membership", detail)]
 
 
-def _components(members: Sequence[Member], linkage: LinkHistory) -> list[tuple[Member, ...]]:
+def _components(members: Sequence[Member], link_history: LinkHistory) -> list[tuple[Member, ...]]:
     """Group the workers that working links connect, using union-find."""
     parents = {member.worker: member.worker for member in members}
 
@@ -136,7 +138,7 @@ def _components(members: Sequence[Member], linkage: LinkHistory) -> list[tuple[M
             name = parents[name]
         return name
 
-    for source, target in sorted(linkage.among(parents).made):
+    for source, target in sorted(link_history.among(parents).working_links):
         parents[root(source)] = root(target)
 
     groups: dict[str, list[Member]] = {}

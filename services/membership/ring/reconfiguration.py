@@ -49,9 +49,9 @@ from .order import exploratory_order, first_order, order_without, route_around
 from .partitions import partition_evidence, surviving_partition
 
 # Seconds that started processes may take to register before the job is published as paused.
-BOOT = 60.0
+REGISTRATION_GRACE_SECONDS = 60.0
 # Minimum seconds between two updates of what a paused job is waiting for.
-ANNOUNCE_EVERY = 1.0
+ANNOUNCE_INTERVAL = 1.0
 
 
 class _Change(NamedTuple):
@@ -188,15 +188,17 @@ def _must_resume_to_save(log_state: LogState, verdict: Verdict) -> bool:
 
 def _rebuild(log_state: LogState, admitted: Sequence[Worker]) -> _Change:
     """Return the change that repairs a ring in which a link broke, although no worker died."""
-    linkage = log_state.linkage.after(log_state.members, log_state.breaks)
-    partitioned = _partitioned_members(log_state, linkage)
+    link_history = log_state.link_history.after(log_state.members, log_state.breaks)
+    partitioned = _partitioned_members(log_state, link_history)
     members = members_without(log_state, frozenset(partitioned), joiners=admitted)
-    members, rerouting = _reroute_ring(log_state, members, linkage)
+    members, rerouting = _reroute_ring(log_state, members, link_history)
 
     clauses = [descriptions.describe_rebuild(log_state)]
     if partitioned:
         clauses.append(descriptions.describe_partition(partitioned))
-        evidence = partition_evidence(partitioned, {member.worker for member in members}, linkage)
+        evidence = partition_evidence(
+            partitioned, {member.worker for member in members}, link_history
+        )
         return _Change(members, clauses, evidence, partitioned)
 
     if rerouting is not None:
@@ -208,10 +210,14 @@ def _rebuild(log_state: LogState, admitted: Sequence[Worker]) -> _Change:
     return _Change(members, clauses, evidence)
 
 
-def _partitioned_members(log_state: LogState, linkage: LinkHistory) -> tuple[str, ...]:
+def _partitioned_members(log_state: LogState, link_history: LinkHistory) -> tuple[str, ...]:
     """Return the members to evict for a network partition, if the rest would have a quorum."""
     survivors = surviving_partition(
-        log_state.members, linkage, log_state.relinks, log_state.workers, log_state.partitioned
+        log_state.members,
+        link_history,
+        log_state.rebuilds_without_progress,
+        log_state.workers,
+        log_state.partitioned,
     )
     if not can_run(log_state, survivors):
         return ()
@@ -220,7 +226,7 @@ def _partitioned_members(log_state: LogState, linkage: LinkHistory) -> tuple[str
 
 
 def _reroute_ring(
-    log_state: LogState, members: tuple[Member, ...], linkage: LinkHistory
+    log_state: LogState, members: tuple[Member, ...], link_history: LinkHistory
 ) -> tuple[tuple[Member, ...], str | None]:
     """Reorder the ring to avoid failed connections, and describe the change, if any.
 
@@ -228,14 +234,14 @@ def _reroute_ring(
     the third avoids links that broke repeatedly.
     """
     break_counts = links_with_this_break(log_state)
-    failed_links = linkage.among([member.worker for member in members]).unmade
+    failed_links = link_history.among([member.worker for member in members]).failed_links
     if failed_links:
-        order = order_without(members, linkage.unmade, break_counts)
+        order = order_without(members, link_history.failed_links, break_counts)
         if order == members:
             return members, None
         if order is not None:
             return order, descriptions.describe_failed_links(failed_links)
-        if order := exploratory_order(members, linkage):
+        if order := exploratory_order(members, link_history):
             return order, "no ring order avoids the failed links, so trying untested links"
     return route_around(members, break_counts)
 
@@ -284,17 +290,17 @@ def _should_announce_wait(
     log_state: LogState, local: LocalObservations, members: tuple[Member, ...], now: float
 ) -> bool:
     """Return whether the job has lacked nodes for long enough, and the details have changed."""
-    if not log_state.started and not members:
+    if not log_state.started_processes and not members:
         # The job is still starting. An agent can take minutes to import torch before its first
         # fork.
         return False
 
     grace_period = log_state.settings.last_call
     if has_starting_workers(log_state):
-        grace_period += BOOT
+        grace_period += REGISTRATION_GRACE_SECONDS
     if not has_elapsed(local.no_ring_since, grace_period, now):
         return False
-    if now - local.world_at < ANNOUNCE_EVERY or can_run(log_state, members):
+    if now - local.world_at < ANNOUNCE_INTERVAL or can_run(log_state, members):
         return False
 
     world = log_state.world
@@ -309,7 +315,7 @@ def final_membership(state: MembershipState) -> WorldChanged | None:
     The event still lists all workers, so that none of them concludes that it was evicted.
     """
     log_state = state.log_state
-    end = log_state.over
+    end = log_state.finish_event
     if end is None or log_state.world is None:
         return None
     if log_state.world.status == "finished":
@@ -391,7 +397,7 @@ def _is_planned(log_state: LogState, verdict: Verdict, status: str) -> bool:
     """
     if not log_state.has_ring or not log_state.is_running:
         return False  # No step is in progress.
-    if status != "running" or log_state.completed():
+    if status != "running" or log_state.has_completed():
         return False  # No further step starts.
     if verdict.dead or log_state.breaks:
         return False  # The current step cannot complete.

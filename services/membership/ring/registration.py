@@ -130,7 +130,10 @@ def _record_inexact(log_state: LogState, event: WorkerRegistered) -> LogState:
     if difference is None:
         return log_state
     return frozen.replace(
-        log_state, inexact=put(log_state.inexact, (event.worker, event.incarnation), difference)
+        log_state,
+        inexact_workers=put(
+            log_state.inexact_workers, (event.worker, event.incarnation), difference
+        ),
     )
 
 
@@ -194,7 +197,9 @@ def _retire_address(log_state: LogState, event: WorkerRegistered) -> LogState:
 def on_refused(log_state: LogState, event: WorkerRefused) -> LogState:
     """Record that a worker was rejected, either when it registered or later by its peers."""
     process = (event.worker, event.incarnation)
-    log_state = frozen.replace(log_state, refused=log_state.refused | {process})
+    log_state = frozen.replace(
+        log_state, announced_refusals=log_state.announced_refusals | {process}
+    )
     worker = live_worker(log_state, *process)
     if worker is None or process in log_state.refusals:
         return log_state  # The rejection was for a different process with this ID.

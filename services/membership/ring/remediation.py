@@ -62,5 +62,7 @@ def _can_drain(log_state: LogState, node: str) -> bool:
 
 def _nodes_with_joining_workers(log_state: LogState) -> set[str]:
     return {
-        node for process, node in log_state.living.items() if process not in log_state.member_keys
+        node
+        for process, node in log_state.live_process_nodes.items()
+        if process not in log_state.member_keys
     }

@@ -11,7 +11,7 @@ import dataclasses
 
 from reknit.services.membership.failure_series import FailureSeries
 from reknit.services.membership.participants import Failure, key_of
-from reknit.services.membership.quarantine import SLACK
+from reknit.services.membership.quarantine import CLOCK_TOLERANCE
 from reknit.services.membership.state import LogState, RingAttempt, put
 
 
@@ -49,7 +49,7 @@ def _failed_attempt(
         step=step,
         failed_at=failure.at,
         pause=pause,
-        first=key_of(failure),
+        counted_process=key_of(failure),
         workers={failure.worker: failure.incarnation},
     )
 
@@ -64,7 +64,7 @@ def next_attempt_at(log_state: LogState, broker_time: float) -> float | None:
 
     end = attempt.failed_at + attempt.pause
     # An earlier time means that the broker's clock was set back.
-    if attempt.failed_at - SLACK <= broker_time < end:
+    if attempt.failed_at - CLOCK_TOLERANCE <= broker_time < end:
         return end
     return None
 

@@ -24,7 +24,7 @@ from reknit.services.membership.state import LocalObservations, LogState
 from . import retries
 
 # Number of restarts allowed after identical failures without progress.
-RETRIES = 3
+MAX_RETRIES = 3
 # Failures at the same step count as repeats if they occur within this many committed steps.
 REPEAT_WINDOW = 10
 # Replaces `REPEAT_WINDOW` for diverged weights, which can take many steps to recur.
@@ -64,10 +64,10 @@ def outcome(
     failed = failure_of(log_state, alive)
     if failed is not None:
         return failed
-    if log_state.completed() and not alive:
+    if log_state.has_completed() and not alive:
         return _completed(log_state)
-    if log_state.stop is not None and _has_stopped(log_state, local, alive, now):
-        return _end_after_stop(log_state, log_state.stop)
+    if log_state.stop_request is not None and _has_stopped(log_state, local, alive, now):
+        return _end_after_stop(log_state, log_state.stop_request)
     if _never_joined(log_state):
         return _finished(log_state, "completed", "the script exited with code 0 on every node")
     return _after_last_node(log_state)
@@ -103,7 +103,9 @@ def count_missing_nodes(log_state: LogState, local: LocalObservations, now: floa
 
     A node whose workers are starting is not missing.
     """
-    is_leasing = any(process in log_state.living for process in log_state.leasing)
+    is_leasing = any(
+        process in log_state.live_process_nodes for process in log_state.leasing_workers
+    )
     if log_state.is_running or is_leasing:
         return 0
     responsive = [name for name in log_state.present_nodes if not node_is_gone(local, name, now)]
@@ -117,7 +119,7 @@ def stop_for_missing_nodes(
 ) -> JobStopRequested | None:
     """Return a request to save and exit once nodes have been missing for `join_timeout`."""
     timeout = log_state.settings.join_timeout
-    if log_state.stop is not None or timeout <= 0:
+    if log_state.stop_request is not None or timeout <= 0:
         return None
     if not has_elapsed(local.missing_since, timeout, now):
         return None
@@ -127,7 +129,7 @@ def stop_for_missing_nodes(
 
 def failure_of(log_state: LogState, alive: Collection[Member]) -> JobFinished | None:
     """Return the event that fails the run if its failures are unrecoverable, or ``None``."""
-    if not log_state.failures or log_state.completed():
+    if not log_state.failures or log_state.has_completed():
         return None
     fatal = _find_fatal_failures(log_state)
     if fatal is None and not alive:
@@ -218,10 +220,10 @@ def _repeated_startup_failure(log_state: LogState) -> _FatalFailures | None:
         for failure in log_state.failures
         if failure.worker == last.worker and failure.text == last.text
     ]
-    if len(failures) <= RETRIES:
+    if len(failures) <= MAX_RETRIES:
         return None
 
-    reason = f"the same failure occurred after each of {RETRIES} restarts"
+    reason = f"the same failure occurred after each of {MAX_RETRIES} restarts"
     if log_state.terms is not None:
         reason += ", before the first step"
     return _FatalFailures(failures, reason)
@@ -236,7 +238,7 @@ def _repeated_step_failure(log_state: LogState) -> _FatalFailures | None:
     failures = [
         failure for failure in recent if failure.is_script_error and failure.step == last.step
     ]
-    if len(failures) <= RETRIES or not retries.is_exhausted(log_state):
+    if len(failures) <= MAX_RETRIES or not retries.is_exhausted(log_state):
         return None
 
     # The message has no count, because other workers may still fail. The run summary reports the
@@ -258,13 +260,13 @@ def _repeated_divergence(log_state: LogState) -> _FatalFailures | None:
         for failure in recent
         if failure.error_type == "Diverged" and failure.worker == last.worker
     ]
-    if len(failures) <= RETRIES:
+    if len(failures) <= MAX_RETRIES:
         return None
 
     reason = (
-        f"the weights diverged after each of {RETRIES} restarts. Code after the micro-batch loop "
-        "must depend only on values that all workers share (step.loss, step.metrics, tracked "
-        "state), not on the time, a file, ring.id or a local loss"
+        f"the weights diverged after each of {MAX_RETRIES} restarts. Code after the micro-batch "
+        "loop must depend only on values that all workers share (step.loss, step.metrics, "
+        "tracked state), not on the time, a file, ring.id or a local loss"
     )
     return _FatalFailures(failures, reason)
 
@@ -290,11 +292,11 @@ def _all_agents_gave_up(log_state: LogState) -> _FatalFailures | None:
 
     An agent that was killed, lost or asked to leave only interrupts the run.
     """
-    if log_state.stop is not None or not log_state.nodes:
+    if log_state.stop_request is not None or not log_state.nodes:
         return None
     if not all(node.gave_up for node in log_state.nodes.values()):
         return None
-    for process in log_state.started.values():
+    for process in log_state.started_processes.values():
         ending = log_state.ending(process)
         if ending is None or ending.is_graceful:
             return None
@@ -323,24 +325,24 @@ def _has_stopped(
     log_state: LogState, local: LocalObservations, alive: Collection[Member], now: float
 ) -> bool:
     """Return whether all processes have ended or are lost, or an immediate stop is overdue."""
-    assert log_state.stop is not None
+    assert log_state.stop_request is not None
     is_overdue = local.stop_since is not None and now - local.stop_since > STOP_TIMEOUT
-    if log_state.stop.at_once and is_overdue:
+    if log_state.stop_request.at_once and is_overdue:
         return True
     if alive:
         return False
-    return all(node_is_gone(local, node, now) for node in log_state.living.values())
+    return all(node_is_gone(local, node, now) for node in log_state.live_process_nodes.values())
 
 
 def _never_joined(log_state: LogState) -> bool:
     """Return whether the script succeeded on every node without joining the ring."""
     if log_state.workers or len(log_state.nodes) < log_state.settings.min_nodes:
         return False
-    if len(log_state.started) < sum(node.nproc for node in log_state.nodes.values()):
+    if len(log_state.started_processes) < sum(node.nproc for node in log_state.nodes.values()):
         return False
 
     has_script_ended = False
-    for process in log_state.started.values():
+    for process in log_state.started_processes.values():
         ending = log_state.ending(process)
         if ending is None or not _is_clean_exit(ending):
             return False

@@ -108,11 +108,11 @@ def _history_fields(history: JobHistory, status: Status, *, live: bool) -> JsonO
         fields = {name: getattr(event, name) for name in ("step", "bytes", "seconds", "path")}
         checkpoints[event.checkpoint] = _without_none({"time": time, **fields})
     return {
-        "changes": {str(change.generation): _summarize_change(change) for change in changes.known},
+        "changes": {str(change.generation): _summarize_change(change) for change in changes.recent},
         "discarded": changes.discarded,
         "checkpoints": checkpoints,
-        "compared": history.compared,
-        "curves": {"logged": list(history.logged), "measured": list(history.measured)},
+        "compared": history.verified_slots,
+        "curves": {"logged": list(history.logged), "measured": list(history.evaluations)},
         "runs": {run.run: _run(run, status, live=live) for run in history.all_runs(status)},
     }
 
@@ -200,29 +200,29 @@ MAX_POINTS = 2000
 
 
 def curves(
-    history: JobHistory, since: float = 0.0, until: float = math.inf, most: int = 600
+    history: JobHistory, since: float = 0.0, until: float = math.inf, max_points: int = 600
 ) -> JsonObject:
-    """Return the current run's time series between two Unix times, with up to `most` points."""
-    most = min(max(most, 2), MAX_POINTS)
+    """Return the current run's time series between two Unix times, limited to `max_points`."""
+    max_points = min(max(max_points, 2), MAX_POINTS)
 
     def cut(curve: Series) -> list[Point]:
-        return points_between(curve, since, until, most)
+        return points_between(curve, since, until, max_points)
 
     return {
         "loss": _columns(cut(history.loss)),
         "rate": _columns(rate_of_change(cut(history.samples))),
         "step_seconds": _columns(cut(history.step_seconds)),
         "collective_rate": _columns(cut(history.collective_rate)),
-        "workers": _columns(_step_function(history.workers, since, until, most)),
+        "workers": _columns(_step_function(history.workers, since, until, max_points)),
         "logged": {name: _columns(cut(curve)) for name, curve in history.logged.items()},
-        "measured": {name: _columns(cut(curve)) for name, curve in history.measured.items()},
+        "measured": {name: _columns(cut(curve)) for name, curve in history.evaluations.items()},
     }
 
 
-def _step_function(curve: Series, since: float, until: float, most: int) -> list[Point]:
+def _step_function(curve: Series, since: float, until: float, max_points: int) -> list[Point]:
     """Return the points of a step function in a time range, and the last point before it."""
     before = [point for point in itertools.chain(*curve) if point.time < since]
-    return [*sorted(before)[-1:], *points_between(curve, since, until, most)]
+    return [*sorted(before)[-1:], *points_between(curve, since, until, max_points)]
 
 
 def _columns(points: Sequence[Point]) -> JsonObject:
@@ -250,7 +250,7 @@ def _short(value: float) -> float:
 def spans(history: JobHistory, generation: int) -> list[JsonObject]:
     """Return the stages of a membership change, from its detection to the first committed step."""
     stages: list[JsonObject] = []
-    for change in history.changes.known:
+    for change in history.changes.recent:
         if change.generation == generation:
             stages += [dataclasses.asdict(span) for span in change.spans]
     stages.sort(key=lambda span: (span["stage"] == "first commit", span["begin"], span["end"]))

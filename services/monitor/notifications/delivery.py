@@ -43,29 +43,29 @@ class Sender:
     Notifications are dropped and counted if the queue is full or all attempts fail.
 
     Args:
-        to: The name of the recipient in logs and metrics.
+        recipient: The name of the recipient in logs and metrics.
         deliver: Delivers a batch of notifications for one job. Raises `DeliveryError` on failure.
-        wait: Seconds for which further notifications are collected into a batch. None disables
-            batching.
+        batch_seconds: Seconds for which further notifications are collected into a batch. None
+            disables batching.
         severities: The severities of the alerts to deliver.
-        renewed: Whether active alerts must be sent again periodically.
+        needs_renewal: Whether active alerts must be sent again periodically.
     """
 
     def __init__(
         self,
-        to: str,
+        recipient: str,
         deliver: Callable[[Sequence[Notification]], Awaitable[None]],
         *,
-        wait: float | None,
+        batch_seconds: float | None,
         severities: Sequence[str],
-        renewed: bool = False,
+        needs_renewal: bool = False,
     ) -> None:
-        self.to = to
+        self.recipient = recipient
         self.sent = 0
         self.dropped = 0
-        self.renewed = renewed
+        self.needs_renewal = needs_renewal
         self._deliver = deliver
-        self._wait = wait
+        self._batch_seconds = batch_seconds
         self._severities = severities
         self._queue: asyncio.Queue[Notification] = asyncio.Queue(MAX_QUEUED)
         self._ending = asyncio.Event()
@@ -98,9 +98,9 @@ class Sender:
     async def _send_all(self) -> None:
         while True:
             notifications = [await self._queue.get()]
-            if self._wait is not None:
+            if self._batch_seconds is not None:
                 with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(self._ending.wait(), self._wait)
+                    await asyncio.wait_for(self._ending.wait(), self._batch_seconds)
                 while not self._queue.empty():
                     notifications.append(self._queue.get_nowait())
 
@@ -124,7 +124,10 @@ class Sender:
     def _drop(self, count: int, reason: str) -> None:
         self.dropped += count
         _log.warning(
-            "failed to send an alert notification", to=self.to, dropped=self.dropped, reason=reason
+            "failed to send an alert notification",
+            to=self.recipient,
+            dropped=self.dropped,
+            reason=reason,
         )
 
 
@@ -207,21 +210,26 @@ def recipients(settings: MonitorSettings) -> list[Sender]:
     senders = []
     if url:
         format_ = FORMATS[name]
-        wait = None
+        batch_seconds = None
         if format_.batched:
-            wait = GROUP_SECONDS if format_.waits else 0.0
+            batch_seconds = GROUP_SECONDS if format_.waits else 0.0
         senders.append(
             Sender(
                 "webhook",
                 _webhook_delivery(url, format_),
-                wait=wait,
+                batch_seconds=batch_seconds,
                 severities=severities,
-                renewed=format_.renewed,
+                needs_renewal=format_.needs_renewal,
             )
         )
     if command:
         senders.append(
-            Sender("command", _command_delivery(command), wait=GROUP_SECONDS, severities=severities)
+            Sender(
+                "command",
+                _command_delivery(command),
+                batch_seconds=GROUP_SECONDS,
+                severities=severities,
+            )
         )
     return senders
 
@@ -272,7 +280,7 @@ class Notifier:
             yield
 
     async def _renew(self, active_alerts: Callable[[], Iterable[Notification]]) -> None:
-        senders = [sender for sender in self.senders if sender.renewed]
+        senders = [sender for sender in self.senders if sender.needs_renewal]
         while senders:
             await asyncio.sleep(RENEW_EVERY)
             for notification in active_alerts():

@@ -31,13 +31,13 @@ class Format:
         body: Converts the ordered notifications of one job to a JSON value.
         batched: Whether one payload can hold several notifications.
         waits: Whether to wait for further notifications, so that people receive fewer messages.
-        renewed: Whether active alerts must be sent again periodically.
+        needs_renewal: Whether active alerts must be sent again periodically.
     """
 
     body: Callable[[Sequence[Notification]], Any]
     batched: bool = True
     waits: bool = True
-    renewed: bool = False
+    needs_renewal: bool = False
 
 
 def flat_json(notifications: Sequence[Notification]) -> Any:
@@ -115,7 +115,7 @@ def alertmanager_webhook(notifications: Sequence[Notification]) -> Any:
 FORMATS = {
     "json": Format(flat_json, batched=False),
     "slack": Format(slack),
-    "alertmanager": Format(alertmanager, waits=False, renewed=True),
+    "alertmanager": Format(alertmanager, waits=False, needs_renewal=True),
     "alertmanager-webhook": Format(alertmanager_webhook),
 }
 

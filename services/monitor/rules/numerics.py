@@ -137,7 +137,7 @@ def _loss_spikes(view: View, _now: float) -> Iterable[Finding]:
 
 def _evaluation_mismatch(view: View, _now: float) -> Iterable[Finding]:
     """Report that two workers computed different results for the same evaluation batch."""
-    event = view.incidents.differed
+    event = view.incidents.evaluation_mismatch
     if event is not None:
         batches = (
             f"{len(event.micro_batches)} micro-batches of an evaluation after step {event.step}"

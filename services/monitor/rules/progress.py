@@ -143,7 +143,10 @@ def _job_stalled(view: View, now: float, limit: float, *, between_steps: bool) -
         limit *= USER_CODE_FACTOR
     # An evaluation counts as progress, so the following step gets the full time limit.
     since = max(
-        status.progressed_at or 0.0, status.running_since, view.subscribed_at, view.evaluated
+        status.progressed_at or 0.0,
+        status.running_since,
+        view.subscribed_at,
+        view.model_evaluated_at,
     )
     if now - since <= limit or not status.members:
         return []

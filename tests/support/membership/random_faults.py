@@ -327,7 +327,7 @@ class FaultInjector:
             if (w := log_state.workers.get(worker_key[0])) and w.key == worker_key
         }
         current = {worker_key for worker_key in latest if log_state.workers[worker_key[0]].current}
-        assert current == latest & self.shards.current, (
+        assert current == latest & self.shards.synced, (
             "the membership and shards services disagree on which workers are synced"
         )
         if world.planned:

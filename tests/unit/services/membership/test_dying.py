@@ -7,7 +7,11 @@ from __future__ import annotations
 import pytest
 
 from reknit.events import WorkerDying, WorkerExited
-from reknit.services.membership.ring.failure_batching import BURST, BURST_EACH, MAX_BURST
+from reknit.services.membership.ring.failure_batching import (
+    BURST_WAIT,
+    BURST_WAIT_PER_FAILURE,
+    MAX_BURST_WAIT,
+)
 from support.membership.fake_cluster import FakeCluster
 
 SOON = 0.06
@@ -41,7 +45,7 @@ def test_burst_of_deaths_causes_one_change() -> None:
     cluster.dies("a-1", others=("a-2", "a-3"))
     for number, worker in enumerate(workers[4:-1]):
         cluster.later(0.01 + 0.012 * number, lambda w=worker: cluster.dies(w))
-    assert cluster.until(lambda: len(cluster.members) == 2, 1.0) < MAX_BURST + SOON
+    assert cluster.until(lambda: len(cluster.members) == 2, 1.0) < MAX_BURST_WAIT + SOON
     assert len(cluster.worlds) == 2
 
 
@@ -51,7 +55,7 @@ def test_death_of_all_workers_of_node_waits_for_further_deaths() -> None:
     cluster.later(0.015, lambda: cluster.dies("b-0", others=("b-1",)))
     assert (
         cluster.until(lambda: cluster.members == ["c-0"], 1.0)
-        < 0.015 + BURST + 2 * BURST_EACH + SOON
+        < 0.015 + BURST_WAIT + 2 * BURST_WAIT_PER_FAILURE + SOON
     )
     assert len(cluster.worlds) == 2
 

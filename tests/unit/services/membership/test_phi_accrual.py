@@ -6,7 +6,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reknit.services.membership.phi_accrual import EVIDENCE, MAX_PHI, SIZE, SLOW, Window
+from reknit.services.membership.phi_accrual import (
+    MAX_PHI,
+    SLOW_PHI,
+    UNRESPONSIVE_PHI,
+    WINDOW_SIZE,
+    Window,
+)
 
 
 def steady(interval: float = 0.25, count: int = 40) -> Window:
@@ -21,7 +27,7 @@ def first_at(window: Window, level: float) -> float:
 
 
 def test_steady_sender_reaches_slow_threshold_before_evidence_threshold() -> None:
-    slow, evidence = first_at(steady(), SLOW), first_at(steady(), EVIDENCE)
+    slow, evidence = first_at(steady(), SLOW_PHI), first_at(steady(), UNRESPONSIVE_PHI)
     assert 0.75 < slow < evidence < 1.5
 
 
@@ -36,7 +42,7 @@ def test_irregular_sender_gets_longer_timeout() -> None:
     for i in range(40):
         at += 0.1 if i % 2 else 0.9
         window = window.with_heartbeat(at)
-    assert first_at(window, EVIDENCE) > first_at(steady(), EVIDENCE) + 0.5
+    assert first_at(window, UNRESPONSIVE_PHI) > first_at(steady(), UNRESPONSIVE_PHI) + 0.5
 
 
 def test_one_long_gap_does_not_delay_next_detection() -> None:
@@ -44,7 +50,7 @@ def test_one_long_gap_does_not_delay_next_detection() -> None:
     window = window.with_heartbeat(window.last + 60.0)
     for _ in range(4):
         window = window.with_heartbeat(window.last + 0.25)
-    assert first_at(window, EVIDENCE) < 3.0
+    assert first_at(window, UNRESPONSIVE_PHI) < 3.0
 
 
 def test_anchoring_resets_phi_without_recording_interval() -> None:
@@ -59,11 +65,11 @@ def test_anchoring_resets_phi_without_recording_interval() -> None:
 
 
 def test_expected_interval_is_used_without_history() -> None:
-    assert first_at(Window(0.0, expected=1.0), EVIDENCE) > 2.0
+    assert first_at(Window(0.0, expected=1.0), UNRESPONSIVE_PHI) > 2.0
 
 
 def test_window_size_is_bounded() -> None:
-    assert len(steady(count=500).intervals) == SIZE
+    assert len(steady(count=500).intervals) == WINDOW_SIZE
 
 
 @given(st.lists(st.floats(0.01, 2.0), max_size=50), st.floats(0, 30), st.floats(0, 30))

@@ -96,10 +96,13 @@ def test_trace_starts_at_earliest_recent_evidence() -> None:
     local = note_exit(
         note_exit(LocalObservations(), 1000.2), 1000.0
     )  # The second publisher has a different clock or a slower path to the broker.
-    assert local.since == 1000.0
-    assert note_exit(local, 1000.5).since == 1000.0
-    assert note_exit(local, 1000.0 + tracing.STALE_AFTER + 1.0).since == 1011.0
+    assert local.trace_started_at == 1000.0
+    assert note_exit(local, 1000.5).trace_started_at == 1000.0
+    assert note_exit(local, 1000.0 + tracing.STALE_AFTER + 1.0).trace_started_at == 1011.0
     unknown = WorkerExited(worker="x", incarnation=1, node="x", pid=1, code=-9)
     assert (
-        tracing.record_trace_cause(HEALTHY, LocalObservations(), unknown, "", 1000.0).since == 0.0
+        tracing.record_trace_cause(
+            HEALTHY, LocalObservations(), unknown, "", 1000.0
+        ).trace_started_at
+        == 0.0
     )

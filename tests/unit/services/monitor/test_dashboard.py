@@ -111,7 +111,7 @@ def test_evaluation_does_not_compare_workers_pairwise(monkeypatch: pytest.Monkey
     monkeypatch.setattr(WorkerStatus, "__eq__", compared)
     for now in (40.0, 41.0):
         view = decide(view, ReducerInput("j", Tick(), now)).state
-    assert view.last_evaluation == 41.0
+    assert view.rules_evaluated_at == 41.0
     assert len(snapshot(view, 41.0)["workers"]) == 8
 
 
@@ -119,7 +119,7 @@ def test_events_of_large_job_are_evaluated_in_batches() -> None:
     view = decide(with_heartbeats(make_view(70), 10, 40.0), ReducerInput("j", Tick(), 40.0)).state
     event = CheckpointFailed(checkpoint="c", reason="disk full")
     soon = decide(view, ReducerInput("j", event, 40.01))
-    assert (soon.publications, soon.wake, soon.state.last_evaluation) == ((), 0.1, 40.0)
+    assert (soon.publications, soon.wake, soon.state.rules_evaluated_at) == ((), 0.1, 40.0)
     events_out = [
         out.event for out in decide(soon.state, ReducerInput("j", Tick(), 40.11)).publications
     ]

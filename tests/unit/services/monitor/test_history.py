@@ -29,7 +29,7 @@ from reknit.job.status.reducer import apply_event
 from reknit.job.status.status import Status
 from reknit.services.monitor.history import MAX_CHANGES, JobHistory
 from reknit.services.monitor.time_series import (
-    KEPT,
+    POINTS_PER_LEVEL,
     Series,
     add,
     filter_increasing_steps,
@@ -66,7 +66,7 @@ def test_long_series_is_bounded_and_keeps_recent_points_unmerged() -> None:
         curve = add(curve, n * 90.0, n, 1.0)
     assert sum(map(len, curve)) < 3000
     assert [p.weight for p in curve[0]] == [1] * len(curve[0])
-    assert len(curve[0]) >= KEPT
+    assert len(curve[0]) >= POINTS_PER_LEVEL
 
 
 def test_speed_is_computed_between_points_and_rolled_back_steps_count_once() -> None:
@@ -142,7 +142,7 @@ def test_timeline_covers_worker_failure_from_detection_to_first_commit() -> None
     job.receive(
         WorkerExited(worker="n-1", incarnation=1, node="n", pid=7, code=-9, signal="SIGKILL")
     )
-    change = job.history.changes.known[-1]
+    change = job.history.changes.recent[-1]
     assert (change.kind, change.recovered, change.trace, change.size) == ("lost", 0.14, "a" * 32, 1)
     assert [(line.stage, line.source) for line in change.spans] == [
         ("detected", "n"),
@@ -170,10 +170,10 @@ def test_history_tracks_metrics_rollbacks_and_earlier_runs() -> None:
     # Recomputed steps count as processed samples.
     assert [p.high for p in history.samples[0]] == [200.0, 400.0, 500.0]
     assert list(history.logged) == ["accuracy"]
-    assert history.compared == 3
+    assert history.verified_slots == 3
     job.receive(JobFinished(run="r1", outcome="failed", step=15))
     job.start("r2")
-    (run,) = job.history.earlier
+    (run,) = job.history.earlier_runs
     assert (run.run, run.outcome, run.steps, run.workers) == ("r1", "failed", 15, 2)
     assert [p.step for p in run.loss] == [10, 15]
     assert job.history.loss == ()
@@ -205,5 +205,5 @@ def test_change_history_is_bounded_and_counts_discarded_changes() -> None:
                 generation=generation, run="r1", status="running", members=(member("n-0"),)
             )
         )
-    assert len(job.history.changes.known) == MAX_CHANGES
+    assert len(job.history.changes.recent) == MAX_CHANGES
     assert job.history.changes.discarded == 11

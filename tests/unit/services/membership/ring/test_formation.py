@@ -416,7 +416,7 @@ def test_node_is_lost_when_its_only_worker_has_not_registered() -> None:
     cluster.run(65.0)
     log_state = cluster.services[0].view.log_state
     assert log_state.nodes["b"].lost
-    assert set(log_state.living.values()) == {"a"}
+    assert set(log_state.live_process_nodes.values()) == {"a"}
     cluster.nodes["b"], cluster.workers["b-0"] = True, proc
     cluster.reregister("b-0")
     cluster.run(3.0)

@@ -15,7 +15,11 @@ from reknit.events import Member, NodeQuarantined
 from reknit.services.membership.link_history import Link, LinkHistory, ring_links
 from reknit.services.membership.participants import Worker
 from reknit.services.membership.ring.order import order_without
-from reknit.services.membership.ring.partitions import MAX_TRIES, TRIES, surviving_partition
+from reknit.services.membership.ring.partitions import (
+    MAX_TRIES,
+    TRIES_BEFORE_EVICTION,
+    surviving_partition,
+)
 from support.membership.fake_cluster import FakeCluster
 
 
@@ -64,7 +68,7 @@ def test_half_with_oldest_worker_continues_after_even_split() -> None:
         for e in cluster.world.evidence
     )
     assert cluster.world.restarts == 0
-    assert TRIES < len(cluster.worlds) <= MAX_TRIES
+    assert TRIES_BEFORE_EVICTION < len(cluster.worlds) <= MAX_TRIES
 
 
 def test_larger_partition_continues() -> None:
@@ -104,12 +108,12 @@ def test_worker_death_does_not_reset_reconnect_attempts() -> None:
     cluster.broken(*min(ring_links(cluster.world.members) & bad))
     play(cluster, bad, 9.0)
     assert len(cluster.members) == 5
-    tried = cluster.services[0].view.log_state.relinks
+    tried = cluster.services[0].view.log_state.rebuilds_without_progress
     assert tried >= 2
     cluster.kill("a-0")
     play(cluster, bad, 1.0)
     assert len(cluster.members) == 4
-    assert cluster.services[0].view.log_state.relinks == tried
+    assert cluster.services[0].view.log_state.rebuilds_without_progress == tried
     play(cluster, bad, 90.0)
     assert sorted(cluster.members) == ["b-0", "c-0"]
 
@@ -319,7 +323,7 @@ def test_surviving_partition_is_connected_and_has_state(
     if (
         not tries
         or not unmade
-        or (tries < TRIES and order_without(all_members, unmade) is not None)
+        or (tries < TRIES_BEFORE_EVICTION and order_without(all_members, unmade) is not None)
     ):
         assert stay == all_members
     if stay != all_members:

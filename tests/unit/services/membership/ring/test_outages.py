@@ -91,9 +91,9 @@ def test_job_stops_gracefully_when_nodes_are_missing(has_started: bool) -> None:
         cluster.kill("b-0")
         cluster.node_left("b")
     cluster.run(9.0)
-    assert cluster.replay().log_state.stop is None
+    assert cluster.replay().log_state.stop_request is None
     cluster.run(2.0)
-    assert cluster.replay().log_state.stop is not None
+    assert cluster.replay().log_state.stop_request is not None
     assert cluster.end is None  # The worker is saving.
     cluster.exited("a-0", code=0)
     cluster.run(1.0)
@@ -109,7 +109,7 @@ def test_job_keeps_waiting_without_limit_or_while_starting_or_interrupted(
     for node in nodes:
         cluster.start(f"{node}-0")
     cluster.run(20.0)
-    assert cluster.replay().log_state.stop is None
+    assert cluster.replay().log_state.stop_request is None
 
 
 @pytest.mark.parametrize(
