@@ -140,7 +140,7 @@ class HealthSignals:
         return self.with_memory([heartbeat], now)
 
     def _with_disk(self, heartbeat: NodeHeartbeat, now: float) -> HealthSignals:
-        if heartbeat.disk_free <= 0:
+        if heartbeat.disk_free is None:
             return self
         previous = self.disks.get(heartbeat.node, Trend())
         trend = previous.add(now, -heartbeat.disk_free)

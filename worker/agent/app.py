@@ -499,7 +499,7 @@ class Agent:
             rss=self._process.memory_info().rss,
             cpu_seconds=time.process_time(),
             **self._resources,
-            disk_free=self._logs.free_bytes or 0,
+            disk_free=self._logs.free_bytes,
             state_directory_problem=self._state_directory_problem,
             bandwidth=self._bandwidth.measured,
             **self._gossip.report(),

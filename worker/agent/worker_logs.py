@@ -31,7 +31,7 @@ class WorkerLogs:
     """
 
     def __init__(self, directory: Path | None, max_bytes: int | None = None) -> None:
-        # The free space at the latest probe; None before the first one.
+        # The free space at the latest probe; None if it is unknown.
         self.free_bytes: int | None = None
 
         self._directory = directory
@@ -95,7 +95,8 @@ class WorkerLogs:
         try:
             self._directory.mkdir(0o700, parents=True, exist_ok=True)
             usage = shutil.disk_usage(self._directory)
-            self.free_bytes = usage.free
+            # Some FUSE file systems report zero for all sizes.
+            self.free_bytes = usage.free if usage.total else None
             state_files.probe(self._directory)
         except OSError as error:
             self._on_error(error)

@@ -134,7 +134,7 @@ def _describe_full_disk(view: View, node: str) -> str | None:
     trend = view.signals.disks.get(node)
     if heartbeat is None or trend is None:
         return None
-    if heartbeat.disk_free <= 0 or not view.status.nodes[node].up:
+    if heartbeat.disk_free is None or not view.status.nodes[node].up:
         return None
 
     free = heartbeat.disk_free

@@ -184,8 +184,8 @@ class NodeHeartbeat(Heartbeat, frozen=True, tag="node"):
     load: float = 0.0
     # Bytes available to the workers, given the machine, cgroup and configured limits.
     memory_free: int = 0
-    # Free bytes on the disk that holds the logs, or 0 if unknown.
-    disk_free: int = 0
+    # Free bytes on the disk that holds the logs, or None if unknown.
+    disk_free: int | None = None
     # Why the node cannot write to its state directory.
     state_directory_problem: str | None = None
     # Linux pressure stall information for `memory` and `io`. Each value is the fraction (0 to 1) of

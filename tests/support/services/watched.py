@@ -79,7 +79,7 @@ class MonitoredJob(ReducerHarness[View]):
                             node=node,
                             workers={worker: "S"},
                             memory_free=self.free,
-                            disk_free=self.disks.get(node, 0),
+                            disk_free=self.disks.get(node),
                             state_directory_problem=self.state_directory_problems.get(node),
                             pressure={"memory": self.pressure.get(node, 0.0)},
                             silent=self.misses.get(node, ()),

@@ -94,6 +94,16 @@ def test_node_with_filling_disk_is_drained_unless_all_disks_fill() -> None:
     assert same.alert("disk-space-low").remedy == ""
 
 
+@pytest.mark.parametrize("initial_free", [0, MIB])
+def test_disk_without_free_space_raises_and_keeps_its_alert(initial_free: int) -> None:
+    job = MonitoredJob("w1-0", "w2-0")
+    job.disks = {"w2": initial_free}  # The free space of w1 is unknown.
+    job.advance(30)
+    job.disks = {"w2": 0}
+    job.advance(60)
+    assert job.alert_log() == [("disk-space-low", "w2", "raised")]
+
+
 def test_nodes_with_a_failing_state_directory_share_one_alert() -> None:
     job = MonitoredJob("w1-0", "w2-0")
     job.state_directory_problems = dict.fromkeys(("w1", "w2"), "Disk quota exceeded")
