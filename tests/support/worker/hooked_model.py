@@ -120,7 +120,7 @@ def collect(
     values, has_gradients = flat.buffers.download(Downloads()), flat.has_gradients()
     sums.add(slot, Blocks(), flat.shape, weight, **early)
     sums.set_trailer(
-        slot, flat.make_trailer(values, has_gradients, slot=slot, weight=weight, loss=1.5, counts=4)
+        slot, flat.make_trailer(values, has_gradients, slot=slot, buffer_scale=weight, loss=1.5, loss_weight=4)
     )
     (total,) = sums.finish(Blocks(), flat.shape)
     return total

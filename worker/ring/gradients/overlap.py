@@ -52,7 +52,7 @@ class BackwardOverlap:
     failed comparison disables overlap for the rest of the run.
 
     Args:
-        flat: The layout of the flat buffer.
+        flat: Provides the current layout of the flat buffer.
         sums: Provides the buffers.
         driver: The interface to the ring protocol.
         warn: Called with the reason when overlap is turned off during the run.
@@ -91,13 +91,13 @@ class BackwardOverlap:
         """Restart the warm-up that checks whether overlap is safe with the current layout."""
         flat = self._flat
         # Entry n is the number of bytes that can be released once the first n gradients are copied.
-        self._releasable = _round_down_to_chunks(flat.gradient_offsets(), flat.shape.chunks())
+        self._releasable = _round_down_to_chunks(flat.gradient_layout.offsets(), flat.shape.chunks())
         self._dry_runs = 0
         self._stable_slots = 0
         # For each parameter, the number of hook calls in the previous slot and in the current one.
         self._expected_calls: list[int] = []
-        self._calls = [0] * len(flat.layout)
-        self._copied = [False] * len(flat.layout)
+        self._calls = [0] * len(flat.parameters)
+        self._copied = [False] * len(flat.parameters)
 
     @property
     def enabled(self) -> bool:
@@ -234,7 +234,7 @@ class BackwardOverlap:
         self._stable_slots = 0
 
     def _register_hooks(self) -> None:
-        if not all(parameter.requires_grad for parameter in self._flat.layout):
+        if not all(parameter.requires_grad for parameter in self._flat.parameters):
             return  # A parameter is temporarily frozen.
         weak_callback = weakref.WeakMethod(self._on_gradient)  # The model can outlive this object.
 
@@ -248,7 +248,7 @@ class BackwardOverlap:
 
         self._hooks = [
             parameter.register_post_accumulate_grad_hook(hook(position))
-            for position, parameter in enumerate(self._flat.layout)
+            for position, parameter in enumerate(self._flat.gradient_layout.parameters)
         ]
 
     def _on_gradient(self, position: int, parameter: torch.Tensor) -> None:
@@ -283,7 +283,7 @@ class BackwardOverlap:
             return None
 
         differs = [
-            _differs(self._flat.layout[position].grad, self._views[position])
+            _differs(self._flat.gradient_layout.parameters[position].grad, self._views[position])
             for position in positions
         ]
         # This waits for the device only once.

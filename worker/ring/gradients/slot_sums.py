@@ -1,8 +1,8 @@
 """Adds up the gradients of a worker's micro-batches, as far as the canonical order allows.
 
 The gradients stay on the model's device. The rest of a flat buffer, its *trailer*, is small and is
-added on the host. No method waits for the device, so the sums are only complete after the caller
-has waited for the downloads.
+added on the host. `SlotSums.add` only enqueues work on the device. `SlotSums.finish` and
+`SlotSums.discard` wait for that work.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from reknit.worker.reduction.flat_layout import Shape
 from reknit.worker.ring.runtime.buffer_pool import BufferPool
 
 from .flat_buffer import FlatLayout
+from .slot_gradients import add_gradients, check_finite, copy_gradients
 
 
 @dataclasses.dataclass(slots=True)
@@ -46,7 +47,7 @@ class SlotSums:
     allows it.
 
     Args:
-        flat: The layout of the flat buffers.
+        flat: Provides the current layout of the flat buffers.
         pool: Provides the flat buffers in host memory.
         downloads: Copies the gradients to the host.
         keep_on_device: Whether the transport reduces the gradients on the device, so that they are
@@ -68,15 +69,17 @@ class SlotSums:
 
     def allocate(self, shape: Shape) -> GradientBuffer:
         """Return an uninitialized buffer. ``shape`` is the transport's version of the layout."""
-        device = self._flat.device
-        if device == HOST and not self._keep_on_device:
-            views = self._flat.host_views(self._pool.take(shape))
-            self._flat.clear_padding(views.gradients)
+        layout = self._flat.gradient_layout
+        if layout.device == HOST and not self._keep_on_device:
+            views = layout.host_views(self._pool.take(shape))
+            layout.clear_padding(views.gradients)
             return GradientBuffer(views.buffer, views.gradients, views.parameters)
 
         host = self._pool.take(shape) if self._keep_on_device else None
-        gradients = torch.empty(shape.gradient_bytes, dtype=torch.uint8, device=device)
-        return GradientBuffer(host, gradients, self._flat.views(gradients))
+        gradients = torch.empty(shape.gradient_bytes, dtype=torch.uint8, device=layout.device)
+        layout.clear_padding(gradients)
+        sections = layout.section_views(gradients)
+        return GradientBuffer(host, gradients, layout.parameter_views(sections))
 
     def release(self, buffer: GradientBuffer) -> None:
         """Return a buffer that was not passed to the all-reduce."""
@@ -105,6 +108,7 @@ class SlotSums:
             A function that returns, after the downloads, whether the gradients were free of NaN and
             Inf.
         """
+        layout = self._flat.gradient_layout
         sums = self._sums
         slots = range(slot, slot + 1)
         # A recovery can add earlier slots.
@@ -113,7 +117,7 @@ class SlotSums:
         if may_merge and self._continues_previous(index, slots, blocks):
             index -= 1
             target = sums[index]
-            self._flat.add_gradients(target.buffer.views, scale)
+            add_gradients(layout, target.buffer.views, scale)
             target.slots = range(target.slots.start, slots.stop)
         else:
             # Download the complete sums first, so that their device memory can be freed.
@@ -123,9 +127,9 @@ class SlotSums:
             buffer = self.allocate(shape) if into is None else into
             target = _Sum(slots, buffer)
             sums.insert(index, target)
-            self._flat.copy_gradients(buffer.views, scale, copied)
+            copy_gradients(layout, buffer.views, scale, copied)
 
-        is_finite = self._flat.check_finite(target.buffer.gradients, self._downloads)
+        is_finite = check_finite(layout, target.buffer.gradients, self._downloads)
         self._flat.drop_gradients()
         # The slot may have completed a block, which can now join the sum before it.
         if may_merge and self._continues_previous(index, target.slots, blocks):
@@ -139,8 +143,8 @@ class SlotSums:
     def _merge_into_previous(self, index: int) -> None:
         total = self._sums[index - 1]
         block = self._sums.pop(index)
-        targets = self._flat.sections(total.buffer.gradients)
-        sources = self._flat.sections(block.buffer.gradients)
+        targets = self._flat.gradient_layout.section_views(total.buffer.gradients)
+        sources = self._flat.gradient_layout.section_views(block.buffer.gradients)
         for target, source in zip(targets, sources, strict=True):
             target.add_(source)
         total.slots = range(total.slots.start, block.slots.stop)
@@ -194,7 +198,7 @@ class SlotSums:
         buffer[:] = 0
         if not self._keep_on_device:
             return SlotSum(slot, slot + 1, buffer)
-        gradients = torch.zeros(shape.gradient_bytes, dtype=torch.uint8, device=self._flat.device)
+        gradients = torch.zeros(shape.gradient_bytes, dtype=torch.uint8, device=self._flat.gradient_layout.device)
         return SlotSum(slot, slot + 1, buffer, gradients)
 
     def discard(self) -> None:

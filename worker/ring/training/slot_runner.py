@@ -25,6 +25,7 @@ from reknit.worker.ring.data.batches import Batches
 from reknit.worker.ring.gradients.accumulation import SQUARED_NORM, Accumulation, squared_norm
 from reknit.worker.ring.gradients.flat_buffer import FlatLayout, StepSummary
 from reknit.worker.ring.gradients.overlap import BackwardOverlap
+from reknit.worker.ring.gradients.slot_gradients import gradient_digest, scaled_gradients
 from reknit.worker.ring.gradients.slot_sums import GradientBuffer, SlotSums
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.replica.tracked import Tracked
@@ -189,7 +190,7 @@ class SlotRunner:
         accumulates = not ends_epoch and self._accumulation.continues_after(index)
         note = SlotNote(slot, lane=self.batches.note(index, slot), accumulates=accumulates)
         if self._accumulation.measures_noise and self._has_contributed(recorder):
-            gradients = self._flat.scaled_gradients(recorder.scale / self._micro_batch)
+            gradients = scaled_gradients(self._flat.gradient_layout, recorder.scale / self._micro_batch)
             norm = squared_norm(gradients) * (self._micro_batch / recorder.weight) ** 2
             note = dataclasses.replace(note, metrics={SQUARED_NORM: (norm, 1.0)})
         return note
@@ -345,14 +346,13 @@ class SlotRunner:
 
         def complete() -> None:
             report = recorder.report()
-            weight = len(samples) / self._micro_batch
             trailer = flat.make_trailer(
                 values,
                 has_gradients,
                 slot=slot,
-                weight=weight,
+                buffer_scale=len(samples) / self._micro_batch,
                 loss=report.loss,
-                counts=report.weight,
+                loss_weight=report.weight,
             )
             self._sums.set_trailer(slot, trailer)
 
@@ -392,7 +392,7 @@ class SlotRunner:
         """Report a micro-batch's data and gradient digests, and any error caught in it."""
         gradient = NO_GRADIENT
         if any(self._flat.has_gradients()):
-            gradient = self._flat.gradient_digest(recorder.scale / self._micro_batch)
+            gradient = gradient_digest(self._flat.gradient_layout, recorder.scale / self._micro_batch)
         self.driver.send(ev.SlotAudited(index, slot, self._batch_digest or 0, gradient, caught))
 
     # Further passes over a complete step.
@@ -469,7 +469,7 @@ class SlotRunner:
         notes = [self._notes.pop(slot) for slot in total.slots]
         samples = self.batches.count(index)
         summary = self._flat.apply(
-            total.buffer, total.on_device, samples=samples, micro_batch=self._micro_batch, used=used
+            total.buffer, total.on_device, samples=samples, micro_batch=self._micro_batch, used_slots=used
         )
         self.driver.pool.give(total.buffer)
         return summary, notes

@@ -28,7 +28,7 @@ def test_step_through_flat_buffer_matches_plain_step() -> None:
     flat = FlatLayout(Tracked(model=model))
     backward(plain)
     backward(model)
-    flat.apply(collect(flat).buffer, samples=4, micro_batch=4, used=1)
+    flat.apply(collect(flat).buffer, samples=4, micro_batch=4, used_slots=1)
     plain_optimizer.step()
     optimizer.step()
     assert torch.equal(model.weight, plain.weight)

@@ -1,0 +1,123 @@
+"""Copies, adds, hashes and checks the gradients that a micro-batch has left in ``.grad``."""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections.abc import Callable, Iterator, Sequence
+
+import torch
+
+from reknit._compat import torch_internals
+from reknit.worker.process import accelerator
+from reknit.worker.process.accelerator import HOST, Downloads
+from reknit.worker.state.tensors.checksums import row_sums
+
+from .gradient_layout import GradientLayout, needs_fp64, real_shape
+from .module_buffers import as_real
+
+
+def scaled_gradients(layout: GradientLayout, scale: float) -> Iterator[torch.Tensor]:
+    """Yield each existing gradient in fp32 or fp64, multiplied by ``scale``."""
+    for parameter, grad in zip(layout.parameters, _current_gradients(layout), strict=True):
+        if grad is not None:
+            yield _scaled(grad, _full_precision(parameter), scale)
+
+def gradient_digest(layout: GradientLayout, scale: float) -> int:
+    """Return a nonzero digest of the gradients.
+
+    It waits for the device, which only sends their checksums.
+    """
+    missing = torch.tensor(
+        [p.grad is None for p in layout.parameters], dtype=torch.uint8, device=HOST
+    )
+    total_bytes = sum(_full_precision(p).itemsize * math.prod(real_shape(p)) for p in layout.parameters)
+
+    def summarize(grad: torch.Tensor) -> torch.Tensor:
+        data = grad.contiguous().view(-1).view(torch.uint8)
+        if data.device == HOST:
+            return data
+        return row_sums(data, total_bytes=total_bytes)
+
+    summaries = map(summarize, scaled_gradients(layout, scale))
+    return accelerator.hash_bytes(itertools.chain([missing], summaries))
+
+def check_finite(layout: GradientLayout, sums: torch.Tensor, downloads: Downloads) -> Callable[[], bool]:
+    """Start to check the gradients for NaN and Inf.
+
+    Call the returned function for the result once ``downloads`` has completed.
+
+    ``sums`` is the buffer to which the gradients were added. A finite sum implies finite
+    gradients, so one check per section is usually enough on the CPU.
+    """
+    if sums.is_cpu and all(math.isfinite(values.sum()) for values in layout.section_views(sums)):
+        return lambda: True
+
+    gradients = [
+        grad for grad in _current_gradients(layout) if grad is not None and grad.numel()
+    ]
+    on_devices = [grad for grad in gradients if not grad.is_cpu]
+    finite = all(grad.isfinite().all() for grad in gradients if grad.is_cpu)
+    if not on_devices:
+        return lambda: finite
+    largest = downloads.start(torch.nn.utils.get_total_norm(on_devices, math.inf))
+    return lambda: finite and math.isfinite(largest)
+
+def copy_gradients(
+    layout: GradientLayout, views: Sequence[torch.Tensor], scale: float, copied: Sequence[bool] = ()
+) -> None:
+    """Write the gradients, multiplied by ``scale``, to the views of a flat buffer.
+
+    ``copied`` marks the gradients that are already in their views, without the factor.
+    """
+    if not copied:
+        copied = [False] * len(views)
+    targets = []
+    sources = []
+    for view, grad, is_copied in zip(views, _current_gradients(layout), copied, strict=True):
+        if is_copied:
+            continue
+        if grad is None:
+            view.zero_()
+        else:
+            targets.append(view)
+            sources.append(grad)
+    if targets:
+        torch_internals.copy_all(targets, sources)
+
+    if scale != 1.0:
+        for view in views:
+            view.mul_(scale)
+
+def add_gradients(layout: GradientLayout, views: Sequence[torch.Tensor], scale: float) -> None:
+    """Add what :func:`copy_gradients` would write to the views of a flat buffer."""
+    for view, grad in zip(views, _current_gradients(layout), strict=True):
+        if grad is None:
+            view.add_(0.0)  # This is not redundant, because it turns -0 into 0.
+        else:
+            # `alpha` would not round the product first.
+            view.add_(_scaled(grad, view.dtype, scale).to(view.device))
+
+def _current_gradients(layout: GradientLayout) -> list[torch.Tensor | None]:
+    return [_dense_gradient(parameter) for parameter in layout.parameters]
+
+
+def _full_precision(parameter: torch.Tensor) -> torch.dtype:
+    return torch.float64 if needs_fp64(parameter) else torch.float32
+
+
+def _dense_gradient(parameter: torch.Tensor) -> torch.Tensor | None:
+    """Return a parameter's gradient, if any, as a real, strided and detached tensor."""
+    grad = parameter.grad
+    if grad is None:
+        return None
+    if grad.requires_grad:
+        grad = grad.detach()
+    if grad.layout is not torch.strided:
+        grad = grad.to_dense()
+    return as_real(grad)
+
+
+def _scaled(grad: torch.Tensor, dtype: torch.dtype, scale: float) -> torch.Tensor:
+    converted = grad.to(dtype)
+    return converted if scale == 1.0 else converted * scale
