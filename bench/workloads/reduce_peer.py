@@ -210,10 +210,11 @@ class RingPeer:
             route=self._where,
             previous=self._previous,
             following=self._following,
-            take=lambda _shape: result,
+            allocate=lambda _shape: result,
             chain=self._chain,
-            own=lambda: [
-                SlotSum(n, n + 1, buffer) for n, buffer in enumerate(self._own, self._where.before)
+            wait_for_sums=lambda: [
+                SlotSum(n, n + 1, buffer)
+                for n, buffer in enumerate(self._own, self._where.slots_before)
             ],
             requests=lambda: StepRequests(chain=self._chain),
             decide=lambda requests: StepDecision(

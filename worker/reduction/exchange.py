@@ -63,12 +63,12 @@ class PeerCollectives(Protocol):
         """Send `size` bytes to the next worker while receiving as many from the previous one."""
 
 
-class _Place(NamedTuple):
+class _ChunkPosition(NamedTuple):
     """The position of a chunk on the connection to its server."""
 
     connection: ServerConnection
     piece: int  # The chunk's index in its round.
-    before: int  # The number of sums that precede it on the connection.
+    preceding_sums: int
     window: int
 
 
@@ -86,16 +86,16 @@ class ServerTransfer:
         chunks: Sequence[BufferChunk],
         servers: Sequence[str],
         role: TransferRole,
-        number: int,
+        round_number: int,
         monitor: LinkMonitor,
     ) -> None:
         self.chunks = chunks
         self.role = role
         self.failed: set[str] = set()
         self._servers = dict(zip(chunks, servers, strict=True))
-        self._number = number
+        self._round_number = round_number
         self._monitor = monitor
-        self._places: dict[BufferChunk, _Place] = {}
+        self._positions: dict[BufferChunk, _ChunkPosition] = {}
 
     def chunks_of(self, servers: Collection[str]) -> list[BufferChunk]:
         """Return the chunks that are assigned to the given servers."""
@@ -115,9 +115,11 @@ class ServerTransfer:
         else:
             into = [result[:0].data for _ in chunks]
 
-        before = connection.begin(round_spec, into)
+        preceding_sums = connection.begin(round_spec, into)
         for index, chunk in enumerate(chunks):
-            self._places[chunk] = _Place(connection, index, before + index, window)
+            self._positions[chunk] = _ChunkPosition(
+                connection, index, preceding_sums + index, window
+            )
 
     def upload(self, chunk: BufferChunk, terms: Sequence[Buffer]) -> None:
         """Queue this worker's terms of a chunk, one for each of `role.uploads`.
@@ -125,8 +127,10 @@ class ServerTransfer:
         This does not block.
         """
         for term in terms:
-            connection, piece, before, window = self._places[chunk]
-            connection.upload(self._number, piece, term.data, after=before + 1 - window)
+            connection, piece, preceding_sums, window = self._positions[chunk]
+            connection.upload(
+                self._round_number, piece, term.data, after=preceding_sums + 1 - window
+            )
 
     def wait(self, chunk: BufferChunk, timeout: float | None = None) -> bool:
         """Wait until a chunk's sum is in the result. Only a worker that downloads can call this.
@@ -136,17 +140,17 @@ class ServerTransfer:
             seconds.
         """
         assert self.role.downloads
-        connection, _, before, _ = self._places[chunk]
-        connection.awaited = before + 1
+        connection, _, preceding_sums, _ = self._positions[chunk]
+        connection.awaited = preceding_sums + 1
 
         def is_settled() -> bool:
-            return connection.received > before or connection.closed.is_set()
+            return connection.received > preceding_sums or connection.closed.is_set()
 
         if not self._monitor.wait_until(is_settled, timeout):
             connection.close()
-        if connection.received <= before:
+        if connection.received <= preceding_sums:
             self.failed.add(self._servers[chunk])
-        return connection.received > before
+        return connection.received > preceding_sums
 
 
 class ServerExchange:
@@ -183,12 +187,14 @@ class ServerExchange:
         self._workload = ReductionWorkload(gradient_bytes=0, block_size=1, in_ring=False)
         # This worker's connections to the servers that all workers could use at the latest
         # agreement, or None if an agreement is due regardless of the connections.
-        self._agreed: dict[str, ServerConnection] | None = {} if self._automatic else None
-        self._measured: dict[str, ProbeResult] = {}
+        self._agreed_connections: dict[str, ServerConnection] | None = (
+            {} if self._automatic else None
+        )
+        self._probe_results: dict[str, ProbeResult] = {}
         # The selected and the available servers in the latest report.
-        self._reported: tuple[frozenset[str], frozenset[str]] | None = None
+        self._reported_servers: tuple[frozenset[str], frozenset[str]] | None = None
         # The number of transfers with this group, which also numbers the rounds on the servers.
-        self._transfers = 0
+        self._num_transfers = 0
         # True from the start of a transfer until the next `agree`, `confirm` or `cancel`.
         self._in_flight = False
 
@@ -203,15 +209,15 @@ class ServerExchange:
         self._monitor = monitor
         self._pool.wake = monitor.wake
         self.shares = {}
-        self._transfers = 0
+        self._num_transfers = 0
         # The new group must agree again, unless there were no servers to agree on.
-        if self._agreed:
-            self._agreed = None
+        if self._agreed_connections:
+            self._agreed_connections = None
 
     @property
     def is_outdated(self) -> bool:
         """Whether this worker's connections have changed since the latest agreement."""
-        return self._pool.usable() != self._agreed or bool(self._pool.draining())
+        return self._pool.usable() != self._agreed_connections or bool(self._pool.draining())
 
     @property
     def has_servers(self) -> bool:
@@ -219,7 +225,7 @@ class ServerExchange:
 
         The answer is the same on all workers.
         """
-        return bool(self._agreed)
+        return bool(self._agreed_connections)
 
     def agree(
         self, slots: range, workload: ReductionWorkload, failed: Collection[str] = ()
@@ -246,7 +252,7 @@ class ServerExchange:
             first=slots.start,
             end=slots.stop,
             servers=servers,
-            measured=self._measured,
+            measured=self._probe_results,
             failed=frozenset(failed),
         )
         self._offers = self._peers.all_gather(offer, WorkerOffer)
@@ -261,11 +267,13 @@ class ServerExchange:
         for connection in draining:
             connection.close()
 
-        self._agreed = {name: connections[name] for name in plan.common_servers(self._offers)}
-        self._measured = plan.merge_measurements(self._offers)
-        choice = self._choose(list(self._agreed))
+        self._agreed_connections = {
+            name: connections[name] for name in plan.common_servers(self._offers)
+        }
+        self._probe_results = plan.merge_measurements(self._offers)
+        choice = self._choose(list(self._agreed_connections))
         self.shares = choice.shares
-        self._publish(choice, frozenset(self._agreed))
+        self._publish(choice, frozenset(self._agreed_connections))
         return failed_anywhere
 
     def confirm(self, failed: Collection[str], workload: ReductionWorkload) -> bool:
@@ -281,7 +289,7 @@ class ServerExchange:
 
     def split(self, shape: Shape) -> list[BufferChunk]:
         """Return the chunks of a buffer's gradient sections. `shares` must not be empty."""
-        rates = [self._measured[server].rate for server in self.shares]
+        rates = [self._probe_results[server].rate for server in self.shares]
         size = plan.chunk_size(shape.gradient_bytes, rates)
         return [chunk for chunk in shape.chunks(size) if chunk.end <= shape.gradient_bytes]
 
@@ -319,13 +327,13 @@ class ServerExchange:
     ) -> ServerTransfer:
         """Assign the chunks to the servers, and start a round on each server that has any."""
         assert self._peers is not None
-        assert self._agreed is not None
+        assert self._agreed_connections is not None
         assert self._monitor is not None
-        self._transfers += 1
+        self._num_transfers += 1
         self._in_flight = True
         role = roles[self._peers.rank]
         servers = plan.assign(len(chunks), shares)
-        transfer = ServerTransfer(chunks, servers, role, self._transfers, self._monitor)
+        transfer = ServerTransfer(chunks, servers, role, self._num_transfers, self._monitor)
         if not (role.uploads or role.downloads):
             return transfer
 
@@ -336,15 +344,17 @@ class ServerExchange:
 
             terms, receivers = self._participants(server, roles)
             round_spec = Round(
-                number=self._transfers,
+                number=self._num_transfers,
                 block_size=block_size,
                 terms=tuple(terms),
                 receivers=tuple(receivers),
                 chunks=tuple((chunk.dtype, chunk.nbytes) for chunk in share),
                 probe=probe,
             )
-            window = plan.window(max(chunk.nbytes for chunk in share), self._measured.get(server))
-            transfer.begin(self._agreed[server], round_spec, share, result, window)
+            window = plan.window(
+                max(chunk.nbytes for chunk in share), self._probe_results.get(server)
+            )
+            transfer.begin(self._agreed_connections[server], round_spec, share, result, window)
         return transfer
 
     def _participants(
@@ -378,7 +388,7 @@ class ServerExchange:
 
         It is 0 if that fails.
         """
-        if name not in self._measured:
+        if name not in self._probe_results:
             nodes = plan.count_nodes(self._offers)
             if name == LINKS:
                 rate = self._measure(self._probe_links)
@@ -392,8 +402,8 @@ class ServerExchange:
                 host = self._offers[0].servers[name].host
             if not rate:
                 return 0.0
-            self._measured[name] = ProbeResult(rate, nodes, host)
-        return self._measured[name].rate
+            self._probe_results[name] = ProbeResult(rate, nodes, host)
+        return self._probe_results[name].rate
 
     def _measure(self, probe: Callable[[int], bool]) -> float:
         """Return the slowest worker's bytes per second in a probe, or 0 if the probe fails."""
@@ -440,13 +450,15 @@ class ServerExchange:
     def _publish(self, choice: ServerChoice, available: frozenset[str]) -> None:
         """Report the choice from rank 0, if the selected or available servers have changed."""
         assert self._peers is not None
-        previous = self._reported
-        self._reported = (frozenset(choice.shares), available)
-        if previous == self._reported or self._peers.rank != 0:
+        previous = self._reported_servers
+        self._reported_servers = (frozenset(choice.shares), available)
+        if previous == self._reported_servers or self._peers.rank != 0:
             return
 
         bandwidth = {
-            name: self._measured[name].rate for name in sorted(available) if name in self._measured
+            name: self._probe_results[name].rate
+            for name in sorted(available)
+            if name in self._probe_results
         }
         self._report(
             ReductionSelected(

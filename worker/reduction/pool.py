@@ -30,7 +30,7 @@ from reknit.network.reduction import frame_io
 from reknit.network.reduction.rounds import PURPOSE, Round
 
 # Seconds without any data after which a server is considered frozen or unreachable.
-SILENCE = 2.0
+SILENCE_TIMEOUT = 2.0
 # Seconds between attempts to connect. The pause doubles after each failure.
 _MIN_PAUSE = 0.02
 _MAX_PAUSE = 10.0
@@ -74,9 +74,9 @@ class ServerConnection:
         self.closed = threading.Event()
         self._sock = sock
         self._wake = wake
-        self._requested = 0
+        self._sums_requested = 0
         # The round, the chunk and the destination of each sum that has not arrived yet.
-        self._expected: collections.deque[tuple[int, int, memoryview]] = collections.deque()
+        self._pending_sums: collections.deque[tuple[int, int, memoryview]] = collections.deque()
         # The frames for the sender thread. `None` ends that thread.
         self._outgoing: queue.SimpleQueue[_Frame | None] = queue.SimpleQueue()
         self._progress = threading.Condition()
@@ -88,9 +88,11 @@ class ServerConnection:
         `into` has the memory for the sum of each chunk, which is empty if this worker is not a
         receiver.
         """
-        before = self._requested
-        self._requested += len(into)
-        self._expected.extend((round_spec.number, piece, view) for piece, view in enumerate(into))
+        before = self._sums_requested
+        self._sums_requested += len(into)
+        self._pending_sums.extend(
+            (round_spec.number, piece, view) for piece, view in enumerate(into)
+        )
         self._outgoing.put(
             _Frame(Kind.ROUND, round_spec.number, 0, msgpack_codec.encode(round_spec))
         )
@@ -116,7 +118,7 @@ class ServerConnection:
         sender = threading.Thread(target=self._send, name="reduction-send", daemon=True)
         try:
             sender.start()
-            self._sock.settimeout(SILENCE)
+            self._sock.settimeout(SILENCE_TIMEOUT)
             while True:
                 self._receive()
         finally:
@@ -131,10 +133,10 @@ class ServerConnection:
         if header.kind in (Kind.ALIVE, Kind.BYE):
             self.draining = header.kind is Kind.BYE
             return
-        if not self._expected:
+        if not self._pending_sums:
             raise WireError(f"received {header.kind.name} outside of a round")
 
-        number, piece, view = self._expected.popleft()
+        number, piece, view = self._pending_sums.popleft()
         frame_io.receive_payload(self._sock, header, (Kind.FINAL, number, piece), view)
         self.received += 1
         self._notify()

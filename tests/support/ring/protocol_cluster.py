@@ -341,8 +341,8 @@ class Worker:
     def _all_reduce(self, operation: op.AllReduce) -> Thread:
         state, where = self.state, route(operation.ring, operation.owners, self.name)
         self.cluster.check_all_reduce(self, operation)
-        if where.place <= where.last:
-            total, earlier = (yield from self._receive()) if where.place else ((), None)
+        if where.position <= where.last_position:
+            total, earlier = (yield from self._receive()) if where.position else ((), None)
             sums = yield from self._wait(state.stepping.computed_slots, in_ring=True)
             total += tuple(item.buffer for item in sums)
             requests = yield from self._wait(
@@ -351,18 +351,18 @@ class Worker:
             if earlier is not None:
                 assert earlier.chain == requests.chain, "the members have different histories"
                 requests = merge(earlier, requests)
-            if where.place < where.last:
+            if where.position < where.last_position:
                 self._transmit((total, requests))
-        if where.place == where.last:
+        if where.position == where.last_position:
             decision = state.stepping.decide(requests)
             self._transmit((total, decision))
-            if where.last == 0 and where.size > 1:
+            if where.last_position == 0 and where.size > 1:
                 yield from self._receive()
         else:
             total, decision = yield from self._receive()
-            if where.last == 0:
+            if where.last_position == 0:
                 yield from self._wait(state.joining.idle_weights_digest, in_ring=True)
-            if where.forwards_result or where.last == 0:
+            if where.forwards_result or where.last_position == 0:
                 self._transmit((total, decision))
         return ev.AllReduceFinished(decision, _digest((operation.chain, total)), total, SHAPE)
 

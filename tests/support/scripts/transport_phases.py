@@ -72,7 +72,7 @@ def train(ring: Any, gate: Gate, *, hold_step: int, **options: Any) -> dict[str,
     def before_transfers(tick: int, _place: int, route: RingRoute, buckets: int) -> None:
         if tick == 1:
             reach("partial_sums", reducing)
-        if tick == buckets + route.last - 1:
+        if tick == buckets + route.last_position - 1:
             reach("reduced_buckets", reducing)
 
     group_transport.BUCKET_BYTES = PIECE

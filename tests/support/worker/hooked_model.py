@@ -17,7 +17,7 @@ from reknit.events import Range
 from reknit.network.links.link import LinkBroken
 from reknit.network.reduction.block_sum import Blocks, SlotSum
 from reknit.worker.process.accelerator import Downloads
-from reknit.worker.ring.gradients.flat_buffer import FlatLayout
+from reknit.worker.ring.gradients.flat_buffer import FlatPacker
 from reknit.worker.ring.gradients.overlap import DRY_RUNS, STABLE_SLOTS, BackwardOverlap
 from reknit.worker.ring.gradients.slot_sums import SlotSums
 from reknit.worker.ring.protocol import events as ev
@@ -38,7 +38,7 @@ class OverlapHarness:
 
     def __init__(self, model: nn.Module, slots: int = 1, *, enabled: bool = True) -> None:
         self.model = model
-        self.flat = FlatLayout(Tracked(model=model))
+        self.flat = FlatPacker(Tracked(model=model))
         self.shared = exchange("a", self.flat.shape, slots=slots, total=1000)
         self.stock(slots)
         self.warnings: list[str] = []
@@ -107,7 +107,7 @@ class OverlapHarness:
 
 
 def collect(
-    flat: FlatLayout, sums: SlotSums | None = None, weight: float = 1.0, slot: int = 0, **early: Any
+    flat: FlatPacker, sums: SlotSums | None = None, weight: float = 1.0, slot: int = 0, **early: Any
 ) -> SlotSum:
     """Move the gradients of one micro-batch with 4 samples into a flat buffer.
 
@@ -120,7 +120,10 @@ def collect(
     values, has_gradients = flat.buffers.download(Downloads()), flat.has_gradients()
     sums.add(slot, Blocks(), flat.shape, weight, **early)
     sums.set_trailer(
-        slot, flat.make_trailer(values, has_gradients, slot=slot, buffer_scale=weight, loss=1.5, loss_weight=4)
+        slot,
+        flat.make_trailer(
+            values, has_gradients, slot=slot, buffer_scale=weight, loss=1.5, loss_weight=4
+        ),
     )
     (total,) = sums.finish(Blocks(), flat.shape)
     return total
@@ -129,7 +132,7 @@ def collect(
 def expected(model: nn.Module, script: Script, steps: int) -> list[bytes]:
     """Return the buffer of each step as computed without overlap."""
     model = copy.deepcopy(model)
-    flat = FlatLayout(Tracked(model=model))
+    flat = FlatPacker(Tracked(model=model))
     found = []
     for step in range(steps):
         torch.manual_seed(1000 * step)

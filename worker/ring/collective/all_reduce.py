@@ -1,6 +1,6 @@
 """The ring all-reduce, which sums gradients in the canonical order (see `block_sum`).
 
-Ring positions (``place`` in the code) are numbered from the worker that computes the first
+Ring positions are numbered from the worker that computes the first
 micro-batch. Let L be the position of the worker that computes the last micro-batch. The workers at
 positions 0 to L each add their gradients to a chunk's partial sum. The fully reduced chunk is then
 forwarded from position L until every worker has received it. Workers after position L have no
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
 
 C = TypeVar("C", StepRequests, StepDecision)
 
-WINDOW = 8
+_MAX_QUEUED_CHUNKS = 8
 """If this many chunks are queued for sending, the first worker prefers receiving results to
 producing more chunks.
 """
@@ -56,7 +56,7 @@ _TAIL_BYTES = 16 << 10
 """Small chunks within this many bytes of the end are sent in one system call with the control
 message.
 """
-_ALL = sys.maxsize
+_BEYOND_END = sys.maxsize
 """A byte offset or a chunk index beyond the end of any buffer."""
 
 
@@ -64,26 +64,26 @@ _ALL = sys.maxsize
 class RingRoute:
     """This worker's position along the ring in the all-reduce of one step."""
 
-    place: int  # The distance from the owner of slot 0 along the ring.
-    last: int  # The place of the owner of the last slot.
+    position: int  # The distance from the owner of slot 0 along the ring.
+    last_position: int  # The position of the owner of the last slot.
     size: int  # The number of workers in the ring.
-    before: int  # The number of slots in a partial sum that reaches this worker.
-    own: int  # The number of slots that this worker adds.
+    slots_before: int  # The number of slots in a partial sum that reaches this worker.
+    local_slots: int  # The number of slots that this worker adds.
 
     @property
     def is_first(self) -> bool:
         """Whether this worker owns the first slot, and therefore starts each sum."""
-        return self.place == 0
+        return self.position == 0
 
     @property
     def is_last(self) -> bool:
         """Whether this worker owns the last slot, and therefore completes each sum."""
-        return self.place == self.last
+        return self.position == self.last_position
 
     @property
     def forwards_result(self) -> bool:
         """Whether the next worker receives the fully reduced chunks from this worker."""
-        return self.size > 1 and (self.place + 1) % self.size != self.last
+        return self.size > 1 and (self.position + 1) % self.size != self.last_position
 
 
 def route(ring: Sequence[str], owners: Sequence[Range], this_worker: str) -> RingRoute:
@@ -94,14 +94,14 @@ def route(ring: Sequence[str], owners: Sequence[Range], this_worker: str) -> Rin
     """
     start = ring.index(owners[0].worker)
     rotated = [*ring[start:], *ring[:start]]
-    places = {worker: place for place, worker in enumerate(rotated)}
-    earlier = [owner for owner in owners if places[owner.worker] < places[this_worker]]
+    positions = {worker: position for position, worker in enumerate(rotated)}
+    earlier = [owner for owner in owners if positions[owner.worker] < positions[this_worker]]
     return RingRoute(
-        place=places[this_worker],
-        last=places[owners[-1].worker],
+        position=positions[this_worker],
+        last_position=positions[owners[-1].worker],
         size=len(ring),
-        before=max((owner.end for owner in earlier), default=0),
-        own=sum(owner.end - owner.first for owner in owners if owner.worker == this_worker),
+        slots_before=max((owner.end for owner in earlier), default=0),
+        local_slots=sum(owner.end - owner.first for owner in owners if owner.worker == this_worker),
     )
 
 
@@ -154,7 +154,7 @@ class Reduction:
     step: int
     # The number of slots of the step.
     slots: int
-    # The shape of the previous step, until place 0 announces another one.
+    # The shape of the previous step, until position 0 announces another one.
     shape: Shape
     route: RingRoute
     # Both links are None if this is the only worker.
@@ -163,7 +163,7 @@ class Reduction:
     # The rolling hash of all earlier results.
     chain: int
     # Blocks until this worker's nonempty slots are computed, and returns their sums in order.
-    own: Callable[[], Sequence[SlotSum]]
+    wait_for_sums: Callable[[], Sequence[SlotSum]]
     # Blocks until this worker can contribute to the control message.
     requests: Callable[[], StepRequests]
     # Called only on the owner of the last slot.
@@ -174,16 +174,15 @@ class Reduction:
     # would check its weights.
     weights_digest: Callable[[], int] = lambda: 0
     # If None, only complete slots are used.
-    arrivals: GradientChunkSource | None = None
+    chunk_source: GradientChunkSource | None = None
     # Returns the shape of this worker's slots. By default it is `shape`.
     own_shape: Callable[[], Shape] | None = None
-    # Allocates a buffer.
-    take: Callable[[Shape], Buffer] = Shape.empty
-    # Place 0 sends the shape even if it has not changed.
+    allocate: Callable[[Shape], Buffer] = Shape.empty
+    # Position 0 sends the shape even if it has not changed.
     announce_shape: bool = False
     # The gradients of the result, if the transport leaves them on the device.
     on_device: torch.Tensor | None = None
-    # A buffer from `take` for a block that is divided among workers.
+    # A buffer from `allocate` for a block that is divided among workers.
     open_block: Buffer | None = None
     # The division of the buffer into frames. It is derived from `shape`.
     chunks: tuple[BufferChunk, ...] = ()
@@ -192,18 +191,18 @@ class Reduction:
     # Whether `_reserve_buffer` has reserved shared memory that `_forward` must send next.
     _has_reservation: bool = dataclasses.field(default=False, init=False)
     # The digests of the partial sums that have left and reached this worker.
-    _sent: xxhash.xxh3_64 = dataclasses.field(default_factory=xxhash.xxh3_64, init=False)
-    _received: xxhash.xxh3_64 = dataclasses.field(default_factory=xxhash.xxh3_64, init=False)
+    _sent_digest: xxhash.xxh3_64 = dataclasses.field(default_factory=xxhash.xxh3_64, init=False)
+    _received_digest: xxhash.xxh3_64 = dataclasses.field(default_factory=xxhash.xxh3_64, init=False)
     # The index of the next chunk to receive, for each kind of frame that this worker accepts.
-    _frames: dict[Kind, int] = dataclasses.field(default_factory=dict, init=False)
+    _next_chunk_by_kind: dict[Kind, int] = dataclasses.field(default_factory=dict, init=False)
     # The index of the next chunk to add. The control message counts as the chunk after the last.
-    _reduced: int = dataclasses.field(default=0, init=False)
+    _chunks_reduced: int = dataclasses.field(default=0, init=False)
     # The encoded requests of the earlier workers, until this worker adds its own.
     _incoming_requests: bytes = dataclasses.field(default=b"", init=False)
     # Whether `_check_shape` has passed.
     _has_checked_shape: bool = dataclasses.field(default=False, init=False)
     # This worker's sums, once all of their bytes are ready.
-    _complete_slots: Sequence[SlotSum] | None = dataclasses.field(default=None, init=False)
+    _complete_sums: Sequence[SlotSum] | None = dataclasses.field(default=None, init=False)
     _step_decision: StepDecision | None = dataclasses.field(default=None, init=False)
 
     def __post_init__(self) -> None:
@@ -217,7 +216,7 @@ class Reduction:
         It is allocated on first use, so that it can reuse the buffer of a block.
         """
         if self._result is None:
-            self._result = self.take(self.shape)
+            self._result = self.allocate(self.shape)
         return self._result
 
     @np.errstate(invalid="ignore", over="ignore")  # Nonfinite values are reduced like others.
@@ -229,21 +228,21 @@ class Reduction:
             if announced:
                 self._send(Kind.SHAPE, 0, 0, announced)
         digest = xxhash.xxh3_64(self.chain.to_bytes(8, "little"))
-        return self._exchange(digest, first=0)
+        return self._exchange(digest, first_chunk=0)
 
     def local_shape(self) -> Shape:
-        """Return the layout of this worker's slots."""
+        """Return the shape of this worker's slots."""
         return self.shape if self.own_shape is None else self.own_shape()
 
     def _shape_announcement(self) -> bytes:
-        """Return the encoded layout if the first worker must announce it, or else empty bytes."""
+        """Return the encoded shape if the first worker must announce it, or else empty bytes."""
         shape = self.local_shape()
         if self._reshape(shape):
             self.announce_shape = True
         return shape.encode() if self.announce_shape else b""
 
     def _reshape(self, shape: Shape) -> bool:
-        """Switch the all-reduce to a buffer layout, and return whether the layout has changed."""
+        """Switch the all-reduce to a buffer shape, and return whether the shape has changed."""
         if shape.matches(self.shape):
             return False
         self.shape = shape
@@ -252,19 +251,19 @@ class Reduction:
         return True
 
     def _receive_shape(self, header: Header) -> None:
-        """Adopt and forward the first worker's layout, which must precede all chunks."""
+        """Adopt and forward the first worker's shape, which must precede all chunks."""
         assert self.previous is not None
         payload = self.previous.receive_payload(header)
-        has_started = any(self._frames.values()) or self._reduced > 0
+        has_started = any(self._next_chunk_by_kind.values()) or self._chunks_reduced > 0
         if header.step != self.step or self.route.is_first or has_started:
             raise LinkBroken(
                 "previous", f"protocol error: unexpected {header} during step {self.step}"
             )
-        if self.route.place + 1 < self.route.size:
+        if self.route.position + 1 < self.route.size:
             self._send(Kind.SHAPE, 0, 0, payload)
-        self._take_shape(payload)
+        self._adopt_shape(payload)
 
-    def _take_shape(self, payload: bytes) -> None:
+    def _adopt_shape(self, payload: bytes) -> None:
         try:
             shape = Shape.decode(payload)
         except WireError as error:
@@ -272,14 +271,14 @@ class Reduction:
         self._reshape(shape)
 
     def _check_shape(self) -> None:
-        """Raise `SchemaMismatch` unless this worker's slots have the layout of the all-reduce."""
-        own = self.local_shape()
-        if not own.matches(self.shape):
-            raise SchemaMismatch(self.step, own.schema, self.shape.schema)
+        """Raise `SchemaMismatch` unless this worker's slots have the shape of the all-reduce."""
+        local_shape = self.local_shape()
+        if not local_shape.matches(self.shape):
+            raise SchemaMismatch(self.step, local_shape.schema, self.shape.schema)
         self._has_checked_shape = True
 
     def assemble(self) -> None:
-        """Wait until all workers have their first chunk, and agree on the buffer layout.
+        """Wait until all workers have their first chunk, and agree on the buffer shape.
 
         Transports other than TCP call this before they reduce the gradients.
 
@@ -287,25 +286,25 @@ class Reduction:
             SchemaMismatch: If this worker's buffers contain different tensors than those of the
                 first worker.
         """
-        own = self.local_sums(1)
+        sums = self.local_sums(1)
         announced = self._shape_announcement() if self.route.is_first else b""
         announced, *_ = all_gather(
-            self.route.place, self.route.size, self.previous, self.following, announced
+            self.route.position, self.route.size, self.previous, self.following, announced
         )
         if announced and not self.route.is_first:
-            self._take_shape(announced)
-        if own:
+            self._adopt_shape(announced)
+        if sums:
             self._check_shape()
 
     def complete_sums(self) -> Sequence[SlotSum]:
         """Wait until all of this worker's slots are computed, and return their sums."""
-        return self.local_sums(_ALL)
+        return self.local_sums(_BEYOND_END)
 
     def local_sums(self, end: int) -> Sequence[SlotSum]:
         """Wait until the first `end` bytes of this worker's sums are ready, and return them."""
-        own = self._local_buffers(end, blocking=True)
-        assert own is not None
-        return own
+        sums = self._ready_sums(end, blocking=True)
+        assert sums is not None
+        return sums
 
     @np.errstate(invalid="ignore", over="ignore")
     def conclude(
@@ -316,41 +315,43 @@ class Reduction:
         `sent` and `received` are checksums of the partial sums that have left and reached this
         worker.
         """
-        self._sent.update(sent)
-        self._received.update(received)
+        self._sent_digest.update(sent)
+        self._received_digest.update(received)
         gradient_chunks = [chunk for chunk in self.chunks if chunk.end <= self.shape.gradient_bytes]
-        return self._exchange(digest, first=len(gradient_chunks))
+        return self._exchange(digest, first_chunk=len(gradient_chunks))
 
     @property
     def receives_open_block(self) -> bool:
         """Whether this worker continues a block whose first slots belong to another worker."""
-        return self.route.place <= self.route.last and self.blocks.is_open(self.route.before)
+        return self.route.position <= self.route.last_position and self.blocks.is_open(
+            self.route.slots_before
+        )
 
     @property
     def sends_open_block(self) -> bool:
         """Whether the next worker continues a block that is incomplete after this worker."""
-        next_slot = self.route.before + self.route.own
-        return self.route.place < self.route.last and self.blocks.is_open(next_slot)
+        next_slot = self.route.slots_before + self.route.local_slots
+        return self.route.position < self.route.last_position and self.blocks.is_open(next_slot)
 
-    def _exchange(self, digest: xxhash.xxh3_64, first: int) -> tuple[StepDecision, int]:
-        """Reduce the chunks from index `first` on, and then exchange the control message."""
-        self._reduced = first
-        # Place 0 receives no partial sums, and place L no final chunks. Kinds that are missing here
-        # are rejected.
-        self._frames = {}
+    def _exchange(self, digest: xxhash.xxh3_64, first_chunk: int) -> tuple[StepDecision, int]:
+        """Reduce the chunks from index `first_chunk` on, and then exchange the control message."""
+        self._chunks_reduced = first_chunk
+        # Position 0 receives no partial sums, and position L no final chunks. Kinds that are
+        # missing here are rejected.
+        self._next_chunk_by_kind = {}
         if not self.route.is_first:
-            self._frames[Kind.REDUCE] = first
+            self._next_chunk_by_kind[Kind.REDUCE] = first_chunk
         if self.receives_open_block:
-            self._frames[Kind.OPEN_BLOCK] = first
+            self._next_chunk_by_kind[Kind.OPEN_BLOCK] = first_chunk
         if not self.route.is_last:
-            self._frames[Kind.FINAL] = first
+            self._next_chunk_by_kind[Kind.FINAL] = first_chunk
 
         while not self._is_done():
-            own = self._next_local_buffers()
-            if own is None:
+            sums = self._sums_for_next_chunk()
+            if sums is None:
                 self._receive_frame(digest)
-            elif self._reduced < len(self.chunks):
-                self._add(None, own, digest)
+            elif self._chunks_reduced < len(self.chunks):
+                self._add(None, sums, digest)
             else:
                 self._send_control_message(digest.intdigest())
         assert self._step_decision is not None
@@ -359,57 +360,57 @@ class Reduction:
     def _is_done(self) -> bool:
         """Return whether this worker has made or received the step's decision."""
         if self.route.is_last:
-            return self._reduced > len(self.chunks)
-        return self._frames[Kind.FINAL] > len(self.chunks)
+            return self._chunks_reduced > len(self.chunks)
+        return self._next_chunk_by_kind[Kind.FINAL] > len(self.chunks)
 
-    def _next_local_buffers(self) -> Sequence[SlotSum] | None:
+    def _sums_for_next_chunk(self) -> Sequence[SlotSum] | None:
         """Return this worker's sums for the next chunk, or None to receive a frame first.
 
         The worker blocks on its backward pass only if no frame can arrive. Otherwise it waits for
         both, so that it does not stall its neighbors.
         """
         route = self.route
-        frames = self._frames
+        next_chunks = self._next_chunk_by_kind
         # The first worker needs no partial sums, so all of them count as received.
-        received = frames.get(Kind.REDUCE, len(self.chunks) + 1)
+        received = next_chunks.get(Kind.REDUCE, len(self.chunks) + 1)
         expects_sums = received <= len(self.chunks)
-        while self._reduced < received:
-            expects_results = not route.is_last and frames[Kind.FINAL] < self._reduced
+        while self._chunks_reduced < received:
+            expects_results = not route.is_last and next_chunks[Kind.FINAL] < self._chunks_reduced
             if expects_results and route.is_first and self._is_congested():
                 return None
 
             expects_frames = expects_sums or expects_results
-            own = self._local_buffers(self._next_end, blocking=not expects_frames)
-            if own is not None or self._wait_for_frame_or_chunk():
-                return own
+            sums = self._ready_sums(self._next_end, blocking=not expects_frames)
+            if sums is not None or self._wait_for_frame_or_chunk():
+                return sums
         return None
 
     @property
     def _next_end(self) -> int:
         """The end of the next chunk to reduce. The control message needs the complete gradients."""
-        if self._reduced < len(self.chunks):
-            return self.chunks[self._reduced].end
-        return _ALL
+        if self._chunks_reduced < len(self.chunks):
+            return self.chunks[self._chunks_reduced].end
+        return _BEYOND_END
 
-    def _local_buffers(self, end: int, *, blocking: bool) -> Sequence[SlotSum] | None:
+    def _ready_sums(self, end: int, *, blocking: bool) -> Sequence[SlotSum] | None:
         """Return this worker's sums once `end` bytes are ready.
 
         Without `blocking`, this may return None.
         """
-        if self._complete_slots is not None:
-            return self._complete_slots
-        arrivals = self.arrivals
-        if arrivals is None:
-            self._complete_slots = self.own()
-            return self._complete_slots
+        if self._complete_sums is not None:
+            return self._complete_sums
+        chunk_source = self.chunk_source
+        if chunk_source is None:
+            self._complete_sums = self.wait_for_sums()
+            return self._complete_sums
 
-        while (complete := arrivals.ready(_ALL)) is None:
-            if arrivals.partial:
-                own = arrivals.ready(end)
-                if own is not None or not blocking:
-                    return own
-            arrivals.wait(end)
-        self._complete_slots = complete
+        while (complete := chunk_source.ready(_BEYOND_END)) is None:
+            if chunk_source.partial:
+                sums = chunk_source.ready(end)
+                if sums is not None or not blocking:
+                    return sums
+            chunk_source.wait(end)
+        self._complete_sums = complete
         return complete
 
     def _is_congested(self) -> bool:
@@ -417,15 +418,15 @@ class Reduction:
         assert self.previous is not None
         assert self.following is not None
         queued = self.following.issued - self.following.done
-        if queued < WINDOW:
+        if queued < _MAX_QUEUED_CHUNKS:
             return False
         return bool(_readable(0, self.previous))
 
     def _wait_for_frame_or_chunk(self) -> bool:
         """Wait for a frame or a local gradient chunk, and return whether a frame has arrived."""
         assert self.previous is not None
-        assert self.arrivals is not None
-        return self.previous.fileno() in _readable(None, self.previous, self.arrivals)
+        assert self.chunk_source is not None
+        return self.previous.fileno() in _readable(None, self.previous, self.chunk_source)
 
     def _receive_frame(self, digest: xxhash.xxh3_64) -> None:
         """Receive and process the next all-reduce frame from the previous worker in the ring."""
@@ -436,7 +437,7 @@ class Reduction:
             return
 
         self._check(header)
-        self._frames[header.kind] += 1
+        self._next_chunk_by_kind[header.kind] += 1
         is_control = header.piece == len(self.chunks)
         if header.kind is Kind.OPEN_BLOCK:
             self.previous.receive_into(self._open_block(self.chunks[header.piece]).data)
@@ -445,39 +446,38 @@ class Reduction:
                 payload = self.previous.receive_payload(header)
                 self._step_decision = self._take_step_decision(payload, digest.intdigest())
             else:
-                self._take_final(header.piece, digest)
+                self._receive_final(header.piece, digest)
         elif is_control:
             self._incoming_requests = self.previous.receive_payload(header)
         else:
-            self._take_partial_sum(header.piece, digest)
+            self._receive_partial_sum(header.piece, digest)
 
-    def _take_partial_sum(self, number: int, digest: xxhash.xxh3_64) -> None:
+    def _receive_partial_sum(self, number: int, digest: xxhash.xxh3_64) -> None:
         """Add this worker's gradients to an incoming chunk, or store it until they are ready."""
-        own = None
-        if number == self._reduced:
-            own = self._local_buffers(self._next_end, blocking=False)
-        if own is None:
+        sums = None
+        if number == self._chunks_reduced:
+            sums = self._ready_sums(self._next_end, blocking=False)
+        if sums is None:
             self._receive(self.chunks[number])
         else:
-            self._add(self.previous, own, digest)
+            self._add(self.previous, sums, digest)
 
-    def _add(self, link: Link | None, own: Sequence[SlotSum], digest: xxhash.xxh3_64) -> None:
+    def _add(self, link: Link | None, sums: Sequence[SlotSum], digest: xxhash.xxh3_64) -> None:
         """Add this worker's gradients to the next chunk's partial sum, and send it.
 
         The partial sum is read from `link` if that is given, and otherwise from the result buffer.
         """
         route = self.route
-        if (
-            own and not self._has_checked_shape
-        ):  # A worker whose slots are all empty has nothing to compare.
+        # A worker whose slots are all empty has nothing to compare.
+        if sums and not self._has_checked_shape:
             self._check_shape()
 
-        chunk = self.chunks[self._reduced]
+        chunk = self.chunks[self._chunks_reduced]
         stored = self.result[chunk.start : chunk.end]
         # Adding directly into the link's shared memory saves a copy, except in three cases. The
         # last worker must keep the sum as its result. An open block's frame would be sent between
         # the reservation and the frame that must follow it. A single term needs no addition.
-        is_only_term = route.is_first and len(own) == 1
+        is_only_term = route.is_first and len(sums) == 1
         reserves = not (route.is_last or self.sends_open_block or is_only_term)
         out = self._reserve_buffer(stored) if reserves else stored
 
@@ -485,13 +485,13 @@ class Reduction:
         if not route.is_first:
             total = stored if link is None else link.payload(stored)
         open_block = self._open_block(chunk) if self.receives_open_block else None
-        _hash_transfers(self._received, self.previous, open_block, total)
+        _hash_transfers(self._received_digest, self.previous, open_block, total)
 
         def add(left: Buffer, right: Buffer, target: Target) -> Buffer:
             destination = out if target == "total" else self._open_block(chunk)
             return addition.add(chunk.dtype, left, right, destination)
 
-        terms = [(item.slots, item.buffer[chunk.start : chunk.end]) for item in own]
+        terms = [(item.slots, item.buffer[chunk.start : chunk.end]) for item in sums]
         total, open_block = self.blocks.add(total, open_block, terms, add)
         assert total is not None
         can_send_in_place = route.is_first and not route.is_last and not reserves
@@ -510,13 +510,13 @@ class Reduction:
             digest.update(total.data)
         else:
             kind = Kind.REDUCE
-            coverage = self.route.before + self.route.own
-            _hash_transfers(self._sent, self.following, open_block, total)
+            coverage = self.route.slots_before + self.route.local_slots
+            _hash_transfers(self._sent_digest, self.following, open_block, total)
 
         if open_block is not None:
-            self._forward(Kind.OPEN_BLOCK, self._reduced, coverage, open_block)
-        self._forward(kind, self._reduced, coverage, total)
-        self._reduced += 1
+            self._forward(Kind.OPEN_BLOCK, self._chunks_reduced, coverage, open_block)
+        self._forward(kind, self._chunks_reduced, coverage, total)
+        self._chunks_reduced += 1
 
     def _open_block(self, chunk: BufferChunk) -> Buffer:
         """Return the memory for a chunk of the sum of the open block."""
@@ -524,13 +524,13 @@ class Reduction:
             # The block is added to the total before the next chunk.
             return np.empty(chunk.nbytes, np.uint8)
         if self.open_block is None:
-            self.open_block = self.take(self.shape)
+            self.open_block = self.allocate(self.shape)
         return self.open_block[chunk.start : chunk.end]
 
-    def _send_control_message(self, after: int) -> None:
+    def _send_control_message(self, new_chain: int) -> None:
         """Add this worker's requests to the control message. The last active worker decides.
 
-        `after` is the rolling hash that includes this step's result.
+        `new_chain` is the rolling hash that includes this step's result.
         """
         route = self.route
         number = len(self.chunks)
@@ -544,44 +544,47 @@ class Reduction:
                 weights=requests.weights,
                 state=requests.state,
             )
-            if incoming.sent != self._received.intdigest():
+            if incoming.sent != self._received_digest.intdigest():
                 reason = f"diverged: the partial sums of step {self.step} were corrupted in transit"
                 raise LinkBroken("previous", reason, diverged=True)
             requests = step_agreement.merge(incoming, requests)
         if not route.is_last:
-            requests = replace(requests, sent=self._sent.intdigest())
+            requests = replace(requests, sent=self._sent_digest.intdigest())
             self._send(
-                Kind.REDUCE, number, route.before + route.own, step_agreement.encode(requests)
+                Kind.REDUCE,
+                number,
+                route.slots_before + route.local_slots,
+                step_agreement.encode(requests),
             )
         else:
-            self._step_decision = replace(self.decide(requests), after=after)
+            self._step_decision = replace(self.decide(requests), after=new_chain)
             self._send(Kind.FINAL, number, self.slots, step_agreement.encode(self._step_decision))
 
         # The only active worker waits for the message to return.
-        if route.last == 0 and self.previous is not None:
-            self._frames[Kind.FINAL] = number
+        if route.last_position == 0 and self.previous is not None:
+            self._next_chunk_by_kind[Kind.FINAL] = number
             header = self.previous.receive_header()
             self._check(header)
             self.previous.receive_payload(header)
-        self._reduced += 1
+        self._chunks_reduced += 1
 
-    def _take_step_decision(self, payload: bytes, after: int) -> StepDecision:
+    def _take_step_decision(self, payload: bytes, new_chain: int) -> StepDecision:
         """Verify the decision against this worker's digests, and forward it."""
         decision = decode_control(payload, StepDecision)
-        weights = self.weights_digest() if self.route.last == 0 else 0
+        weights = self.weights_digest() if self.route.last_position == 0 else 0
         compare_digests(decision, self.step, chain=self.chain, weights=weights)
-        if decision.after != after:
+        if decision.after != new_chain:
             raise LinkBroken(
                 "previous",
-                f"diverged: the result of step {self.step} has rolling hash {after:016x} on this "
-                f"worker, but {decision.after:016x} on the last active worker",
+                f"diverged: the result of step {self.step} has rolling hash {new_chain:016x} on "
+                f"this worker, but {decision.after:016x} on the last active worker",
                 diverged=True,
             )
-        if self.route.forwards_result or self.route.last == 0:
+        if self.route.forwards_result or self.route.last_position == 0:
             self._send(Kind.FINAL, len(self.chunks), self.slots, payload)
         return decision
 
-    def _take_final(self, number: int, digest: xxhash.xxh3_64) -> None:
+    def _receive_final(self, number: int, digest: xxhash.xxh3_64) -> None:
         view = self._receive(self.chunks[number])
         if self.route.forwards_result:
             self._forward(Kind.FINAL, number, self.slots, view)
@@ -593,16 +596,16 @@ class Reduction:
         self.previous.receive_into(view.data)
         return view
 
-    def _reserve_buffer(self, otherwise: Buffer) -> Buffer:
-        """Reserve shared memory for the next outgoing chunk, or return `otherwise`.
+    def _reserve_buffer(self, fallback: Buffer) -> Buffer:
+        """Reserve shared memory for the next outgoing chunk, or return `fallback`.
 
         Call `_forward` next.
         """
         if self.following is None:
-            return otherwise
-        reserved = self.following.reserve(otherwise.nbytes)
+            return fallback
+        reserved = self.following.reserve(fallback.nbytes)
         if reserved is None:
-            return otherwise
+            return fallback
         self._has_reservation = True
         return reserved
 
@@ -630,8 +633,8 @@ class Reduction:
 
     def _check(self, header: Header) -> None:
         """Raise `LinkBroken` unless a header belongs to a frame that may arrive next."""
-        number = self._frames.get(header.kind)
-        covered = self.slots if header.kind is Kind.FINAL else self.route.before
+        number = self._next_chunk_by_kind.get(header.kind)
+        covered = self.slots if header.kind is Kind.FINAL else self.route.slots_before
         size = None  # The control message has no fixed size.
         if number is not None and header.piece < len(self.chunks):
             size = self.chunks[header.piece].nbytes
@@ -649,7 +652,9 @@ class Reduction:
         if size is None:
             return header.kind is not Kind.OPEN_BLOCK
         # A chunk of the open block must precede the same chunk of the partial sum.
-        lacks_open_block = self._frames.get(Kind.OPEN_BLOCK, _ALL) <= header.piece
+        lacks_open_block = (
+            self._next_chunk_by_kind.get(Kind.OPEN_BLOCK, _BEYOND_END) <= header.piece
+        )
         if header.kind is Kind.REDUCE and lacks_open_block:
             return False
         return header.length == size

@@ -197,11 +197,11 @@ _DTYPES = {"bf16": torch.bfloat16, "f4": torch.float32, "f8": torch.float64}
 Exchange = Callable[[Sequence[torch.Tensor], Sequence[torch.Tensor]], None]
 
 
-def outgoing_buckets(tick: int, place: int, route: RingRoute, count: int) -> list[int]:
-    """Return the buckets that the worker at ring position `place` sends in iteration `tick`."""
-    final_position = route.last + route.size - 1  # No bucket leaves this position.
+def outgoing_buckets(tick: int, sender: int, route: RingRoute, count: int) -> list[int]:
+    """Return the buckets that the worker at ring position `sender` sends in iteration `tick`."""
+    final_position = route.last_position + route.size - 1  # No bucket leaves this position.
     buckets = []
-    for position in (place, place + route.size):
+    for position in (sender, sender + route.size):
         bucket = tick - position
         if 0 <= position < final_position and 0 <= bucket < count:
             buckets.append(bucket)
@@ -244,17 +244,17 @@ class OrderedReduce:
         work = self._work
         route = self._work.route
         count = len(self._buckets)
-        for tick in range(count + route.last + route.size - 1):
-            number = tick - route.place
-            if route.place <= route.last and 0 <= number < count:
+        for tick in range(count + route.last_position + route.size - 1):
+            number = tick - route.position
+            if route.position <= route.last_position and 0 <= number < count:
                 own = work.local_sums(self._buckets[number].end)
                 await_backward()
                 self._add(self._buckets[number], own)
             if route.size == 1:
                 continue
 
-            previous = (route.place - 1) % route.size
-            out = self._transfers(tick, route.place, open_block=work.sends_open_block)
+            previous = (route.position - 1) % route.size
+            out = self._transfers(tick, route.position, open_block=work.sends_open_block)
             into = self._transfers(tick, previous, open_block=work.receives_open_block)
             if out or into:
                 exchange(out, into)
@@ -279,7 +279,7 @@ class OrderedReduce:
         route = self._work.route
         tensors = []
         for number in outgoing_buckets(tick, sender, route, len(self._buckets)):
-            if open_block and tick - number < route.last:
+            if open_block and tick - number < route.last_position:
                 tensors.append(_view(self._open_block, self._buckets[number]))
             tensors.append(_view(self.total, self._buckets[number]))
         return tensors
@@ -289,7 +289,7 @@ class OrderedReduce:
         work = self._work
         out = _view(self.total, bucket)
         scratch = _view(self._open_block, bucket) if len(self._open_block) else None
-        total = out if work.route.place > 0 else None
+        total = out if work.route.position > 0 else None
         open_block = scratch if work.receives_open_block else None
         self.received += [_sum_of_words(part) for part in (open_block, total) if part is not None]
 
@@ -308,7 +308,7 @@ class OrderedReduce:
                 continue
             if value is not memory:
                 memory.copy_(value)
-            if work.route.place < work.route.last:
+            if work.route.position < work.route.last_position:
                 self.sent.append(_sum_of_words(memory))
 
 
@@ -358,8 +358,8 @@ class GroupTransport:
     """Runs the all-reduce over a torch process group, which is recreated for each new ring.
 
     The first `reduce` on a ring creates the group, and a failure of the ring or of the group
-    destroys it. `_previous`, `_watch` and `_group` are set and cleared together. They are all None
-    in a ring of one worker, which needs no group.
+    destroys it. `_previous`, `_link_monitor` and `_group` are set and cleared together. They are
+    all None in a ring of one worker, which needs no group.
 
     Args:
         device: The device that adds the gradients.
@@ -369,14 +369,14 @@ class GroupTransport:
     needs_complete_slots = False
 
     def __init__(
-        self, device: torch.device, make: GroupFactory, interrupted: Callable[[], bool]
+        self, device: torch.device, group_factory: GroupFactory, interrupted: Callable[[], bool]
     ) -> None:
         self._device = device
-        self._make = make
+        self._group_factory = group_factory
         self._interrupted = interrupted
         # A rebuilt ring has new `Link` objects, so this one identifies the ring of the group.
         self._previous: Link | None = None
-        self._watch: LinkMonitor | None = None
+        self._link_monitor: LinkMonitor | None = None
         self._group: NeighborGroup | None = None
         self._training_stream: torch.Stream | None = None
         if device != accelerator.HOST:
@@ -386,9 +386,9 @@ class GroupTransport:
         # kernels.
         self._stream = torch.Stream(device)
         # The threads that abort earlier groups, for which `close` waits.
-        self._aborting: list[threading.Thread] = []
+        self._abort_threads: list[threading.Thread] = []
         # The number of consecutive failures without a known cause. See `MAX_FAILURES`.
-        self._failures = 0
+        self._unexplained_failures = 0
         _keep_garbage_in_forked_children()
 
     def reduce(self, work: Reduction) -> tuple[StepDecision, int]:
@@ -408,7 +408,7 @@ class GroupTransport:
             raise
         except Exception as error:  # noqa: BLE001 - Backends raise arbitrary exception types.
             self._diagnose(error)
-        self._failures = 0
+        self._unexplained_failures = 0
         return work.conclude(_start_hash(work.chain, checksum), sent=sent, received=received)
 
     def _reduce_gradients(self, work: Reduction) -> tuple[torch.Tensor, bytes, bytes]:
@@ -457,10 +457,10 @@ class GroupTransport:
             with _current_stream(stream):
                 call()
 
-        if self._watch is None:
+        if self._link_monitor is None:
             run()
         else:
-            self._watch.run_in_thread(run, EXCHANGE_TIMEOUT)
+            self._link_monitor.run_in_thread(run, EXCHANGE_TIMEOUT)
 
     # ------------------------------------------------------------------------------- Process groups
 
@@ -475,22 +475,26 @@ class GroupTransport:
             return
 
         self._previous = previous
-        self._watch = LinkMonitor(previous, following, self._interrupted)
+        self._link_monitor = LinkMonitor(previous, following, self._interrupted)
         store = RendezvousStore(
-            functools.partial(all_gather, route.place, route.size, previous, following)
+            functools.partial(all_gather, route.position, route.size, previous, following)
         )
-        make = functools.partial(self._make, store, route.place, route.size, self._device)
-        self._group = self._watch.run_in_thread(make, EXCHANGE_TIMEOUT, on_late_result=abort_group)
+        create_group = functools.partial(
+            self._group_factory, store, route.position, route.size, self._device
+        )
+        self._group = self._link_monitor.run_in_thread(
+            create_group, EXCHANGE_TIMEOUT, on_late_result=abort_group
+        )
 
     def _destroy_group(self) -> None:
         """Abort the process group in the background."""
         if self._group is not None:
-            self._aborting = [thread for thread in self._aborting if thread.is_alive()]
-            self._aborting.append(abort_group(self._group))
-        if self._watch is not None:
-            self._watch.close()
+            self._abort_threads = [thread for thread in self._abort_threads if thread.is_alive()]
+            self._abort_threads.append(abort_group(self._group))
+        if self._link_monitor is not None:
+            self._link_monitor.close()
         self._group = None
-        self._watch = None
+        self._link_monitor = None
         self._previous = None
 
     def _diagnose(self, error: Exception) -> NoReturn:
@@ -503,19 +507,19 @@ class GroupTransport:
             ProcessGroupUnusable: If no cause was found several times in a row.
         """
         try:
-            if self._watch is not None:
-                self._watch.wait_until(lambda: False, DIAGNOSIS_TIMEOUT)
+            if self._link_monitor is not None:
+                self._link_monitor.wait_until(lambda: False, DIAGNOSIS_TIMEOUT)
         finally:
             self._destroy_group()
 
         # This omits the C++ stack trace.
         first_line, _, _ = str(error).strip().partition("\n")
         reason = first_line or type(error).__name__
-        self._failures += 1
-        if self._failures >= MAX_FAILURES:
+        self._unexplained_failures += 1
+        if self._unexplained_failures >= MAX_FAILURES:
             raise ProcessGroupUnusable(
-                f"the process group failed {self._failures} times in a row although the ring is "
-                f"connected: {reason}",
+                f"the process group failed {self._unexplained_failures} times in a row although "
+                f"the ring is connected: {reason}",
                 hint=(
                     "check for a firewall between the nodes; torch.distributed opens additional "
                     "ports, which --transport tcp does not need"
@@ -527,7 +531,7 @@ class GroupTransport:
         """Abort the process group, and wait briefly for all groups to release their resources."""
         self._destroy_group()
         deadline = time.monotonic() + _CLOSE_TIMEOUT
-        for thread in self._aborting:
+        for thread in self._abort_threads:
             thread.join(max(0.0, deadline - time.monotonic()))
 
 

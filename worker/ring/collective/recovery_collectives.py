@@ -20,7 +20,7 @@ _DISTRIBUTE = 2
 
 
 def all_gather(
-    place: int, size: int, previous: Link | None, following: Link | None, item: Any
+    position: int, size: int, previous: Link | None, following: Link | None, item: Any
 ) -> list[Any]:
     """All-gather one value from each worker, and return the values in ring order.
 
@@ -29,16 +29,16 @@ def all_gather(
     """
     if size == 1 or previous is None or following is None:
         return [item]
-    if place == 0:
+    if position == 0:
         _send(following, _COLLECT, [item])
         items = _receive(previous, _COLLECT, count=size)
         _send(following, _DISTRIBUTE, items)
         return items
 
-    earlier_items = _receive(previous, _COLLECT, count=place)
+    earlier_items = _receive(previous, _COLLECT, count=position)
     _send(following, _COLLECT, [*earlier_items, item])
     items = _receive(previous, _DISTRIBUTE, count=size)
-    if place < size - 1:
+    if position < size - 1:
         _send(following, _DISTRIBUTE, items)
     return items
 

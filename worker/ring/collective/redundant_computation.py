@@ -1,11 +1,11 @@
 """Pure functions that detect silent data corruption by computing some micro-batches on two workers.
 
 This check (an *audit*) runs at the start of a run and after a worker joins, then at increasing
-intervals, and also once every `INTERVAL` steps. In an audited step, each worker recomputes one
-micro-batch of another worker. Both workers report their digests (an `AuditAttempt`) in the step's
-control message, so the comparison happens before the step is committed. If the digests differ, the
-step is not committed. All workers then compute that micro-batch `ATTEMPTS` times, and `evaluate`
-determines the cause.
+intervals, and also once every `AUDIT_INTERVAL` steps. In an audited step, each worker recomputes
+one micro-batch of another worker. Both workers report their digests (an `AuditAttempt`) in the
+step's control message, so the comparison happens before the step is committed. If the digests
+differ, the step is not committed. All workers then compute that micro-batch `RECOMPUTE_ATTEMPTS`
+times, and `evaluate` determines the cause.
 
 A joining worker performs its first checks while it catches up, so that they do not delay the ring.
 The member that has copied its state publishes the digests of one of its micro-batches (a
@@ -30,19 +30,19 @@ INITIAL_STEPS = 2
 """The number of consecutive steps with redundant computation at the start of a run and after a
 worker joins.
 """
-INTERVAL = 150
+AUDIT_INTERVAL = 150
 """The number of steps between regular checks, in which each worker recomputes one micro-batch of a
 peer.
 """
 REFERENCE_STEPS = 8
 """The number of steps after a copy of the state in which checks that are due get a reference."""
-ATTEMPTS = 3
+RECOMPUTE_ATTEMPTS = 3
 """How often each worker recomputes a micro-batch after a mismatch.
 
 Two random results can be equal by chance.
 """
 
-ORDER = -2
+SAMPLE_ORDER_SLOT = -2
 """A special slot index under which the workers compare the sample order that a custom sampler has
 drawn.
 """
@@ -138,7 +138,7 @@ def is_audit_due(step: int, start_step: int = 0) -> bool:
     checks doubles after the initial steps, because differences in a script's untracked state can
     take many steps to appear.
     """
-    if step % INTERVAL == 0:
+    if step % AUDIT_INTERVAL == 0:
         return True
     elapsed = step - start_step
     if elapsed < 0:
@@ -154,7 +154,7 @@ def select_checks(
     if not is_audit_due(step, start_step):
         return ()
     # The second term varies the choice between regular checks, in which the first is 0.
-    turn = step % INTERVAL + step // INTERVAL
+    turn = step % AUDIT_INTERVAL + step // AUDIT_INTERVAL
     busy = [owner for owner in owners if owner.first < min(owner.end, used)]
     distance = 0  # A single worker checks itself.
     if len(busy) > 1:
@@ -204,8 +204,8 @@ def _compare(attempts: Iterable[AuditAttempt], voters: Sequence[str]) -> AuditVe
     """Return the verdict for attempts that are expected to be bitwise identical.
 
     Sample orders are compared first, because a different order explains any other difference. A
-    slot whose attempts differ remains "contested" until every voter has computed it `ATTEMPTS`
-    times.
+    slot whose attempts differ remains "contested" until every voter has computed it
+    `RECOMPUTE_ATTEMPTS` times.
     """
     by_slot: dict[int, list[AuditAttempt]] = collections.defaultdict(list)
     for attempt in attempts:
@@ -213,11 +213,11 @@ def _compare(attempts: Iterable[AuditAttempt], voters: Sequence[str]) -> AuditVe
     if not by_slot:
         return AGREED
 
-    drawn = by_slot.pop(ORDER, [])
+    drawn = by_slot.pop(SAMPLE_ORDER_SLOT, [])
     orders = {attempt.worker: attempt.batch for attempt in drawn}
     if len(set(orders.values())) > 1:
         reported = [worker for worker in voters if worker in orders]
-        return _find_different_data(ORDER, orders, drawn, reported)
+        return _find_different_data(SAMPLE_ORDER_SLOT, orders, drawn, reported)
 
     contested = [slot for slot, group in sorted(by_slot.items()) if _is_contested(group, voters)]
     if not contested:
@@ -226,7 +226,7 @@ def _compare(attempts: Iterable[AuditAttempt], voters: Sequence[str]) -> AuditVe
     # Prefer a slot for which all voters have made enough attempts.
     for slot in contested:
         counts = collections.Counter(attempt.worker for attempt in by_slot[slot])
-        if all(counts[worker] >= ATTEMPTS for worker in voters):
+        if all(counts[worker] >= RECOMPUTE_ATTEMPTS for worker in voters):
             return _judge(slot, by_slot[slot], voters)
     return AuditVerdict("contested", contested[0])
 
@@ -346,7 +346,7 @@ def _majority(
     return winner
 
 
-HINT = (
+NO_MAJORITY_HINT = (
     "use at least three workers so that a majority can identify the faulty one; the run resumes "
     "from its latest checkpoint"
 )
@@ -377,7 +377,7 @@ def describe(
         ids += ", …"
     slot = f"slot {verdict.slot} of step {step} (samples {ids})"
     wrong = ", ".join(verdict.wrong)
-    if verdict.slot == ORDER:
+    if verdict.slot == SAMPLE_ORDER_SLOT:
         return (
             f"the sampler of {wrong} yields the samples of this epoch (step {step}) in a "
             f"different order than the sampler of {verdict.right}. Check whether it depends on "

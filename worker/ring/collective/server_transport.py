@@ -114,7 +114,7 @@ class ServerTransport:
             self._owners = ()
             self._must_agree = False
             exchange.use(self._peers, LinkMonitor(work.previous, work.following, self._interrupted))
-        self._peers.rank = work.route.place
+        self._peers.rank = work.route.position
         work.requests = functools.partial(self._flag_changed_servers, work.requests)
 
         is_complete = False
@@ -164,7 +164,7 @@ class ServerTransport:
         """
         exchange = self._exchange
         work.assemble()
-        slots = range(work.route.before, work.route.before + work.route.own)
+        slots = range(work.route.slots_before, work.route.slots_before + work.route.local_slots)
         workload = ReductionWorkload(work.shape.gradient_bytes, work.blocks.size, in_ring=True)
         if self._must_agree:
             exchange.agree(slots, workload)

@@ -99,7 +99,7 @@ class SlicedTransport:
             self._link = work.previous
             self._retired_memories = self._memories
             self._memories = self._agree(work)
-        if not self._memories or work.route.last == 0:
+        if not self._memories or work.route.last_position == 0:
             return work.run()
 
         assert work.previous is not None
@@ -130,7 +130,7 @@ class SlicedTransport:
         if work.previous is None:
             return {}
         gather = functools.partial(
-            all_gather, work.route.place, work.route.size, work.previous, work.following
+            all_gather, work.route.position, work.route.size, work.previous, work.following
         )
 
         address = None
@@ -167,7 +167,7 @@ class SlicedTransport:
         """Wait for this worker's sums, and describe where its peers can read them."""
         buffers = self._buffers
         assert buffers is not None
-        own = work.complete_sums() if work.route.own else ()
+        own = work.complete_sums() if work.route.local_slots else ()
         has_changed = bool(own) and not work.local_shape().matches(work.shape)
         return _Offer(
             name=buffers.address.name,
@@ -180,7 +180,7 @@ class SlicedTransport:
     def _reduce(self, work: Reduction, offers: Sequence[_Offer]) -> tuple[StepDecision, int]:
         """Add this worker's slice, copy the other slices, and agree on the step's decision."""
         result = work.result
-        place = work.route.place
+        position = work.route.position
         memories = self._memories
         terms = [
             (range(first, end), memories[offer.name][offset:])
@@ -190,7 +190,7 @@ class SlicedTransport:
         adders = tuple(adder for adder, offer in enumerate(offers) if offer.sums)
         slices = _slices(work.shape.sections, adders)
         for adder, chunk in slices:
-            if adder == place:
+            if adder == position:
                 _add(work.blocks, chunk, terms, result[chunk.start : chunk.end])
 
         requests = _exchange_requests(work)
@@ -198,7 +198,7 @@ class SlicedTransport:
         digest = xxhash.xxh3_64(work.chain.to_bytes(_HASH_BYTES, "little"))
         for adder, chunk in slices:
             values = result[chunk.start : chunk.end]
-            if adder != place:
+            if adder != position:
                 values[:] = results[adder][chunk.start : chunk.end]
             digest.update(values.data)
 
@@ -211,14 +211,14 @@ def _exchange_requests(work: Reduction) -> list[StepRequests]:
     route = work.route
     own = None
     message = b""
-    if route.place <= route.last:
+    if route.position <= route.last_position:
         own = work.requests()
         message = step_agreement.encode(own)
     payloads = _exchange(work, _REQUESTS, message)
 
     # Only the last active worker needs all requests. Each worker compares its digests with those of
     # the first worker.
-    needed = payloads[: route.last + 1] if route.is_last else payloads[:1]
+    needed = payloads[: route.last_position + 1] if route.is_last else payloads[:1]
     requests = [decode_control(payload, StepRequests) for payload in needed]
     if own is not None:
         compare_digests(
@@ -240,10 +240,10 @@ def _exchange_decision(
         payloads = _exchange(work, _HASHES, own + step_agreement.encode(decision))
     else:
         payloads = _exchange(work, _HASHES, own)
-        decision = decode_control(payloads[route.last][_HASH_BYTES:], StepDecision)
+        decision = decode_control(payloads[route.last_position][_HASH_BYTES:], StepDecision)
 
     compare_digests(decision, work.step, chain=work.chain, weights=0)
-    if any(not payload.startswith(own) for payload in payloads[: route.last + 1]):
+    if any(not payload.startswith(own) for payload in payloads[: route.last_position + 1]):
         reason = (
             f"diverged: the result of step {work.step} has rolling hash {after:016x} only on some "
             "workers"
@@ -258,7 +258,7 @@ def _slices(
 ) -> tuple[tuple[int, BufferChunk], ...]:
     """Divide a flat buffer equally among the given places.
 
-    Returns the chunks in order, each with its place.
+    Returns the chunks in order, each with its position.
     """
     chunks = []
     for section in sections:
@@ -289,7 +289,7 @@ def _add(
 
 
 def _exchange(work: Reduction, number: int, payload: bytes) -> list[bytes]:
-    """All-gather one payload from each worker, ordered by place.
+    """All-gather one payload from each worker, ordered by position.
 
     All workers send simultaneously, which saves one pass around the ring.
     """
@@ -309,7 +309,7 @@ def _exchange(work: Reduction, number: int, payload: bytes) -> list[bytes]:
                 f"protocol error: received {header} in exchange {number} of step {work.step}",
             )
         payload = previous.receive_payload(header)
-        payloads[route.place - hop] = payload
+        payloads[route.position - hop] = payload
     return payloads
 
 

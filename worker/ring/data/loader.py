@@ -95,23 +95,23 @@ class SamplerOrder:
         seed_all: Callable[[int], None],
     ) -> None:
         self._sampler = sampler
-        self._size = size
+        self._micro_batch_size = size
         self._drop_last = drop_last
         self._seed = seed
         self._seed_all = seed_all
         # `draw` replaces this cache instead of modifying it, because other threads read it.
-        self._epochs: dict[int, EpochOrder] = {}
+        self._order_by_epoch: dict[int, EpochOrder] = {}
         # The number of micro-batches per epoch, or 0 while the first epoch is being drawn.
-        self._count = 0
-        self._samples = samples
-        self._batch_size = size or 1
+        self._batches_per_epoch = 0
+        self._dataset_size = samples
+        self._nominal_batch_size = size or 1
         # For an infinite sampler: one iterator per rank, and the epoch that they yield next.
         self._iterators: list[Iterator[Any]] = []
         self._iterator_epoch: int | None = None
 
         self.is_infinite = not _has_length(sampler) and self._probe_whether_infinite()
-        self._count = len(self.draw(0).batches)
-        if not self._count:
+        self._batches_per_epoch = len(self.draw(0).batches)
+        if not self._batches_per_epoch:
             raise UsageError(
                 f"{type(sampler).__name__} yields no samples",
                 hint="check the length of the sampler and drop_last",
@@ -120,11 +120,11 @@ class SamplerOrder:
     @property
     def count(self) -> int:
         """The number of micro-batches in each epoch."""
-        return self._count
+        return self._batches_per_epoch
 
     def cached(self, epoch: int) -> EpochOrder | None:
         """Return the cached sample order of an epoch, or None if it is not cached. Thread-safe."""
-        return self._epochs.get(epoch)
+        return self._order_by_epoch.get(epoch)
 
     def draw(self, epoch: int) -> EpochOrder:
         """Return the sample order of an epoch, running the sampler if necessary.
@@ -132,17 +132,19 @@ class SamplerOrder:
         Raises:
             UsageError: If the epoch has fewer samples than the first epoch has micro-batches.
         """
-        if epoch in self._epochs:
-            return self._epochs[epoch]
+        if epoch in self._order_by_epoch:
+            return self._order_by_epoch[epoch]
 
         # DistributedSampler has its own generator, so it leaves the global ones unchanged.
-        has_own_generator = type(self._sampler) is DistributedSampler and self._size is not None
+        has_own_generator = (
+            type(self._sampler) is DistributedSampler and self._micro_batch_size is not None
+        )
         rng_guard = nullcontext() if has_own_generator else preserve_rng()
         with rng_guard:
             batches = self._next_epoch(epoch) if self.is_infinite else self._batches(epoch)
-        if self._count and len(batches) != self._count:
+        if self._batches_per_epoch and len(batches) != self._batches_per_epoch:
             try:
-                batches = rebatch(batches, self._count)
+                batches = rebatch(batches, self._batches_per_epoch)
             except ValueError as error:
                 raise UnsupportedInRingMode(
                     f"{type(self._sampler).__name__} yields too few samples in this epoch: {error}",
@@ -152,10 +154,10 @@ class SamplerOrder:
         drawn = _summarize_order(batches)
         recent = {
             number: order
-            for number, order in self._epochs.items()
+            for number, order in self._order_by_epoch.items()
             if abs(number - epoch) < _CACHED_EPOCHS
         }
-        self._epochs = recent | {epoch: drawn}
+        self._order_by_epoch = recent | {epoch: drawn}
         return drawn
 
     def _batches(self, epoch: int) -> list[Batch]:
@@ -166,7 +168,7 @@ class SamplerOrder:
             _set_epoch(sampler, epoch)
             return self._iterate(sampler, epoch)
 
-        yields_indices = distributed is sampler and self._size is not None
+        yields_indices = distributed is sampler and self._micro_batch_size is not None
         if yields_indices and type(sampler).__iter__ is DistributedSampler.__iter__:
             _set_epoch(sampler, epoch)
             return self._draw_all_ranks(sampler)
@@ -183,13 +185,13 @@ class SamplerOrder:
 
     def _probe_whether_infinite(self) -> bool:
         """Return whether the sampler appears infinite, and record a batch sampler's batch size."""
-        limit = _INFINITE_FACTOR * self._samples + _INFINITE_MARGIN
+        limit = _INFINITE_FACTOR * self._dataset_size + _INFINITE_MARGIN
         with preserve_rng():
             self._seed_all(0)
             items = itertools.islice(_copy_sampler(self._sampler), limit)
-            if self._size is None:
+            if self._micro_batch_size is None:
                 first_batch = next(items, ())
-                self._batch_size = max(1, len(first_batch))
+                self._nominal_batch_size = max(1, len(first_batch))
             return sum(1 for _ in items) >= limit - 1
 
     def _next_epoch(self, epoch: int) -> list[Batch]:
@@ -199,7 +201,9 @@ class SamplerOrder:
             for earlier in range(epoch):
                 self._next_epoch(earlier)
 
-        batches_per_rank = math.ceil(self._samples / (self._batch_size * len(self._iterators)))
+        batches_per_rank = math.ceil(
+            self._dataset_size / (self._nominal_batch_size * len(self._iterators))
+        )
         by_rank = []
         for iterator in self._iterators:
             self._seed_generators_for(epoch)
@@ -220,11 +224,11 @@ class SamplerOrder:
         self._iterator_epoch = 0
 
     def _take_batches(self, iterator: Iterator[Any], count: int) -> list[Batch]:
-        if self._size is None:
+        if self._micro_batch_size is None:
             batches = list(itertools.islice(iterator, count))
             return [list(batch) for batch in batches]
-        indices = list(itertools.islice(iterator, count * self._size))
-        return split_batches(indices, self._size)
+        indices = list(itertools.islice(iterator, count * self._micro_batch_size))
+        return split_batches(indices, self._micro_batch_size)
 
     def _ignores_rank(self, by_rank: list[list[Batch]]) -> bool:
         """Return whether the first, second and last ranks have the same samples."""
@@ -237,13 +241,13 @@ class SamplerOrder:
         # Detect a sampler that has a fixed shard, and uses the rank only to shuffle it.
         shard = set(first)
         has_duplicates = len(shard) < len(first)
-        if has_duplicates or not _SMALL_SHARD < len(shard) < self._samples:
+        if has_duplicates or not _SMALL_SHARD < len(shard) < self._dataset_size:
             return False
         return shard == set(second) == set(last)
 
     def _check_ranks(self, by_rank: list[list[Batch]]) -> None:
         """Reject a sampler that ignores its ``rank``, which would limit training to one shard."""
-        is_first_epoch = self._count == 0
+        is_first_epoch = self._batches_per_epoch == 0
         if is_first_epoch and len(by_rank) > 1 and self._ignores_rank(by_rank):
             raise UnsupportedInRingMode(
                 f"{type(self._sampler).__name__} yields the same samples for every value of its "
@@ -264,16 +268,16 @@ class SamplerOrder:
 
     def _iterate(self, sampler: Any, epoch: int) -> list[Batch]:
         ReachableGenerators(sampler=sampler).seed(self._seed_generators_for(epoch))
-        if self._size is None:
+        if self._micro_batch_size is None:
             return [list(batch) for batch in sampler]
-        return split_batches(list(sampler), self._size, drop_last=self._drop_last)
+        return split_batches(list(sampler), self._micro_batch_size, drop_last=self._drop_last)
 
     def _draw_all_ranks(self, sampler: DistributedSampler[Any]) -> list[Batch]:
         """Draw the samples of all ranks in one pass.
 
         Each rank's samples are a strided slice of the result.
         """
-        assert self._size is not None
+        assert self._micro_batch_size is not None
         ranks = sampler.num_replicas
         samples = len(sampler.dataset)  # type: ignore[arg-type]
 
@@ -282,7 +286,7 @@ class SamplerOrder:
         sampler.num_samples = sampler.total_size
         padding = max(0, sampler.total_size - samples)
         return split_by_rank(
-            list(sampler), ranks, self._size, padding=padding, drop_last=self._drop_last
+            list(sampler), ranks, self._micro_batch_size, padding=padding, drop_last=self._drop_last
         )
 
 
@@ -432,7 +436,7 @@ class LoaderBatches(Batches):
         if self.order is None:
             return super().count(step)
         first, end = self.schedule.span(step)
-        return sum(len(batch) for batch in self._drawn(step).batches[first:end])
+        return sum(len(batch) for batch in self._draw_epoch_of(step).batches[first:end])
 
     def drawn(self, step: int, /) -> EpochOrder | None:
         """Return the sample order of the step's epoch, if a sampler has already produced it.
@@ -479,10 +483,10 @@ class LoaderBatches(Batches):
     def begin(self, step: int) -> None:
         """Run the sampler if ``step`` starts a new epoch, and seed the RNGs for the step."""
         if self.order is not None:
-            self._drawn(step)
+            self._draw_epoch_of(step)
         super().begin(step)
 
-    def _drawn(self, step: int) -> EpochOrder:
+    def _draw_epoch_of(self, step: int) -> EpochOrder:
         assert self.order is not None
         return self.order.draw(self.schedule.epoch_of(step))
 
@@ -492,7 +496,7 @@ class LoaderBatches(Batches):
         if self.order is None:
             return BatchRequest(key, seed, self.schedule.slot_samples(step, slot).tolist())
         first, _ = self.schedule.span(step)
-        return BatchRequest(key, seed, self._drawn(step).batches[first + slot])
+        return BatchRequest(key, seed, self._draw_epoch_of(step).batches[first + slot])
 
     def _upcoming_keys(self, key: BatchKey) -> Iterator[BatchKey]:
         """Yield the keys of the micro-batches that this worker should prefetch after ``key``.

@@ -78,7 +78,7 @@ class PartitionReader:
         self._iterator: Iterator[Any] | None = None
         self._get_state: Callable[[], Any] | None = None
         # The position of the sample that the iterator yields next.
-        self._next = 0
+        self._next_position = 0
         self._buffer: collections.deque[_Sample] = collections.deque()
 
     def samples(
@@ -105,7 +105,7 @@ class PartitionReader:
             position: state for position, state in self._states.items() if position >= keep_from
         }
 
-        while self._next < end and self._read():
+        while self._next_position < end and self._read():
             if self._buffer[0].position < keep_from:
                 self._buffer.popleft()
         return self._buffered(begin, end)
@@ -125,10 +125,10 @@ class PartitionReader:
 
     def _must_reopen(self, begin: int, mark: ResumePoint | None) -> bool:
         """Return whether ``begin`` precedes the buffer, or ``mark`` can skip unread samples."""
-        first_available = self._buffer[0].position if self._buffer else self._next
+        first_available = self._buffer[0].position if self._buffer else self._next_position
         if self._iterator is None or begin < first_available:
             return True
-        can_skip_ahead = mark is not None and mark.position > self._next
+        can_skip_ahead = mark is not None and mark.position > self._next_position
         return can_skip_ahead and self.length is None
 
     def _open(self, begin: int, mark: ResumePoint | None) -> None:
@@ -139,7 +139,7 @@ class PartitionReader:
         """
         if mark is not None and mark.position <= begin and not self._resume_differs:
             self._seek(mark.position, mark.state)
-            while self._next < mark.position + mark.samples and self._read():
+            while self._next_position < mark.position + mark.samples and self._read():
                 pass
             if content_digest.digest([sample for _, sample in self._buffer]) == mark.digest:
                 return
@@ -150,7 +150,7 @@ class PartitionReader:
         self._buffer.clear()
         self._states.clear()
         self.length = None
-        self._next = position
+        self._next_position = position
         self._seed(position)
         self._iterator, self._get_state = self._open_partition(state)
 
@@ -159,16 +159,20 @@ class PartitionReader:
         assert self._iterator is not None
         if self.length is not None:
             return False
-        if self._next and self._get_state is not None and self._saves_state_at(self._next):
-            self._states[self._next] = self._get_state()
+        if (
+            self._next_position
+            and self._get_state is not None
+            and self._saves_state_at(self._next_position)
+        ):
+            self._states[self._next_position] = self._get_state()
 
-        self._seed(self._next)
+        self._seed(self._next_position)
         try:
-            self._buffer.append(_Sample(self._next, next(self._iterator)))
+            self._buffer.append(_Sample(self._next_position, next(self._iterator)))
         except StopIteration:
-            self.length = self._next
+            self.length = self._next_position
             return False
-        self._next += 1
+        self._next_position += 1
         return True
 
 

@@ -50,11 +50,11 @@ _MAX_HASHED_BYTES = 1 << 16
 
 In-place changes to larger arrays are not detected.
 """
-_PLAIN = (type(None), bool, int, float, complex, str, bytes)
+_PLAIN_TYPES = (type(None), bool, int, float, complex, str, bytes)
 # Through a function or a method, the walk would reach objects that change in every step, such as
 # the model.
-_OPAQUE = (
-    *_PLAIN,
+_OPAQUE_TYPES = (
+    *_PLAIN_TYPES,
     torch.Tensor,
     np.ndarray,
     ModuleType,
@@ -106,8 +106,8 @@ class LoaderFetch:
     The internal ``DataLoader`` calls `next_request` whenever it can prefetch another micro-batch.
     That key is in ``_requested`` while it is loaded, and then in ``_prefetched`` until the caller
     takes it or its step has passed. A key that is needed but was not predicted first waits in
-    ``_urgent``, which has priority. The loader processes start on the first call, and again after
-    `close`.
+    ``_urgent_keys``, which has priority. The loader processes start on the first call, and again
+    after `close`.
 
     Args:
         loader: The script's data loader.
@@ -132,12 +132,12 @@ class LoaderFetch:
         self._process_of = process_of
         # The number of requests that the current iterator has taken. It determines whose turn is
         # next.
-        self._sent = 0
+        self._requests_sent = 0
         self._roots = {"dataset": loader.dataset, "collate": loader.collate_fn}
         self._restarts_each_epoch = loader.num_workers > 0 and not loader.persistent_workers
         # The key that the caller needed last, from which the upcoming keys are predicted.
-        self._current = BatchKey(0, 0, 0)
-        self._urgent: list[BatchKey] = []
+        self._current_key = BatchKey(0, 0, 0)
+        self._urgent_keys: list[BatchKey] = []
         self._requested: set[BatchKey] = set()
         # Each value is a `Fetched` or a wrapped exception.
         self._prefetched: dict[BatchKey, Any] = {}
@@ -177,7 +177,7 @@ class LoaderFetch:
             return self._fetch(self._make_request(key))
 
         self._restart_if_changed(key.epoch)
-        self._current = key
+        self._current_key = key
         for earlier in list(self._prefetched):
             if earlier.epoch != key.epoch or earlier.step < key.step:
                 del self._prefetched[earlier]
@@ -192,8 +192,8 @@ class LoaderFetch:
 
     def _receive_next(self, needed: BatchKey) -> None:
         """Request ``needed`` if necessary, and store the next micro-batch that arrives."""
-        if needed not in self._requested and needed not in self._urgent:
-            self._urgent.append(needed)
+        if needed not in self._requested and needed not in self._urgent_keys:
+            self._urgent_keys.append(needed)
         if self._iterator is None:
             self._iterator = self._start_iterator()
         try:
@@ -212,7 +212,7 @@ class LoaderFetch:
             self._prefetched[key] = Fetched(payload, *details)
 
     def _start_iterator(self) -> Iterator[Any]:
-        self._sent = 0
+        self._requests_sent = 0
         return _original_iter(self._loader)
 
     def close(self) -> None:
@@ -220,7 +220,7 @@ class LoaderFetch:
         iterator = self._iterator
         self._iterator = None
         torch_internals.stop_loader_processes(self._loader, iterator)
-        self._urgent.clear()
+        self._urgent_keys.clear()
         self._requested.clear()
         self._prefetched.clear()
 
@@ -251,16 +251,16 @@ class LoaderFetch:
         Raises:
             StopIteration: If there is currently no micro-batch to prefetch.
         """
-        turn = self._sent
-        self._sent += 1
-        expected = self._upcoming_keys(self._current) if self._loader.num_workers else ()
+        turn = self._requests_sent
+        self._requests_sent += 1
+        expected = self._upcoming_keys(self._current_key) if self._loader.num_workers else ()
 
         has_pending = False
-        for key in itertools.chain(self._urgent, expected):
+        for key in itertools.chain(self._urgent_keys, expected):
             if key in self._requested or key in self._prefetched:
                 continue
             if self._may_send(key, turn):
-                self._urgent = [urgent for urgent in self._urgent if urgent != key]
+                self._urgent_keys = [urgent for urgent in self._urgent_keys if urgent != key]
                 self._requested.add(key)
                 return self._make_request(key)
             has_pending = True
@@ -406,11 +406,13 @@ def _dataset_signature(roots: Mapping[str, Any]) -> tuple[object, ...]:
     identity.
     """
     signature: list[object] = []
-    reachable = walk(roots, _MAX_DEPTH, lambda value: not isinstance(value, _OPAQUE), _MAX_OBJECTS)
+    reachable = walk(
+        roots, _MAX_DEPTH, lambda value: not isinstance(value, _OPAQUE_TYPES), _MAX_OBJECTS
+    )
     for _, _, value in reachable:
         if isinstance(value, (str, bytes)):
             signature.append(value)
-        elif isinstance(value, _PLAIN):
+        elif isinstance(value, _PLAIN_TYPES):
             signature.append((type(value), repr(value)))
         else:
             signature += [_ByIdentity(value), _content_version(value)]

@@ -41,7 +41,7 @@ If the state is larger, a worker that takes over a dataset partition rereads it 
 """
 _KEPT_STEPS = 4
 """Number of past steps whose samples stay buffered in case a micro-batch has to be recomputed."""
-_LOOKAHEAD = 2
+_LOOKAHEAD_SAMPLES = 2
 """The minimum number of samples read from the next micro-batch, to detect the end of an epoch."""
 
 
@@ -146,7 +146,7 @@ class StreamReader:
 
         begin = layout.begin(step_in_epoch, position.slot)
         following = layout.begin(step_in_epoch + 1, position.slot)
-        lookahead = max(_LOOKAHEAD, layout.size) if layout.drop_last else _LOOKAHEAD
+        lookahead = max(_LOOKAHEAD_SAMPLES, layout.size) if layout.drop_last else _LOOKAHEAD_SAMPLES
         keep_from = layout.begin(max(0, step_in_epoch - _KEPT_STEPS), 0)
         samples = reader.samples(
             begin, following + lookahead, self._resume_point(position), keep_from=keep_from
@@ -249,11 +249,11 @@ class StreamBatches(Batches):
         # The previous epoch's position, because the script can still use that epoch's last step.
         self._previous_epoch = self._position
         # The samples of the last committed step, by its index.
-        self._counts: dict[int, int] = {}
+        self._samples_by_step: dict[int, int] = {}
         # By step and slot.
-        self._ranges: dict[tuple[int, int], _ReadRange] = {}
+        self._read_ranges: dict[tuple[int, int], _ReadRange] = {}
         # By epoch and lane: the step of the epoch up to which this worker has read.
-        self._reached: dict[tuple[int, int], int] = {}
+        self._last_read_steps: dict[tuple[int, int], int] = {}
         # A step that was resumed without a saved position.
         self._guessed_step: int | None = None
 
@@ -292,7 +292,7 @@ class StreamBatches(Batches):
 
     def applied(self, step: int, notes: Sequence[tuple[int, LaneNote]]) -> None:
         """Advance the position by what each micro-batch of a committed step has read."""
-        self._counts = {step: stream_position.count(notes, self._layout)}
+        self._samples_by_step = {step: stream_position.count(notes, self._layout)}
         after = self._position.after(step, notes, self._layout)
         if after.epoch != self._position.epoch:
             self._previous_epoch = self._position
@@ -300,7 +300,7 @@ class StreamBatches(Batches):
 
     def count(self, step: int) -> int:
         """Return the number of samples in a committed step."""
-        return self._counts.get(step, self.schedule.batch)
+        return self._samples_by_step.get(step, self.schedule.batch)
 
     def export(self) -> Any:
         """Return the position in the dataset as plain values, for the training state."""
@@ -318,7 +318,7 @@ class StreamBatches(Batches):
             self._guessed_step = None
             self._position = msgpack_codec.typed(position, StreamPosition)
         self._previous_epoch = self._position
-        self._reached.clear()
+        self._last_read_steps.clear()
         self._load.close()
 
     def _position_at(self, step: int) -> StreamPosition:
@@ -340,7 +340,7 @@ class StreamBatches(Batches):
     def needs_long_seek(self, step: int, slot: int, /) -> bool:
         """Return whether reading a micro-batch requires skipping many samples."""
         position = self._locate(step, slot)
-        nearest_step = self._reached.get((position.epoch, self._layout.lane(slot)), 0)
+        nearest_step = self._last_read_steps.get((position.epoch, self._layout.lane(slot)), 0)
         if position.state is not None:
             saved_step, _ = position.state
             nearest_step = max(nearest_step, saved_step)
@@ -354,31 +354,31 @@ class StreamBatches(Batches):
 
         Thread-safe.
         """
-        first, end, _ = self._ranges.get((step, slot), _ReadRange())
+        first, end, _ = self._read_ranges.get((step, slot), _ReadRange())
         lane = self._layout.lane(slot)
         return tuple(offset * self._layout.lanes + lane for offset in range(first, end))
 
     def note(self, step: int, slot: int, /) -> LaneNote | None:
         """Return the position update that the peers need for a micro-batch, if any."""
-        return self._ranges.get((step, slot), _ReadRange()).note
+        return self._read_ranges.get((step, slot), _ReadRange()).note
 
     def fetch(self, step: int, slot: int) -> Any:
         """Load micro-batch ``slot`` of ``step``, and seed the RNGs for its forward pass."""
         position = self._position_at(step)
         self._last_fetch = self._load(BatchKey(position.epoch, step, slot))
 
-        self._reached = {
+        self._last_read_steps = {
             (epoch, lane): reached
-            for (epoch, lane), reached in self._reached.items()
+            for (epoch, lane), reached in self._last_read_steps.items()
             if epoch == position.epoch
         }
-        self._reached[position.epoch, self._layout.lane(slot)] = step - position.first
-        self._ranges = {
+        self._last_read_steps[position.epoch, self._layout.lane(slot)] = step - position.first
+        self._read_ranges = {
             (read_step, read_slot): span
-            for (read_step, read_slot), span in self._ranges.items()
+            for (read_step, read_slot), span in self._read_ranges.items()
             if read_step >= step - 1
         }
-        self._ranges[step, slot] = self._last_fetch.metadata
+        self._read_ranges[step, slot] = self._last_fetch.metadata
 
         self._seed_forward_pass(step, slot)
         return self._last_fetch.batch

@@ -130,7 +130,7 @@ The sample ledger stores it.
 """
 LrRule: TypeAlias = Literal["linear", "sqrt"]
 _RULES: dict[str, Callable[[float], float]] = {"linear": float, "sqrt": math.sqrt}
-_ADAPTIVE = -1
+_MAX_ROUNDS_KEY = -1
 """The key in ``Terms.accumulate`` whose value is ``GradientNoise.largest``."""
 
 
@@ -182,7 +182,7 @@ class Accumulation:
         # The schedule has the format of `Terms.accumulate`, and is empty without accumulation.
         if isinstance(accumulate, GradientNoise):
             self._adaptive = accumulate
-            self.schedule = {_ADAPTIVE: accumulate.largest}
+            self.schedule = {_MAX_ROUNDS_KEY: accumulate.largest}
         else:
             self.schedule = accumulation_schedule.parse_schedule(accumulate)
 
@@ -191,10 +191,10 @@ class Accumulation:
         self.gradients = GradientSum(measures_norm=self.measures_noise)
         self.noise = NoiseEstimate()
         self._lr_factor = 1.0
-        self._rule = None if lr_rule is None else _RULES[lr_rule]
+        self._lr_rule = None if lr_rule is None else _RULES[lr_rule]
         # For each running call of `step()`, outermost first: the groups that it has scaled, with
         # their unscaled rates.
-        self._scaled: list[list[tuple[dict[str, Any], Any]]] = []
+        self._scaled_groups: list[list[tuple[dict[str, Any], Any]]] = []
         self._hooks: list[RemovableHandle] = []
         self._clear()
 
@@ -253,8 +253,8 @@ class Accumulation:
                 slots=self._slots,
                 largest=self._adaptive.largest,
             )
-        if self._rule is not None:
-            self._lr_factor = self._rule(self.rounds_done)
+        if self._lr_rule is not None:
+            self._lr_factor = self._lr_rule(self.rounds_done)
 
         metrics = {name: mean for name, (mean, _) in sorted(self.metrics.items())}
         noise = self.noise.scale * self.samples / count if count else 0.0
@@ -270,7 +270,7 @@ class Accumulation:
         Raises:
             UsageError: If an optimizer has no numeric learning rate.
         """
-        if self._rule is None:
+        if self._lr_rule is None:
             return
 
         distinct = {id(optimizer): optimizer for optimizer in optimizers}
@@ -301,31 +301,31 @@ class Accumulation:
 
         # Calls are nested if an optimizer calls its base class, or shares its groups with an
         # optimizer inside it.
-        scaled = {id(group) for call in self._scaled for group, _ in call}
+        scaled = {id(group) for call in self._scaled_groups for group, _ in call}
         groups = []
         if self._lr_factor != 1.0:
             groups = [group for group in optimizer.param_groups if id(group) not in scaled]
-        self._scaled.append([(group, group["lr"]) for group in groups])
+        self._scaled_groups.append([(group, group["lr"]) for group in groups])
         for group in groups:
             group["lr"] = group["lr"] * self._lr_factor
 
     def _restore_learning_rates(self, *_: object) -> None:
-        for group, lr in self._scaled.pop():
+        for group, lr in self._scaled_groups.pop():
             group["lr"] = lr
 
     def check_learning_rates(self) -> None:
         """Raise ``UsageError`` if a failed ``optimizer.step()`` has left a learning rate scaled."""
-        if any(self._scaled):
+        if any(self._scaled_groups):
             raise UsageError(
                 "optimizer.step() raised an exception that the script caught, so lr_rule could "
                 "not restore the learning rate",
                 hint="do not catch exceptions from optimizer.step(), or omit lr_rule",
             )
-        self._scaled.clear()
+        self._scaled_groups.clear()
 
     def close(self) -> None:
         """Remove the hooks that scale the learning rate."""
-        while self._scaled:
+        while self._scaled_groups:
             self._restore_learning_rates()
         while self._hooks:
             self._hooks.pop().remove()

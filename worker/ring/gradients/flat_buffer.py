@@ -17,9 +17,7 @@ See "The ordered all-reduce" in docs/design/ring-worker.md.
 from __future__ import annotations
 
 import itertools
-import math
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Literal, NamedTuple
+from collections.abc import Iterable, Sequence
 
 import msgspec
 import numpy as np
@@ -30,16 +28,14 @@ from reknit._utils.errors import StateError, UsageError
 from reknit._utils.large_buffers import Buffer
 from reknit.checkpoint.formats.non_tensor_codec import dtype_name
 from reknit.events import GradientDtype
-from reknit.worker.process import accelerator
-from reknit.worker.process.accelerator import HOST, Downloads
+from reknit.worker.process.accelerator import HOST
 from reknit.worker.reduction import flat_layout
 from reknit.worker.reduction.flat_layout import Section, Shape, TensorSpec
 from reknit.worker.ring.replica.tracked import Tracked
-from reknit.worker.state.tensors.checksums import row_sums
 
 from .accumulation import GradientSum
 from .gradient_layout import GradientLayout, aligned
-from .module_buffers import BufferValues, Cell, ModuleBuffers, as_real
+from .module_buffers import BufferValues, Cell, ModuleBuffers
 
 _CREATED_LATE_HINT = (
     "the parameter was created in a step before this worker joined; create it before ring.steps, "
@@ -102,7 +98,7 @@ class StepSummary(msgspec.Struct, frozen=True):
     weight: float
 
 
-class FlatLayout:
+class FlatPacker:
     """Maps the tracked modules to a flat buffer, and applies all-reduce results to them.
 
     The layout follows the script, which can freeze parameters and replace layers.
@@ -137,7 +133,7 @@ class FlatLayout:
         self._versions_at_slot_start: list[int] = []
         # For each trainable parameter, whether it had a gradient in the latest slot that had any.
         self._had_gradient: list[bool] = []
-        self._structure_version = tracked.structure()
+        self._structure_version = tracked.rescan_modules()
         self._trainable = tracked.trainable()
         self.buffers = ModuleBuffers(tracked, slots)
         self.parameters: list[torch.nn.Parameter] = []
@@ -178,9 +174,9 @@ class FlatLayout:
         A parameter counts as trained if it requires a gradient after the slot, or if it received
         one during the slot.
         """
-        structure = self._tracked.structure()
-        if structure != self._structure_version:
-            self._structure_version = structure
+        version = self._tracked.rescan_modules()
+        if version != self._structure_version:
+            self._structure_version = version
             self._trainable = self._tracked.trainable()
             # The old flags describe different parameters, so they must not match below.
             self._is_trained = []
@@ -224,7 +220,7 @@ class FlatLayout:
             if spec.role == flat_layout.GRADIENT
         ]
         self.buffers.adopt([spec for spec in specs if spec.role != flat_layout.GRADIENT])
-        self._structure_version = self._tracked.structure()
+        self._structure_version = self._tracked.rescan_modules()
         self._trainable = self._tracked.trainable()
         self._build_layout(trained[::-1])
         if shape.schema != self.shape.schema:
@@ -254,7 +250,9 @@ class FlatLayout:
         versions = self._parameter_versions()
         if versions == self._versions_at_slot_start:
             return
-        for (name, _), old, new in zip(self._trainable, self._versions_at_slot_start, versions, strict=True):
+        for (name, _), old, new in zip(
+            self._trainable, self._versions_at_slot_start, versions, strict=True
+        ):
             if old == new:
                 continue
             raise UsageError(
@@ -377,7 +375,7 @@ class FlatLayout:
 
     def commit_buffers(self) -> None:
         """Make the module buffers' current values those that every micro-batch starts from."""
-        self._tracked.structure()  # `commit` must see newly added modules.
+        self._tracked.rescan_modules()  # `commit` must see newly added modules.
         self.buffers.commit()
         if self.buffers.version != self._buffers_version:
             self._build_layout(self._trained)
@@ -418,6 +416,7 @@ def _sections_on_device(
     if sections and sections[0].dtype == torch.bfloat16:
         sections[0] = sections[0].float()
     return sections
+
 
 def _find_parameter(by_name: dict[str, torch.nn.Parameter], spec: TensorSpec) -> torch.nn.Parameter:
     """Return the parameter that matches ``spec``, or raise ``StateError``."""

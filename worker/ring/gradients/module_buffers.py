@@ -117,7 +117,7 @@ class BufferEntry:
     # The parts of the flat buffer that hold it.
     cells: list[Cell]
     # The number of elements or rows whose writers the `placed` strategy counts.
-    units: int
+    num_counters: int
     # Whether it is an error if a micro-batch changes the buffer.
     needs_declaration: bool
 
@@ -131,7 +131,7 @@ class BufferEntry:
             return tensor.detach()
         return tensor
 
-    def if_fitting(self, tensor: torch.Tensor | None) -> torch.Tensor | None:
+    def if_same_form(self, tensor: torch.Tensor | None) -> torch.Tensor | None:
         """Return ``tensor`` if it has this entry's dtype and shape, and None otherwise."""
         if tensor is None or (tensor.dtype, tensor.shape) != self.form:
             return None
@@ -162,7 +162,7 @@ class BufferEntry:
         return [first, *rest]
 
     @property
-    def item(self) -> TensorSpec:
+    def spec(self) -> TensorSpec:
         """The name, dtype, shape and strategy of this buffer, which must match on all workers."""
         return TensorSpec(self.name, dtype_name(self.form.dtype), self.form.shape, self.strategy)
 
@@ -172,8 +172,8 @@ class ModuleBuffers:
 
     Only the training thread uses this object.
 
-    Call ``Tracked.structure`` before :attr:`outdated` or :meth:`commit`, so that both include newly
-    added modules.
+    Call ``Tracked.rescan_modules`` before :attr:`outdated` or :meth:`commit`, so that both include
+    newly added modules.
 
     A step starts with :meth:`commit`. Each slot starts with :meth:`restore`, and ends with
     :meth:`download`, :meth:`write` and :meth:`write_merged`. After the all-reduce, :meth:`apply`
@@ -186,20 +186,20 @@ class ModuleBuffers:
         self.entries: list[BufferEntry] = []  # In the order of the layout.
         self.version = 0  # Incremented whenever the layout changes.
         self._buffer_counts = (0, 0)
-        self.rebuild(first=True)
+        self.rebuild(initial=True)
 
-    def rebuild(self, *, first: bool = False, in_step: bool = False) -> None:
+    def rebuild(self, *, initial: bool = False, in_step: bool = False) -> None:
         """Rescan the tracked modules for buffers, and record their current shapes and dtypes.
 
         Args:
-            first: Whether the first step has not started yet.
+            initial: Whether the first step has not started yet.
             in_step: Whether the call follows a micro-batch. The committed values are then kept.
 
         Raises:
             UnsupportedInRingMode: If a micro-batch changed the shape of a persistent buffer.
         """
         self.version += 1
-        self._tracked.structure()
+        self._tracked.rescan_modules()
         before = {entry.name: entry.committed for entry in self.entries}
         seen: set[int] = set()
         self.entries = []
@@ -212,7 +212,7 @@ class ModuleBuffers:
             seen.add(id(tensor))
 
             transient = place.kind == "transient"
-            if transient and not first and place.name not in before:
+            if transient and not initial and place.name not in before:
                 # The forward pass created it and can create it again.
                 self._tracked.caches.add(place.name)
                 continue
@@ -228,12 +228,12 @@ class ModuleBuffers:
             self.entries.append(
                 self._make_entry(place.name, place.module, place.attribute, form, committed)
             )
-        self._buffer_counts = self._count()
+        self._buffer_counts = self._count_buffers_and_caches()
 
-    def _count(self) -> tuple[int, int]:
+    def _count_buffers_and_caches(self) -> tuple[int, int]:
         return self._tracked.buffer_count(), len(self._tracked.caches)
 
-    def adopt(self, items: Sequence[TensorSpec]) -> None:
+    def adopt(self, specs: Sequence[TensorSpec]) -> None:
         """Switch to the set and order of module buffers that an all-reduce result contains.
 
         Raises:
@@ -242,14 +242,14 @@ class ModuleBuffers:
         before = {entry.name: entry.committed for entry in self.entries}
         self.entries = []
         self.version += 1
-        self._tracked.structure()
-        for item in items:
-            module, attribute = self._tracked.owner(item.name)
-            form = Form(parse_dtype(item.dtype), item.shape)
+        self._tracked.rescan_modules()
+        for spec in specs:
+            module, attribute = self._tracked.owner(spec.name)
+            form = Form(parse_dtype(spec.dtype), spec.shape)
             self.entries.append(
-                self._make_entry(item.name, module, attribute, form, before.get(item.name))
+                self._make_entry(spec.name, module, attribute, form, before.get(spec.name))
             )
-        self._buffer_counts = self._count()
+        self._buffer_counts = self._count_buffers_and_caches()
 
     def _make_entry(
         self,
@@ -262,7 +262,7 @@ class ModuleBuffers:
         transient = not torch_internals.is_persistent(module, attribute)
         merge = self._tracked.merge_of(name)
         strategy = _choose_strategy(module, form, transient=transient, merge=merge)
-        cells, units = _compute_slice_sizes(form, strategy, self._slots)
+        cells, num_counters = _compute_slice_sizes(form, strategy, self._slots)
         is_ambiguous = self._slots > 1 and math.prod(form.shape) > 1
         is_declared = _is_torch_layer(module) or self._tracked.declares(name)
         return BufferEntry(
@@ -275,7 +275,7 @@ class ModuleBuffers:
             strategy=strategy,
             merge=merge,
             cells=cells,
-            units=units,
+            num_counters=num_counters,
             needs_declaration=is_ambiguous and not is_declared,
         )
 
@@ -289,16 +289,16 @@ class ModuleBuffers:
     @property
     def outdated(self) -> bool:
         """Whether buffers were added or removed, or changed their form, since the last rebuild."""
-        if self._buffer_counts != self._count():
+        if self._buffer_counts != self._count_buffers_and_caches():
             return True
         persistent = (entry for entry in self.entries if not entry.transient)
-        return any(entry.if_fitting(entry.current) is None for entry in persistent)
+        return any(entry.if_same_form(entry.current) is None for entry in persistent)
 
     def commit(self) -> None:
         """Make the module buffers' current values those that every micro-batch starts from."""
-        fitting = [entry.if_fitting(entry.current) for entry in self.entries]
+        fitting = [entry.if_same_form(entry.current) for entry in self.entries]
         has_misfit = any(current is None for current in fitting)
-        may_be_outdated = has_misfit or self._buffer_counts != self._count()
+        may_be_outdated = has_misfit or self._buffer_counts != self._count_buffers_and_caches()
         if may_be_outdated and self.outdated:
             self.rebuild()
             return
@@ -317,12 +317,12 @@ class ModuleBuffers:
 
         See :meth:`Downloads.snapshot`.
         """
-        before = [entry.if_fitting(entry.committed) for entry in self.entries]
+        before = [entry.if_same_form(entry.committed) for entry in self.entries]
         for number, tensor in enumerate(before):
             if tensor is not None:
                 before[number] = downloads.start(tensor)
 
-        after = [entry.if_fitting(entry.current) for entry in self.entries]
+        after = [entry.if_same_form(entry.current) for entry in self.entries]
         copies = iter(downloads.snapshot([tensor for tensor in after if tensor is not None]))
         for number, tensor in enumerate(after):
             if tensor is not None:
@@ -371,7 +371,7 @@ class ModuleBuffers:
         self,
         views: Sequence[Sequence[torch.Tensor]],
         counts: Sequence[float],
-        used: int,
+        used_slots: int,
         weight: float,
     ) -> None:
         """Set the module buffers to their combined values after the all-reduce.
@@ -380,7 +380,7 @@ class ModuleBuffers:
             views: For each module buffer, its slices of the all-reduce result, in pageable memory.
             counts: For each module buffer, the sum over all micro-batches of what :meth:`write`
                 returned.
-            used: The number of micro-batches that contained samples.
+            used_slots: The number of micro-batches that contained samples.
             weight: The total weight of the micro-batches.
         """
         for entry, cells, count in zip(self.entries, views, counts, strict=True):
@@ -388,7 +388,7 @@ class ModuleBuffers:
                 entry.restore()
                 self._tracked.caches.add(entry.name)
             elif count:
-                _assign(entry, _combine(entry, cells, used, weight))
+                _assign(entry, _combine(entry, cells, used_slots, weight))
             else:
                 # An unchanged buffer is not averaged, because the mean of equal values can round.
                 entry.restore()
@@ -455,7 +455,7 @@ def _check_shape_is_unchanged(name: str, committed: torch.Tensor | None, form: F
 
 def _assign(entry: BufferEntry, value: torch.Tensor) -> None:
     """Copy a value into a module buffer, which is allocated first if necessary."""
-    current = entry.if_fitting(entry.current)
+    current = entry.if_same_form(entry.current)
     if current is None:
         device = next(entry.module.parameters(), value).device
         current = torch.empty(entry.form.shape, dtype=entry.form.dtype, device=device)
@@ -500,16 +500,16 @@ def _compute_slice_sizes(form: Form, strategy: str, slots: int) -> tuple[list[Ce
     if strategy == "mean":
         length = 2 * count if dtype.is_complex else count
         return [Cell(section, length)], 0
-    units = shape[0] if count > _ROW_WISE_THRESHOLD else count
-    return [Cell(section, count), Cell(section, units)], units
+    num_counters = shape[0] if count > _ROW_WISE_THRESHOLD else count
+    return [Cell(section, count), Cell(section, num_counters)], num_counters
 
 
-def _unit_shape(entry: BufferEntry) -> tuple[int, ...]:
+def _counter_shape(entry: BufferEntry) -> tuple[int, ...]:
     """Return the shape in which a buffer's update counters broadcast against its values."""
     shape = entry.form.shape
-    if entry.units == math.prod(shape):
+    if entry.num_counters == math.prod(shape):
         return shape
-    return (entry.units,) + (1,) * (len(shape) - 1)
+    return (entry.num_counters,) + (1,) * (len(shape) - 1)
 
 
 def _has_inexact_integers(tensor: torch.Tensor) -> bool:
@@ -549,14 +549,14 @@ def _write_placed(
         if bool(previous.any()) and bool((written | (current == 0)).all()):
             # Every nonzero element changed, so this is a statistic with some zeros.
             written = torch.ones_like(written)
-    if entry.units != current.numel():
-        written = written.reshape(entry.units, -1).any(1).view(_unit_shape(entry))
+    if entry.num_counters != current.numel():
+        written = written.reshape(entry.num_counters, -1).any(1).view(_counter_shape(entry))
     total.copy_(torch.where(written, current, torch.zeros_like(current)))
     writers.copy_(written.reshape(-1))
 
 
 def _combine(
-    entry: BufferEntry, cells: Sequence[torch.Tensor], used: int, weight: float
+    entry: BufferEntry, cells: Sequence[torch.Tensor], used_slots: int, weight: float
 ) -> torch.Tensor:
     """Return a module buffer's new value, combined from all micro-batches of the step."""
     if entry.strategy == "mean":
@@ -565,15 +565,15 @@ def _combine(
         return cells[0]
 
     dtype = entry.form.dtype
-    previous = entry.if_fitting(entry.committed)
+    previous = entry.if_same_form(entry.committed)
     if previous is not None:
         previous = previous.to("cpu")
     if entry.strategy == "merged":
-        values = [value.to(dtype, copy=True) for value in cells[0][:used]]
+        values = [value.to(dtype, copy=True) for value in cells[0][:used_slots]]
         return _call_merge(entry, previous, values)
 
     total, writers = cells
-    divisors = writers.view(_unit_shape(entry))
+    divisors = writers.view(_counter_shape(entry))
     combined = total / divisors.clamp(min=1e-30)
     if not dtype.is_floating_point:
         combined = combined.round()

@@ -24,7 +24,7 @@ import torch
 from reknit.worker.reduction.flat_layout import BufferChunk
 from reknit.worker.ring.runtime.driver import RingDriver
 
-from .flat_buffer import FlatLayout
+from .flat_buffer import FlatPacker
 from .module_buffers import as_real
 from .slot_sums import GradientBuffer, SlotSums
 
@@ -61,7 +61,7 @@ class BackwardOverlap:
 
     def __init__(
         self,
-        flat: FlatLayout,
+        flat: FlatPacker,
         sums: SlotSums,
         driver: RingDriver,
         warn: Callable[[str], None],
@@ -77,9 +77,9 @@ class BackwardOverlap:
         self.overlapped_slots = 0
         self._enabled = enabled
         # The number of leading gradients that have been copied.
-        self._prefix = 0
+        self._num_leading_copied = 0
         # The number of bytes that the all-reduce may read.
-        self._released = 0
+        self._released_bytes = 0
         self._views: list[torch.Tensor] = []
         self._buffer: GradientBuffer | None = None
         self._sending = False
@@ -91,7 +91,9 @@ class BackwardOverlap:
         """Restart the warm-up that checks whether overlap is safe with the current layout."""
         flat = self._flat
         # Entry n is the number of bytes that can be released once the first n gradients are copied.
-        self._releasable = _round_down_to_chunks(flat.gradient_layout.offsets(), flat.shape.chunks())
+        self._releasable_bytes = _round_down_to_chunks(
+            flat.gradient_layout.offsets(), flat.shape.chunks()
+        )
         self._dry_runs = 0
         self._stable_slots = 0
         # For each parameter, the number of hook calls in the previous slot and in the current one.
@@ -140,8 +142,8 @@ class BackwardOverlap:
     def _start_copying(self, buffer: GradientBuffer) -> None:
         self._views = buffer.views
         self._copied = [False] * len(self._copied)
-        self._prefix = 0
-        self._released = 0
+        self._num_leading_copied = 0
+        self._released_bytes = 0
         for position, times in enumerate(self._expected_calls):
             if not times:  # This parameter received no gradient in the previous slots.
                 self._views[position].zero_()
@@ -173,7 +175,7 @@ class BackwardOverlap:
             return None, []
         sending = self._sending
         self._sending = False
-        if sending and self._released:
+        if sending and self._released_bytes:
             self.overlapped_slots += 1
 
         reason = self._find_obstacle(scaled=scaled)
@@ -264,16 +266,18 @@ class BackwardOverlap:
 
         self._views[position].copy_(as_real(grad.detach()))
         self._copied[position] = True
-        if position == self._prefix:
+        if position == self._num_leading_copied:
             self._release_copied_chunks()
 
     def _release_copied_chunks(self) -> None:
         """Release the chunks that the leading copied gradients fill completely."""
-        while self._prefix < len(self._copied) and self._copied[self._prefix]:
-            self._prefix += 1
-        released = self._releasable[self._prefix]
-        if self._sending and released > self._released:
-            self._released = released
+        while (
+            self._num_leading_copied < len(self._copied) and self._copied[self._num_leading_copied]
+        ):
+            self._num_leading_copied += 1
+        released = self._releasable_bytes[self._num_leading_copied]
+        if self._sending and released > self._released_bytes:
+            self._released_bytes = released
             self._partial_slot.advance(released)
 
     def _first_mismatch(self) -> int | None:

@@ -23,6 +23,7 @@ def scaled_gradients(layout: GradientLayout, scale: float) -> Iterator[torch.Ten
         if grad is not None:
             yield _scaled(grad, _full_precision(parameter), scale)
 
+
 def gradient_digest(layout: GradientLayout, scale: float) -> int:
     """Return a nonzero digest of the gradients.
 
@@ -31,7 +32,9 @@ def gradient_digest(layout: GradientLayout, scale: float) -> int:
     missing = torch.tensor(
         [p.grad is None for p in layout.parameters], dtype=torch.uint8, device=HOST
     )
-    total_bytes = sum(_full_precision(p).itemsize * math.prod(real_shape(p)) for p in layout.parameters)
+    total_bytes = sum(
+        _full_precision(p).itemsize * math.prod(real_shape(p)) for p in layout.parameters
+    )
 
     def summarize(grad: torch.Tensor) -> torch.Tensor:
         data = grad.contiguous().view(-1).view(torch.uint8)
@@ -42,7 +45,10 @@ def gradient_digest(layout: GradientLayout, scale: float) -> int:
     summaries = map(summarize, scaled_gradients(layout, scale))
     return accelerator.hash_bytes(itertools.chain([missing], summaries))
 
-def check_finite(layout: GradientLayout, sums: torch.Tensor, downloads: Downloads) -> Callable[[], bool]:
+
+def check_finite(
+    layout: GradientLayout, sums: torch.Tensor, downloads: Downloads
+) -> Callable[[], bool]:
     """Start to check the gradients for NaN and Inf.
 
     Call the returned function for the result once ``downloads`` has completed.
@@ -53,15 +59,14 @@ def check_finite(layout: GradientLayout, sums: torch.Tensor, downloads: Download
     if sums.is_cpu and all(math.isfinite(values.sum()) for values in layout.section_views(sums)):
         return lambda: True
 
-    gradients = [
-        grad for grad in _current_gradients(layout) if grad is not None and grad.numel()
-    ]
+    gradients = [grad for grad in _current_gradients(layout) if grad is not None and grad.numel()]
     on_devices = [grad for grad in gradients if not grad.is_cpu]
     finite = all(grad.isfinite().all() for grad in gradients if grad.is_cpu)
     if not on_devices:
         return lambda: finite
     largest = downloads.start(torch.nn.utils.get_total_norm(on_devices, math.inf))
     return lambda: finite and math.isfinite(largest)
+
 
 def copy_gradients(
     layout: GradientLayout, views: Sequence[torch.Tensor], scale: float, copied: Sequence[bool] = ()
@@ -89,6 +94,7 @@ def copy_gradients(
         for view in views:
             view.mul_(scale)
 
+
 def add_gradients(layout: GradientLayout, views: Sequence[torch.Tensor], scale: float) -> None:
     """Add what :func:`copy_gradients` would write to the views of a flat buffer."""
     for view, grad in zip(views, _current_gradients(layout), strict=True):
@@ -97,6 +103,7 @@ def add_gradients(layout: GradientLayout, views: Sequence[torch.Tensor], scale: 
         else:
             # `alpha` would not round the product first.
             view.add_(_scaled(grad, view.dtype, scale).to(view.device))
+
 
 def _current_gradients(layout: GradientLayout) -> list[torch.Tensor | None]:
     return [_dense_gradient(parameter) for parameter in layout.parameters]

@@ -20,7 +20,7 @@ from reknit.worker.reduction import flat_layout
 from reknit.worker.reduction.flat_layout import Shape
 from reknit.worker.ring.runtime.buffer_pool import BufferPool
 
-from .flat_buffer import FlatLayout
+from .flat_buffer import FlatPacker
 from .slot_gradients import add_gradients, check_finite, copy_gradients
 
 
@@ -55,7 +55,7 @@ class SlotSums:
     """
 
     def __init__(
-        self, flat: FlatLayout, pool: BufferPool, downloads: Downloads, *, keep_on_device: bool
+        self, flat: FlatPacker, pool: BufferPool, downloads: Downloads, *, keep_on_device: bool
     ) -> None:
         self._flat = flat
         self._pool = pool
@@ -198,7 +198,9 @@ class SlotSums:
         buffer[:] = 0
         if not self._keep_on_device:
             return SlotSum(slot, slot + 1, buffer)
-        gradients = torch.zeros(shape.gradient_bytes, dtype=torch.uint8, device=self._flat.gradient_layout.device)
+        gradients = torch.zeros(
+            shape.gradient_bytes, dtype=torch.uint8, device=self._flat.gradient_layout.device
+        )
         return SlotSum(slot, slot + 1, buffer, gradients)
 
     def discard(self) -> None:

@@ -224,7 +224,7 @@ class AuditState:
 
         epoch, digest = sample_order
         if self._agreed_order != (view.generation, epoch):
-            slot = redundant_computation.ORDER
+            slot = redundant_computation.SAMPLE_ORDER_SLOT
             attempts.append(
                 AuditAttempt(slot, view.worker, batch=digest, gradient=0, new=self.unproven)
             )
@@ -322,7 +322,7 @@ class AuditState:
         if self._step == step and self._contested is not None:
             if not view.own_slots():
                 return {}
-            return {self._contested: redundant_computation.ATTEMPTS}
+            return {self._contested: redundant_computation.RECOMPUTE_ATTEMPTS}
         if step >= view.total or not self._is_check_due(self.start_step):
             return {}
 

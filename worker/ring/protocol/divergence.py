@@ -171,7 +171,7 @@ class DivergenceHandler:
         reason = redundant_computation.describe(verdict, step, samples, compared=compared)
         faulty = worker in verdict.wrong
         if verdict.cause == "unknown":
-            stages.abort(Diverged(reason, hint=redundant_computation.HINT))
+            stages.abort(Diverged(reason, hint=redundant_computation.NO_MAJORITY_HINT))
         elif verdict.cause == "left out" and faulty:
             hint = (
                 "do not catch the exception; reknit then replaces this worker and recomputes the "

@@ -88,8 +88,8 @@ class BackgroundSnapshots:
         self._tracked = tracked
         self._export_ledger = export_ledger
         self._export_script = export_script
-        self._pair = FilePair(context.memory)
-        self._pin_for = pinning_device(tracked.items.parameters())
+        self._file_pair = FilePair(context.memory)
+        self._pinning_device = pinning_device(tracked.items.parameters())
         # The largest state that has fit into the budget.
         self._checked_size = 0
         self._snapshotter = Snapshotter(tracked, allocate=self._allocate)
@@ -99,20 +99,20 @@ class BackgroundSnapshots:
         # Held while a snapshot is sealed or discarded.
         self._lock = threading.Lock()
         # The file that the pending snapshot is copied into. The copying thread sets it.
-        self._target: SnapshotFile | None = None
+        self._target_file: SnapshotFile | None = None
         # The monotonic times at which the latest snapshot started and the next one is due.
         self._started_at = 0.0
-        self._next_at = 0.0
+        self._next_due_at = 0.0
         # The CPU time that the training thread spent on the latest snapshot.
-        self._stall = 0.0
+        self._stall_seconds = 0.0
 
     def begin(self, step: int, last: Committed) -> None:
         """Start a snapshot of the state before ``step`` if one is due.
 
         ``last`` is the preceding step.
         """
-        is_due = self._pending is None and time.monotonic() >= self._next_at
-        if not self._pair.files or not is_due or not self._try_to_become_writer():
+        is_due = self._pending is None and time.monotonic() >= self._next_due_at
+        if not self._file_pair.files or not is_due or not self._try_to_become_writer():
             return
 
         self._started_at = time.monotonic()
@@ -120,10 +120,10 @@ class BackgroundSnapshots:
         try:
             future = self._snapshotter.begin(step, chain=last.chain, generation=last.generation)
         except StateError:  # The state is not serializable, which `SerializabilityCheck` reports.
-            self._pair = FilePair()
+            self._file_pair = FilePair()
             return
         self._pending = _UnsealedSnapshot(step, future, self._export_script())
-        self._stall = time.thread_time() - cpu_start
+        self._stall_seconds = time.thread_time() - cpu_start
 
     def wait(self) -> None:
         """Wait until the state has been copied, so that the weights can be modified."""
@@ -157,11 +157,11 @@ class BackgroundSnapshots:
         """Invalidate all snapshots on this node."""
         with self._lock:  # This also cancels a snapshot that is being sealed.
             self._pending = None
-            self._pair.invalidate()
+            self._file_pair.invalidate()
 
     def headers(self) -> list[Part]:
         """Return the headers of the snapshots on this node."""
-        return list(self._pair.headers().values())
+        return list(self._file_pair.headers().values())
 
     def load(self, part: Part) -> tuple[Snapshot, bytes]:
         """Load a snapshot into the tracked objects, and return it with its sample ledger records.
@@ -171,7 +171,7 @@ class BackgroundSnapshots:
             StateError: If the snapshot does not match the tracked objects.
         """
         is_writer = self._preparing is not None
-        lock = contextlib.nullcontext(True) if is_writer else self._pair.locked_for_reading()
+        lock = contextlib.nullcontext(True) if is_writer else self._file_pair.locked_for_reading()
         with lock as is_locked:
             if not is_locked:
                 raise LookupError(
@@ -180,7 +180,7 @@ class BackgroundSnapshots:
             try:
                 snapshot, ledger = self._read(part)
             except (CheckpointError, OSError) as error:
-                if (file := self._pair.find(part)) is not None:
+                if (file := self._file_pair.find(part)) is not None:
                     file.invalidate()  # The next snapshot would otherwise overwrite the intact one.
                 raise LookupError(str(error)) from error
 
@@ -192,7 +192,7 @@ class BackgroundSnapshots:
             return snapshot, ledger
 
     def _read(self, part: Part) -> tuple[Snapshot, bytes]:
-        snapshot, ledger = snapshot_contents.read(self._pair, part)
+        snapshot, ledger = snapshot_contents.read(self._file_pair, part)
         parameters = {name for name, _ in self._tracked.parameters()}
         if not weights_are_finite(snapshot.layout, snapshot.memory, parameters):
             raise CheckpointError(
@@ -206,22 +206,22 @@ class BackgroundSnapshots:
         The first call that obtains the node's lock starts the allocation.
         """
         if self._preparing is None:
-            if not self._pair.lock_for_writing():
-                self._next_at = time.monotonic() + _LOCK_RETRY_SECONDS
+            if not self._file_pair.lock_for_writing():
+                self._next_due_at = time.monotonic() + _LOCK_RETRY_SECONDS
                 return False
             size = self._snapshotter.measure()
             self._preparing = threading.Thread(
                 target=self._prepare, args=(size,), name="snapshot-memory", daemon=True
             )
             self._preparing.start()
-        return not self._preparing.is_alive() and bool(self._pair.files)
+        return not self._preparing.is_alive() and bool(self._file_pair.files)
 
     def _prepare(self, size: int) -> None:
         lower_thread_priority()
         try:
             self._check_size(size)
-            for file in self._pair.files.values():
-                file.allocate(size, pin_for=self._pin_for)
+            for file in self._file_pair.files.values():
+                file.allocate(size, pin_for=self._pinning_device)
         except (StateError, OSError) as error:
             self._disable(error)
 
@@ -231,7 +231,7 @@ class BackgroundSnapshots:
             return
         context = self._context
         needed = host_copies(context) * size
-        descriptors = [file.descriptor for file in self._pair.files.values()]
+        descriptors = [file.descriptor for file in self._file_pair.files.values()]
         budget = memory_budget(context.snapshot_memory, descriptors)
         if needed > budget:
             raise StateError(describe_shortage(context.node, needed, budget))
@@ -240,9 +240,9 @@ class BackgroundSnapshots:
     def _allocate(self, size: int) -> memoryview:
         """Invalidate the older snapshot, and return its memory."""
         self._check_size(size)  # The state grows when an optimizer takes its first step.
-        self._target = self._pair.files[self._pair.next_number()]
-        self._target.invalidate()
-        return self._target.allocate(size, pin_for=self._pin_for).data
+        self._target_file = self._file_pair.files[self._file_pair.next_number()]
+        self._target_file.invalidate()
+        return self._target_file.allocate(size, pin_for=self._pinning_device).data
 
     def _seal(self, pending: _UnsealedSnapshot, check: SnapshotCheck) -> None:
         """Make a snapshot valid if it passes ``check``, and schedule the next one by its cost."""
@@ -255,18 +255,18 @@ class BackgroundSnapshots:
             ledger = self._export_ledger()
 
             with self._lock:
-                if self._pending is not pending or self._target is None:
+                if self._pending is not pending or self._target_file is None:
                     return  # The snapshot was discarded in the meantime.
                 if not problem:
-                    snapshot_contents.seal(self._target, snapshot, ledger)
+                    snapshot_contents.seal(self._target_file, snapshot, ledger)
                 # This thread handles only this snapshot. Its CPU time delays training if no CPU is
                 # idle.
-                cost = self._stall + snapshot.seconds + time.thread_time()
-                self._next_at = self._started_at + snapshot_interval(cost)
+                cost = self._stall_seconds + snapshot.seconds + time.thread_time()
+                self._next_due_at = self._started_at + snapshot_interval(cost)
                 self._pending = None
         except Exception as error:  # noqa: BLE001 - Training continues without snapshots.
             self._disable(error)
 
     def _disable(self, error: Exception) -> None:
         _log.warning("in-memory snapshots are disabled", reason=str(error))
-        self._pair.release()
+        self._file_pair.release()

@@ -92,7 +92,7 @@ class Checkpointer:
         export_script: Returns the serialized ``ScriptState``.
         export_ledger: Returns the records of committed steps that may not be in the event log yet.
         event_log: Returns the ID of the event log, which fences the commits.
-        done: The number of completed steps in a state that the script has loaded itself.
+        preloaded_steps: The number of completed steps in a state that the script has loaded itself.
 
     Attributes:
         checkpoint_step: The step before which the latest checkpoint is taken, if any.
@@ -110,7 +110,7 @@ class Checkpointer:
         export_script: Callable[[], bytes] = bytes,
         export_ledger: Callable[[], bytes] = bytes,
         event_log: Callable[[], str] = str,
-        done: int = 0,
+        preloaded_steps: int = 0,
     ) -> None:
         context = driver.context
         self.memory = BackgroundSnapshots(context, tracked, export_ledger, export_script)
@@ -120,13 +120,13 @@ class Checkpointer:
         self._export_script = export_script
         self._worker = context.worker
         self._driver = driver
-        self._done = done
+        self._preloaded_steps = preloaded_steps
         self._tracked = tracked
         self._snapshotter = snapshotter
         self._export_ledger = export_ledger
 
         # From the start of the copy in progress.
-        self._versions: _Versions | None = None
+        self._versions_at_copy: _Versions | None = None
         # The latest step in which the script modified the state after a copy had started.
         self._changed_step: int | None = None
         # The step whose copy may be inconsistent, because the weights changed while it was taken.
@@ -143,15 +143,15 @@ class Checkpointer:
             local_writers=context.local_workers,
         )
         self._final = FinalCheckpoint(driver, self._committer)
-        self._warm = False
+        self._is_warmed_up = False
         # The step after which the next checkpoint is taken.
-        self._scheduled: Committed | None = None
-        self._recent: collections.deque[PendingCheckpoint] = collections.deque(
+        self._scheduled_after: Committed | None = None
+        self._recent_checkpoints: collections.deque[PendingCheckpoint] = collections.deque(
             maxlen=_RECENT_CHECKPOINTS
         )
         # The digests of each copy. The copying thread adds them, so the training thread must `wait`
         # before any access.
-        self._unverified: dict[PendingCheckpoint, Sequence[int]] = {}
+        self._unverified_digests: dict[PendingCheckpoint, Sequence[int]] = {}
         # The latest metric of `--keep-best`, by step.
         self._evaluations: dict[int, dict[str, float]] = {}
         driver.save_activity = self._activity
@@ -167,7 +167,7 @@ class Checkpointer:
             case CheckpointRestored() if event.run == run and event.checkpoint:
                 self._committer.resumed_from = event.checkpoint
             case CheckpointFailed() if not is_final_checkpoint(event.checkpoint):
-                for pending in tuple(self._recent):
+                for pending in tuple(self._recent_checkpoints):
                     if pending.checkpoint == event.checkpoint and pending.error is None:
                         pending.error = event.reason
                         self._committer.discard(pending)
@@ -183,7 +183,7 @@ class Checkpointer:
             self._schedule(committed)
 
     def _schedule(self, committed: Committed) -> None:
-        self._scheduled = committed
+        self._scheduled_after = committed
         self.checkpoint_step = committed.step + 1
 
     def _activity(self) -> SaveActivity:
@@ -214,11 +214,11 @@ class Checkpointer:
         if last is not None and step != self.checkpoint_step:
             self.memory.begin(step, last)
 
-        self._versions = None
+        self._versions_at_copy = None
         if self._is_copying(step):
             if self._changes_weights_early:
                 self.wait()
-            self._versions = self._tensor_versions()
+            self._versions_at_copy = self._tensor_versions()
 
     def before_micro_batches(self, step: int) -> None:
         """Check whether the script has modified the state while it is being copied.
@@ -226,7 +226,7 @@ class Checkpointer:
         Such a copy cannot be compared with the step's digests. If the script modified weights
         without waiting for the copy, the copy may be inconsistent and is discarded.
         """
-        before = self._versions
+        before = self._versions_at_copy
         if before is None or not before.parameters or not self._is_copying(step):
             return
         current = self._tensor_versions()
@@ -276,8 +276,8 @@ class Checkpointer:
             return "the workers that were writing it did not confirm it"
 
         # The script has left its loop before the step that would have verified this copy.
-        while self._unverified:
-            pending, _ = self._unverified.popitem()
+        while self._unverified_digests:
+            pending, _ = self._unverified_digests.popitem()
             self._committer.discard(pending)
         # Only the earlier copies are invalid, because the script is blocked now.
         if self._torn_step == state.total:
@@ -303,18 +303,18 @@ class Checkpointer:
         self.confirm(step, *agreed)
         if problem := self._describe_mismatch(step, snapshot.digests, agreed):
             raise StateError(problem)
-        return self._describe(snapshot, last, checkpoint, writers, self._export_script())
+        return self._make_pending(snapshot, last, checkpoint, writers, self._export_script())
 
     def start_checkpoint(self, step: int) -> None:
         """Start to copy the state before ``step`` if a checkpoint is scheduled for it."""
         state = self._driver.state
         needs_copies = self._is_enabled or state.generation > 0
         # The state has its final size after the first optimizer step.
-        if needs_copies and step > 0 and not self._warm:
+        if needs_copies and step > 0 and not self._is_warmed_up:
             self._warm_up()
 
-        committed = self._scheduled
-        self._scheduled = None
+        committed = self._scheduled_after
+        self._scheduled_after = None
         if committed is None or committed.step + 1 != step or step >= state.total:
             return
         owners = [owner.worker for owner in committed.owners]
@@ -338,11 +338,13 @@ class Checkpointer:
             return
         script = self._export_script()
         self.stall_seconds = time.thread_time() - cpu_start
-        future.add_done_callback(lambda done: self._write(done, committed, checkpoint, script))
+        future.add_done_callback(
+            lambda finished: self._write(finished, committed, checkpoint, script)
+        )
 
     def _warm_up(self) -> None:
         """Measure the state, and fault in the memory for its copies before it is needed."""
-        self._warm = True
+        self._is_warmed_up = True
         # `SerializabilityCheck` reports an unserializable state, and training continues.
         with contextlib.suppress(StateError):
             if self._is_enabled:
@@ -364,7 +366,7 @@ class Checkpointer:
         except StateError as error:  # Every other worker would fail in the same way.
             self._driver.send(ev.CopyFailed(str(error), permanent=True))
             return
-        future.add_done_callback(lambda done: self._serve_copy(done, ledger, script))
+        future.add_done_callback(lambda finished: self._serve_copy(finished, ledger, script))
 
     def wait(self) -> None:
         """Wait until all background copies are done, so that the weights can be modified."""
@@ -392,26 +394,26 @@ class Checkpointer:
         )
 
     def _write(
-        self, done: Future[Snapshot], committed: Committed, checkpoint: str, script: bytes
+        self, finished: Future[Snapshot], committed: Committed, checkpoint: str, script: bytes
     ) -> None:
         """Start to write a copy while the step that verifies it is computed."""
-        if (error := done.exception()) is not None:
+        if (error := finished.exception()) is not None:
             self._announce(
                 CheckpointFailed(checkpoint=checkpoint, reason=str(error), worker=self._worker)
             )
             return
 
-        snapshot = done.result()
+        snapshot = finished.result()
         max_writers = self._max_writers(snapshot.layout.total)
         writers = [owner.worker for owner in committed.owners[:max_writers]]
         if self._worker in writers:
-            pending = self._describe(snapshot, committed, checkpoint, writers, script)
+            pending = self._make_pending(snapshot, committed, checkpoint, writers, script)
             pending.is_verified = False
-            self._unverified[pending] = snapshot.digests
+            self._unverified_digests[pending] = snapshot.digests
             self._committer.start(pending)
-            self._recent.append(pending)
+            self._recent_checkpoints.append(pending)
 
-    def _describe(
+    def _make_pending(
         self,
         snapshot: Snapshot,
         committed: Committed,
@@ -441,7 +443,7 @@ class Checkpointer:
             terms=driver.terms,
             chain=snapshot.chain,
             verified_steps=partial(
-                verified_steps, snapshot.step, driver.terms, driver.ledger, self._done
+                verified_steps, snapshot.step, driver.terms, driver.ledger, self._preloaded_steps
             ),
         )
 
@@ -469,9 +471,11 @@ class Checkpointer:
             weights = NO_DIGEST
             state = NO_DIGEST
 
-        due = [pending for pending in self._unverified if pending.step <= step]
+        due = [pending for pending in self._unverified_digests if pending.step <= step]
         for pending in due:
-            problem = self._describe_mismatch(step, self._unverified.pop(pending), (weights, state))
+            problem = self._describe_mismatch(
+                step, self._unverified_digests.pop(pending), (weights, state)
+            )
             if pending.step < step:
                 problem = "it has missed the step that verifies its snapshot"
             if problem:
@@ -497,8 +501,8 @@ class Checkpointer:
         """Discard pending snapshots and fail their checkpoints, after loading a peer's state."""
         self.memory.discard()
         self._evaluations = {}
-        while self._unverified:
-            pending, _ = self._unverified.popitem()
+        while self._unverified_digests:
+            pending, _ = self._unverified_digests.popitem()
             self._committer.record_error(
                 pending, f"the state of {self._worker} differed from that of its peers"
             )
@@ -541,12 +545,12 @@ class Checkpointer:
         _, end = chunk_span(total, chunk_bytes, chunks[-1])
         return range(start, end)
 
-    def _serve_copy(self, done: Future[Snapshot], ledger: bytes, script: bytes) -> None:
-        error = done.exception()
+    def _serve_copy(self, finished: Future[Snapshot], ledger: bytes, script: bytes) -> None:
+        error = finished.exception()
         if error is not None:  # The joining workers then try a different source.
             self._driver.send(ev.CopyFailed(f"the snapshot failed: {error}"))
             return
-        snapshot = done.result()
+        snapshot = finished.result()
         layout = snapshot.layout.encode()
         copy = StateCopy(snapshot.step, snapshot.chain, layout, snapshot.memory, ledger, script)
         self._driver.send(ev.CopyFinished(copy))
@@ -566,13 +570,17 @@ def _digests_of(
 
 
 def verified_steps(
-    step: int, terms: Terms | None, ledger: LedgerQueue, done: int, parent: Manifest | None
+    step: int,
+    terms: Terms | None,
+    ledger: LedgerQueue,
+    preloaded_steps: int,
+    parent: Manifest | None,
 ) -> int:
     """Extend the verified steps of the previous checkpoint with the sample ledger's records.
 
     Returns how many leading steps of a checkpoint at ``step`` the ledger accounts for. The count
     grows only if there is no gap since ``parent``. It is 0 if the script has loaded a later state
-    itself (``done``), because those steps have no records.
+    itself (``preloaded_steps``), because those steps have no records.
     """
     first = 0
     verified = 0
@@ -580,7 +588,7 @@ def verified_steps(
         first = parent.step
         verified = parent.verified_steps_for(terms)
 
-    if done > first:
+    if preloaded_steps > first:
         return 0
     if verified == first and ledger.covers(first, step):
         return step

@@ -43,7 +43,7 @@ class FinalCheckpoint:
         self._driver = driver
         self._committer = committer
         # The incarnations that have ended since the last step.
-        self._lost: set[tuple[str, int]] = set()
+        self._ended_incarnations: set[tuple[str, int]] = set()
         # The duration of the latest checkpoint.
         self._previous_seconds: float | None = None
         # The background check of `_check_shared`, which starts at most once.
@@ -63,10 +63,10 @@ class FinalCheckpoint:
             case CheckpointFailed(unshared=True) if run_of(event.checkpoint) == state.config.run:
                 self._is_unshared = True
             case WorkerDying() | WorkerExited() | WorkerFinished() if state.step >= state.total:
-                self._lost.add((event.worker, event.incarnation))
+                self._ended_incarnations.add((event.worker, event.incarnation))
             case AgentLeft() if state.step >= state.total:
                 members = state.surviving_members()
-                self._lost.update(
+                self._ended_incarnations.update(
                     (member.worker, member.incarnation)
                     for member in members
                     if member.node == event.node
@@ -119,7 +119,7 @@ class FinalCheckpoint:
         alive = [
             member.worker
             for member in members
-            if (member.worker, member.incarnation) not in self._lost
+            if (member.worker, member.incarnation) not in self._ended_incarnations
         ]
         owners = {owner.worker for owner in last.owners}
         surviving_owners = [worker for worker in alive if worker in owners]

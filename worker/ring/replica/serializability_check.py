@@ -89,7 +89,7 @@ class SerializabilityCheck:
         is_late = self._steps > self._first_optimizer_step
         if not is_late and not _has_state(optimizer):
             return  # Every worker creates an identical optimizer.
-        if is_tracked(optimizer, self._tracked.others.values()):
+        if is_tracked(optimizer, self._tracked.non_modules.values()):
             return
 
         if not is_late:
@@ -98,13 +98,13 @@ class SerializabilityCheck:
                 "workers and resumed runs would start with a different state",
                 hint="track the optimizer and its scheduler together with the model",
             )
-        self._tracked.obstacle = (
+        self._tracked.unresumable_reason = (
             f"the {type(optimizer).__name__} that has started to update {name} is not tracked"
         )
         self._warn(
-            f"{self._tracked.obstacle}, {_CONSEQUENCE}. Create the optimizer before ring.steps "
-            "and declare it in the State. It may contain frozen parameters, or you can add them "
-            "later with add_param_group"
+            f"{self._tracked.unresumable_reason}, {_CONSEQUENCE}. Create the optimizer before "
+            "ring.steps and declare it in the State. It may contain frozen parameters, or you "
+            "can add them later with add_param_group"
         )
 
     def _first_tracked_parameter(self, optimizer: torch.optim.Optimizer) -> str | None:
@@ -132,7 +132,7 @@ class SerializabilityCheck:
             self._group_sizes = sizes
             self._tracked.check()
 
-        items = self._tracked.others | self._tracked.items.plain_values()
+        items = self._tracked.non_modules | self._tracked.items.plain_values()
         for name, item in items.items():
             size = _state_size(item)
             if size == self._state_sizes.get(name) and now < self._next_check_at.get(name, 0.0):

@@ -59,8 +59,8 @@ def capture(tracked: Tracked) -> Capture:
     Raise `StateError` if a value is untracked or cannot be serialized.
     """
     tracked.check()
-    if tracked.obstacle:
-        raise StateError(tracked.obstacle)
+    if tracked.unresumable_reason:
+        raise StateError(tracked.unresumable_reason)
 
     tensors = tracked.tensors()
     signature = signature_of(tensors)
@@ -222,7 +222,7 @@ def differences(tracked: Tracked, layout: Layout) -> list[str]:
     Each entry is a sentence such as `opt.param_groups.0.lr is 0.2 here and 0.1 there`.
     """
     items = read_skeleton(layout).items
-    states = {name: item.state_dict() for name, item in tracked.others.items()}
+    states = {name: item.state_dict() for name, item in tracked.non_modules.items()}
     states |= tracked.items.plain_values()
 
     descriptions = []

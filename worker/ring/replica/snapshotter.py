@@ -68,15 +68,15 @@ class Snapshotter:
         self._allocate = allocate
         self._warm_up_to = warm_up_to
         # At most one buffer, which is kept for the next checkpoint.
-        self._idle: list[SnapshotMemory] = []
+        self._idle_buffers: list[SnapshotMemory] = []
         # The buffers that `ready` has reserved, for as long as its callers refer to them.
-        self._ready: weakref.WeakSet[SnapshotMemory] = weakref.WeakSet()
+        self._reserved_buffers: weakref.WeakSet[SnapshotMemory] = weakref.WeakSet()
         # The size of the state in bytes, or 0 until it has been measured.
         self._size = 0
         # Reentrant, because a garbage collection inside `_take` can call `_keep`.
         self._lock = threading.RLock()
         self._preparing: threading.Thread | None = None
-        self._running: list[threading.Thread] = []
+        self._copy_threads: list[threading.Thread] = []
 
     def measure(self) -> int:
         """Return the size of the state in bytes.
@@ -112,7 +112,7 @@ class Snapshotter:
             )
             return None
         with self._lock:
-            self._ready.add(memory)
+            self._reserved_buffers.add(memory)
         return memory
 
     def begin(
@@ -172,14 +172,14 @@ class Snapshotter:
         thread = threading.Thread(
             target=resolve, args=(future, copy), name=f"snapshot-{step}", daemon=True
         )
-        self._running.append(thread)
+        self._copy_threads.append(thread)
         thread.start()
         return future
 
     def wait(self) -> None:
         """Wait until all background copies have finished, so that parameters may be modified."""
-        while self._running:
-            self._running.pop().join()
+        while self._copy_threads:
+            self._copy_threads.pop().join()
 
     def _reserve(self, size: int, *, for_joining_workers: bool) -> memoryview:
         """Return the memory for a snapshot, which is released with its last reference."""
@@ -214,23 +214,23 @@ class Snapshotter:
 
     def _take(self) -> SnapshotMemory:
         with self._lock:
-            return self._idle.pop() if self._idle else SnapshotMemory(self._spill)
+            return self._idle_buffers.pop() if self._idle_buffers else SnapshotMemory(self._spill)
 
     def _take_ready(self, size: int) -> SnapshotMemory:
         """Take the smallest reserved buffer that is large enough, or else create a new one."""
         with self._lock:
-            fitting = [memory for memory in self._ready if memory.size >= size]
+            fitting = [memory for memory in self._reserved_buffers if memory.size >= size]
             if not fitting:
                 return SnapshotMemory(self._spill)
             smallest = min(fitting, key=lambda memory: memory.size)
-            self._ready.discard(smallest)
+            self._reserved_buffers.discard(smallest)
             return smallest
 
     def _keep(self, memory: SnapshotMemory) -> None:
         """Keep a buffer for the next checkpoint if none is idle and the state is small enough."""
         with self._lock:
-            if not self._idle and 0 < self._size <= self._warm_up_to:
-                self._idle.append(memory)
+            if not self._idle_buffers and 0 < self._size <= self._warm_up_to:
+                self._idle_buffers.append(memory)
             else:
                 memory.drop()
 

@@ -119,7 +119,7 @@ class Tracked:
         self.items = Items(objects) if items is None else items
         self.modules: dict[str, torch.nn.Module] = {}
         # The objects with a `state_dict()` that are not modules.
-        self.others: dict[str, Stateful] = {}
+        self.non_modules: dict[str, Stateful] = {}
         # The random generators in the `State`, which are reseeded for each slot instead of saved.
         self.generators: dict[str, object] = {}
         # All reseeded generators: `generators`, and those of the modules and the dataset.
@@ -127,12 +127,12 @@ class Tracked:
         # Names of buffers that are caches, and are not compared between workers.
         self.caches: set[str] = set()
         # Why a run could not resume from this state even though it is serializable.
-        self.obstacle: str | None = None
+        self.unresumable_reason: str | None = None
         # The trainable parameters and optimizer groups before the first step.
         self.initial_setup = InitialSetup({}, {})
         # The glob pattern and the function of each call of `merge`. None stands for "mean".
         self._merges: list[tuple[str, Merge | None]] = []
-        # All modules as of the latest scan by `structure`. An empty list forces a new scan.
+        # All modules as of the latest scan by `rescan_modules`. An empty list forces a new scan.
         self._all_modules: list[torch.nn.Module] = []
         # Their submodules and parameters at that time, which are compared by identity.
         self._children: list[object] = []
@@ -141,7 +141,7 @@ class Tracked:
         self._past_parameters: weakref.WeakValueDictionary[int, torch.Tensor] = (
             weakref.WeakValueDictionary()
         )
-        self._structure = 0
+        self._structure_version = 0
         self.refresh()
 
     def refresh(self) -> None:
@@ -154,7 +154,7 @@ class Tracked:
                 )
 
         self.modules = self.items.modules()
-        self.others = {
+        self.non_modules = {
             name: item
             for name, item in values.items()
             if name not in self.modules and has_state_dict(item)
@@ -166,7 +166,7 @@ class Tracked:
         """Return the tracked optimizers by name."""
         return {
             name: item
-            for name, item in self.others.items()
+            for name, item in self.non_modules.items()
             if isinstance(item, torch.optim.Optimizer)
         }
 
@@ -227,19 +227,19 @@ class Tracked:
         except (KeyError, AttributeError) as error:
             raise StateError(f"{name} does not belong to any tracked module: {error}") from error
 
-    def structure(self) -> int:
-        """Return a counter that increases when modules or parameters are added or removed.
+    def rescan_modules(self) -> int:
+        """Update the modules that `buffer_count` and `check` use, if their structure has changed.
 
-        If there is such a change, this also rescans the modules that `buffer_count` and `check`
-        use.
+        Returns:
+            A version that increases when modules or parameters are added or removed.
         """
         if not self._all_modules or self._has_structure_changed():
             self._all_modules = [part for root in self.modules.values() for part in root.modules()]
             self._children = list(self._iter_children())
             tensors = [child for child in self._children if isinstance(child, torch.Tensor)]
             self._past_parameters.update({id(tensor): tensor for tensor in tensors})
-            self._structure += 1
-        return self._structure
+            self._structure_version += 1
+        return self._structure_version
 
     def _has_structure_changed(self) -> bool:
         children = list(self._iter_children())
@@ -259,7 +259,7 @@ class Tracked:
         return itertools.chain.from_iterable(map(_VALUES, filter(None, dicts)))
 
     def buffer_count(self) -> int:
-        """Return the number of buffers in the modules that `structure` last found."""
+        """Return the number of buffers in the modules that `rescan_modules` last found."""
         owned = filter(None, map(torch_internals.own_buffers, self._all_modules))
         return sum(buffer is not None for buffers in owned for buffer in buffers.values())
 
@@ -356,7 +356,7 @@ class Tracked:
             StateError: If an optimizer updates any other tensor, which would differ between
                 workers.
         """
-        self.structure()
+        self.rescan_modules()
         tracked_ids = set(self._past_parameters)
         for module in self._all_modules:
             tracked_ids.update(map(id, torch_internals.own_buffers(module).values()))
@@ -379,7 +379,7 @@ class Tracked:
         It never calls ``scaler.scale``, so ``scaler.step`` would otherwise fail.
         """
         device = next((p.device for _, p in self.parameters()), torch.device("cpu"))
-        for item in self.others.values():
+        for item in self.non_modules.values():
             if isinstance(item, torch.amp.GradScaler) and item.is_enabled():
                 item.scale(torch.zeros((), dtype=torch.float32, device=device))
 

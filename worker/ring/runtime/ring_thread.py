@@ -321,14 +321,14 @@ class RingThread(Network):
             previous=self.links.previous,
             following=following,
             chain=operation.chain,
-            own=lambda: driver.wait_in_ring(protocol.stepping.computed_slots),
-            arrivals=driver.partial_slot,
+            wait_for_sums=lambda: driver.wait_in_ring(protocol.stepping.computed_slots),
+            chunk_source=driver.partial_slot,
             blocks=Blocks(state.config.block_size, state.used_slots(operation.step)),
             requests=self._step_requests,
             decide=protocol.stepping.decide,
             weights_digest=lambda: driver.wait_in_ring(protocol.joining.idle_weights_digest),
             own_shape=lambda: state.slot_shape,
-            take=driver.pool.take,
+            allocate=driver.pool.take,
             announce_shape=operation.announce_shape,
         )
         try:

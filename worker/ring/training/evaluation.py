@@ -66,7 +66,8 @@ class Evaluator:
         self._context = loop.job.context
         self._scores: ScoreExchange | None = None
         self._position: RunPosition | None = None
-        self._counts: dict[str, int] = {}  # The number of evaluations at `_position`, by name.
+        # The number of evaluations at `_position`, by name.
+        self._evaluations_by_name: dict[str, int] = {}
 
     def evaluate(
         self,
@@ -102,9 +103,9 @@ class Evaluator:
         """Count an evaluation, and return how many of that name preceded it at this position."""
         if position != self._position:
             self._position = position
-            self._counts = {}
-        number = self._counts.get(name, 0)
-        self._counts[name] = number + 1
+            self._evaluations_by_name = {}
+        number = self._evaluations_by_name.get(name, 0)
+        self._evaluations_by_name[name] = number + 1
         return number
 
     def _compute_means(
@@ -171,7 +172,7 @@ def _members(loop: StepLoop) -> tuple[str, ...]:
 class _Evaluation:
     """Runs this worker's share of one evaluation, and collects the scores of its peers.
 
-    A new score is in ``_unpublished`` until it is posted, and in ``_measured`` until it has
+    A new score is in ``_unpublished`` until it is posted, and in ``_local_scores`` until it has
     returned through the event log. Only the scores from the log count, so that all workers use the
     same ones. A score that does not return is published again.
     """
@@ -192,7 +193,8 @@ class _Evaluation:
         self._context = context
         self._started_at = time.monotonic()
         self._slowest_batch_seconds = 0.0
-        self._measured: dict[int, Sums] = {}  # This worker's scores that are not in the table yet.
+        # This worker's scores that are not in the table yet.
+        self._local_scores: dict[int, Sums] = {}
         self._unpublished: dict[int, Sums] = {}
         self._published_at = time.monotonic()
 
@@ -248,7 +250,7 @@ class _Evaluation:
                     split_version = version
                     missing = [batch for batch in range(count) if batch not in table]
                     split = WorkSplit(missing, members, self._context.worker)
-                number = split.next(_EvaluatedBatches(table, self._measured), self._is_late)
+                number = split.next(_EvaluatedBatches(table, self._local_scores), self._is_late)
 
             if number is None:
                 self._publish()
@@ -261,7 +263,7 @@ class _Evaluation:
         started = time.monotonic()
         sums = score(number)
         duration = time.monotonic() - started
-        self._measured[number] = sums
+        self._local_scores[number] = sums
         self._unpublished[number] = sums
         self._slowest_batch_seconds = max(self._slowest_batch_seconds, duration)
 
@@ -299,11 +301,11 @@ class _Evaluation:
             latest = scores.table(self._key)
             if len(latest) == num_known:
                 scores.condition.wait(_POLL_SECONDS)
-            self._measured = {
-                number: sums for number, sums in self._measured.items() if number not in latest
+            self._local_scores = {
+                number: sums for number, sums in self._local_scores.items() if number not in latest
             }
         if scores.connected and time.monotonic() - self._published_at > _REPUBLISH_AFTER:
-            self._unpublished = dict(self._measured)
+            self._unpublished = dict(self._local_scores)
 
 
 class _EvaluatedBatches(Container[int]):
@@ -311,10 +313,10 @@ class _EvaluatedBatches(Container[int]):
 
     def __init__(self, table: ScoreTable, measured: Container[int]) -> None:
         self._table = table
-        self._measured = measured
+        self._local_scores = measured
 
     def __contains__(self, number: object) -> bool:
-        return number in self._measured or number in self._table
+        return number in self._local_scores or number in self._table
 
 
 def batch_seed(seed: int, name: str, number: int, step: int, batch: int) -> int:

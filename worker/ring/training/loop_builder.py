@@ -20,7 +20,7 @@ from reknit.worker.ring.collective.transport import Transport, TransportChoice
 from reknit.worker.ring.data import random_generators
 from reknit.worker.ring.data.batches import Batches
 from reknit.worker.ring.gradients.accumulation import Accumulation
-from reknit.worker.ring.gradients.flat_buffer import FlatLayout, read_summary
+from reknit.worker.ring.gradients.flat_buffer import FlatPacker, read_summary
 from reknit.worker.ring.gradients.overlap import BackwardOverlap
 from reknit.worker.ring.gradients.slot_sums import SlotSums
 from reknit.worker.ring.protocol import events as ev
@@ -90,7 +90,7 @@ class LoopBuilder:
 
         self._prepare_tracked()
         self._script_state = ScriptState(batches)
-        self._flat = FlatLayout(
+        self._flat = FlatPacker(
             tracked, slots=batches.schedule.slots, gradient_dtype=context.gradient_dtype
         )
         self._digests = StateDigests(tracked, self._flat)
@@ -136,7 +136,7 @@ class LoopBuilder:
         tracked.initialize_scalers()
         tracked.record_initial_setup()
         self._batches.declared_generators = random_generators.find_declared(
-            tracked.generators, tracked.submodules(), tracked.others
+            tracked.generators, tracked.submodules(), tracked.non_modules
         )
         tracked.reseeded = self._batches.generators()
 
@@ -187,7 +187,7 @@ class LoopBuilder:
             export_script=self._script_state.export,
             export_ledger=self._driver.ledger.export,
             event_log=event_log,
-            done=done,
+            preloaded_steps=done,
         )
 
     def _build_restorer(self, checkpointer: Checkpointer, done: int) -> ReplicaRestorer:

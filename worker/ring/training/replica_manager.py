@@ -19,7 +19,7 @@ from reknit.worker.process.script_misuse import print_notice
 from reknit.worker.ring.collective.step_agreement import Committed, StepDecision
 from reknit.worker.ring.data.batches import Batches
 from reknit.worker.ring.gradients.accumulation import GradientSum
-from reknit.worker.ring.gradients.flat_buffer import FlatLayout, StepSummary
+from reknit.worker.ring.gradients.flat_buffer import FlatPacker, StepSummary
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.protocol.tasks import Result, StateCopy
 from reknit.worker.ring.protocol.verification import UPDATE_HINT
@@ -67,7 +67,7 @@ class ScriptState:
 class StateDigests:
     """The digests of the weights and the optimizers, which workers compare to detect divergence."""
 
-    def __init__(self, tracked: Tracked, flat: FlatLayout) -> None:
+    def __init__(self, tracked: Tracked, flat: FlatPacker) -> None:
         self._tracked = tracked
         self._flat = flat
         self._version = (0, 0)
@@ -80,7 +80,7 @@ class StateDigests:
 
     def _changed_tensors(self) -> tuple[list[tuple[str, torch.nn.Parameter]], list[str]] | None:
         """Return the parameters and buffer names to hash, or None if that set is unchanged."""
-        version = self._tracked.structure(), self._flat.buffers.version
+        version = self._tracked.rescan_modules(), self._flat.buffers.version
         if version == self._version:
             return None
         self._version = version
@@ -106,7 +106,7 @@ class ReplicaManager:
         driver: RingDriver,
         tracked: Tracked,
         batches: Batches,
-        flat: FlatLayout,
+        flat: FlatPacker,
         ledger: LedgerQueue,
         digests: StateDigests,
         script_state: ScriptState,
@@ -179,7 +179,7 @@ class ReplicaManager:
     def apply(self, step: int, result: Result, rounds: GradientSum | None) -> StepSummary:
         """Write an all-reduce result to the gradients and the module buffers.
 
-        See :meth:`FlatLayout.apply`.
+        See :meth:`FlatPacker.apply`.
         """
         self.checkpointer.wait()
         try:

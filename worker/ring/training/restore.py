@@ -33,7 +33,7 @@ from reknit.checkpoint.storage import is_outage
 from reknit.events import CheckpointRestored, Terms
 from reknit.job.sampling.sample_order import SampleSchedule, schedule_of
 from reknit.worker.process import script_misuse
-from reknit.worker.ring.gradients.flat_buffer import FlatLayout
+from reknit.worker.ring.gradients.flat_buffer import FlatPacker
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.replica import serialization
 from reknit.worker.ring.replica.background_snapshots import BackgroundSnapshots
@@ -72,7 +72,7 @@ class ReplicaRestorer:
         self,
         driver: RingDriver,
         tracked: Tracked,
-        flat: FlatLayout,
+        flat: FlatPacker,
         schedule: SampleSchedule,
         *,
         memory_snapshots: BackgroundSnapshots,
@@ -87,7 +87,7 @@ class ReplicaRestorer:
         self._schedule = schedule
         self.script = b""
         self.store_error: str | None = None
-        self._done = done
+        self._preloaded_steps = done
 
     def restorable_step(self) -> int:
         """Return the step of the latest state that this worker can restore, or -1 for none.
@@ -166,7 +166,7 @@ class ReplicaRestorer:
         # A state that the script has loaded counts only while it is unchanged. Saved states from
         # before its step are then ignored.
         has_initial_weights = position == 0 and not driver.state.weights_corrupted
-        done = self._done if has_initial_weights else 0
+        done = self._preloaded_steps if has_initial_weights else 0
         saved = None
         store_error = None
         try:
@@ -302,7 +302,9 @@ class ReplicaRestorer:
     def _warn_if_schedule_is_outdated(self, manifest: Manifest, step: int) -> None:
         """Warn if LR schedulers were restored from a run with a different length or batch size."""
         names = [
-            name for name, value in self._tracked.others.items() if isinstance(value, LRScheduler)
+            name
+            for name, value in self._tracked.non_modules.items()
+            if isinstance(value, LRScheduler)
         ]
         saved_total = self._schedule.steps
         if manifest.terms is not None:

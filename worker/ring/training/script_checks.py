@@ -18,7 +18,7 @@ from reknit._compat import torch_internals
 from reknit._utils.errors import UsageError
 from reknit.worker.process import script_misuse
 from reknit.worker.process.object_walker import walk
-from reknit.worker.ring.gradients.flat_buffer import FlatLayout, StepSummary
+from reknit.worker.ring.gradients.flat_buffer import FlatPacker, StepSummary
 from reknit.worker.ring.replica.serializability_check import is_tracked
 from reknit.worker.ring.replica.tracked import Tracked
 
@@ -57,7 +57,7 @@ class ScriptChecks(StepHook):
         flat: The layout of the trained parameters.
     """
 
-    def __init__(self, tracked: Tracked, flat: FlatLayout) -> None:
+    def __init__(self, tracked: Tracked, flat: FlatPacker) -> None:
         self._tracked = tracked
         self._flat = flat
         self._optimizers = tracked.optimizers()
@@ -76,7 +76,7 @@ class ScriptChecks(StepHook):
         self._unused_since: dict[int, int] = {}
         # By optimizer ID: that step, and the later step in which the optimizer stepped without that
         # gradient.
-        self._stepped_without: dict[int, tuple[int, int]] = {}
+        self._missed_gradient_steps: dict[int, tuple[int, int]] = {}
         # The IDs of the optimizers whose gradients the script clears after their step.
         self._clears_gradients: set[int] = set()
         self._optimizer_ever_stepped = False
@@ -86,9 +86,9 @@ class ScriptChecks(StepHook):
 
         self._named_parameters: list[tuple[str, torch.nn.Parameter]] = []
         # One element of each of `_named_parameters`, from before the micro-batch.
-        self._probes: list[bytes] = []
+        self._probed_elements: list[bytes] = []
         # The parameters' version counters from before the optimizer step.
-        self._versions: list[int] = []
+        self._versions_before_update: list[int] = []
         self._versions_after_backward: list[int | None] = []
         # The parameters that only untracked optimizers hold, with their descriptions, by ID.
         self._untracked_parameters: dict[int, tuple[str, torch.Tensor]] = {}
@@ -126,7 +126,7 @@ class ScriptChecks(StepHook):
         since = self._unused_since.pop(id(optimizer), None)
         if since is not None:
             assert self._applied_step is not None
-            self._stepped_without[id(optimizer)] = since, self._applied_step
+            self._missed_gradient_steps[id(optimizer)] = since, self._applied_step
             self._check_lost_gradients(optimizer)
 
     def _on_gradients_cleared(self, optimizer: torch.optim.Optimizer) -> None:
@@ -141,10 +141,10 @@ class ScriptChecks(StepHook):
         until then.
         """
         key = id(optimizer)
-        if key not in self._clears_gradients or key not in self._stepped_without:
+        if key not in self._clears_gradients or key not in self._missed_gradient_steps:
             return
 
-        since, step = self._stepped_without.pop(key)
+        since, step = self._missed_gradient_steps.pop(key)
         name = next(name for name, candidate in self._optimizers.items() if candidate is optimizer)
         script_misuse.refuse(
             step,
@@ -187,7 +187,7 @@ class ScriptChecks(StepHook):
                 self._unused_since.setdefault(id(optimizer), self._applied_step)
 
         for optimizer in stepped:
-            is_relevant = step < script_misuse.EARLY or id(optimizer) in self._stepped_without
+            is_relevant = step < script_misuse.EARLY or id(optimizer) in self._missed_gradient_steps
             if is_relevant and _first_nonzero_gradient(_parameters(optimizer)) is None:
                 self._on_gradients_cleared(optimizer)
 
@@ -220,7 +220,7 @@ class ScriptChecks(StepHook):
     def before_slot(self, step: int) -> None:
         """In the first steps, sample each parameter to detect changes during a micro-batch."""
         self._named_parameters = self._tracked.parameters() if step < script_misuse.EARLY else []
-        self._probes = self._probe()
+        self._probed_elements = self._probe()
 
     def after_backward(self, step: int, scaler: torch.amp.GradScaler | None) -> None:
         """In the first steps, check the scaler, and record the gradients' version counters."""
@@ -229,7 +229,7 @@ class ScriptChecks(StepHook):
         self._versions_after_backward = self._grad_versions()
         if scaler is None or not scaler.is_enabled():
             return
-        if not is_tracked(scaler, self._tracked.others.values()):
+        if not is_tracked(scaler, self._tracked.non_modules.values()):
             raise UsageError(
                 "the GradScaler is not tracked, so joining workers and resumed runs would start "
                 "with a different scale",
@@ -242,8 +242,8 @@ class ScriptChecks(StepHook):
         self._warn_about_changed_gradients()
 
     def _reject_changed_parameters(self) -> None:
-        before = self._probes
-        self._probes = []
+        before = self._probed_elements
+        self._probed_elements = []
         if not before:
             return
 
@@ -293,9 +293,9 @@ class ScriptChecks(StepHook):
         self._no_contribution = not summary.weight and not complete_step.metrics
 
         is_early = step < script_misuse.EARLY
-        self._versions = []
+        self._versions_before_update = []
         if is_early or self._no_contribution:
-            self._versions = self._parameter_versions()
+            self._versions_before_update = self._parameter_versions()
 
         if not is_early or summary.loss is None:
             return
@@ -313,7 +313,10 @@ class ScriptChecks(StepHook):
 
     def after_step(self, step: int) -> None:
         """Report a script error if the gradient was not used, or weights changed without one."""
-        weights_changed = bool(self._versions) and self._versions != self._parameter_versions()
+        weights_changed = (
+            bool(self._versions_before_update)
+            and self._versions_before_update != self._parameter_versions()
+        )
         if self._no_contribution:
             if weights_changed:
                 script_misuse.refuse(
@@ -339,7 +342,7 @@ class ScriptChecks(StepHook):
         """Return whether the step has a finite, nonzero gradient that no optimizer has used."""
         if not self._hooks or self._stepped_optimizers or self._is_step_nonfinite:
             return False
-        if not self._versions and not self._optimizer_ever_stepped:
+        if not self._versions_before_update and not self._optimizer_ever_stepped:
             return False  # The script may be updating the weights by hand.
 
         gradients = [p.grad for p in self._flat.parameters if p.grad is not None]
@@ -359,7 +362,7 @@ def _warn_about_untracked_scheduler(
         return
 
     objects = walk(
-        tracked.others,
+        tracked.non_modules,
         _SCHEDULER_SEARCH_DEPTH,
         lambda value: not isinstance(value, torch.Tensor | torch.nn.Module),
     )

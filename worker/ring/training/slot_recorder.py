@@ -47,9 +47,9 @@ class SlotRecorder:
         self._size = size
         self._downloads = downloads
         # Losses without a weight, which are summed.
-        self._terms: list[_Scalar] = []
+        self._summed_losses: list[_Scalar] = []
         # Losses with a weight, which are averaged.
-        self._parts: list[_WeightedLoss] = []
+        self._weighted_losses: list[_WeightedLoss] = []
         # By name: a sum and its count, or a mean and None.
         self._metrics: dict[str, tuple[_Scalar, _Scalar | None]] = {}
         # Whether the script has passed a loss with `weight=0`.
@@ -64,18 +64,18 @@ class SlotRecorder:
         """Discard the losses that were recorded, and ignore further ones."""
         self.skipped = True
         self._zero_weight = False
-        self._terms.clear()
-        self._parts.clear()
+        self._summed_losses.clear()
+        self._weighted_losses.clear()
 
     @property
     def has_weight(self) -> bool:
         """Whether the script has passed ``weight`` to any call of ``step.backward``."""
-        return bool(self._parts) or self._zero_weight
+        return bool(self._weighted_losses) or self._zero_weight
 
     @property
     def has_loss(self) -> bool:
         """Whether the script has reported a loss with a nonzero weight."""
-        return bool(self._parts or self._terms)
+        return bool(self._weighted_losses or self._summed_losses)
 
     def add_loss(self, loss: torch.Tensor, weight: Any) -> float:
         """Record a loss, and return the factor by which to multiply it before the backward pass.
@@ -94,7 +94,7 @@ class SlotRecorder:
         if weight is None:
             if not self._size:
                 return 0.0
-            self._terms.append(self._downloads.start(loss.detach()))
+            self._summed_losses.append(self._downloads.start(loss.detach()))
             self._reject_mixed_calls()
             return 1.0
 
@@ -110,9 +110,9 @@ class SlotRecorder:
         if not items:
             self._zero_weight = True
             return 0.0
-        self._parts.append(_WeightedLoss(self._downloads.start(loss.detach()), items))
+        self._weighted_losses.append(_WeightedLoss(self._downloads.start(loss.detach()), items))
         self._reject_mixed_calls()
-        return items / self._parts[0].weight
+        return items / self._weighted_losses[0].weight
 
     def log(self, name: str, value: Any) -> None:
         """Record a metric, which is either a mean or a ``(sum, count)`` pair."""
@@ -142,8 +142,8 @@ class SlotRecorder:
         """The number of items that the loss is a mean over. 0 excludes the micro-batch."""
         if self.broken:
             return 0.0
-        if self._parts:
-            return _ordered_sum(part.weight for part in self._parts)
+        if self._weighted_losses:
+            return _ordered_sum(part.weight for part in self._weighted_losses)
         if self._zero_weight:
             return 0.0
         return float(self._size)
@@ -151,8 +151,8 @@ class SlotRecorder:
     @property
     def scale(self) -> float:
         """The factor for the gradient: the first loss's weight, to which later ones are scaled."""
-        if self._parts and not self.broken:
-            return self._parts[0].weight
+        if self._weighted_losses and not self.broken:
+            return self._weighted_losses[0].weight
         return self.weight
 
     def report(self) -> SlotReport:
@@ -177,18 +177,18 @@ class SlotRecorder:
         if not self.weight or not self.has_loss:
             return None
 
-        terms = [float(term) for term in self._terms]
-        if len(self._parts) == 1:
+        terms = [float(term) for term in self._summed_losses]
+        if len(self._weighted_losses) == 1:
             # Multiplying and dividing by the weight could round the loss.
-            terms.insert(0, float(self._parts[0].loss))
-        elif self._parts:
-            total = _ordered_sum(float(part.loss) * part.weight for part in self._parts)
+            terms.insert(0, float(self._weighted_losses[0].loss))
+        elif self._weighted_losses:
+            total = _ordered_sum(float(part.loss) * part.weight for part in self._weighted_losses)
             terms.insert(0, total / self.weight)
         return _ordered_sum(terms)
 
     def _reject_mixed_calls(self) -> None:
         """Reject an unweighted loss next to several weighted ones, as its weight is ambiguous."""
-        if self._terms and len(self._parts) > 1:
+        if self._summed_losses and len(self._weighted_losses) > 1:
             raise UsageError(
                 "step.backward was called both with and without a weight in one micro-batch",
                 hint=(

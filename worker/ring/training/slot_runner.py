@@ -23,7 +23,7 @@ from reknit.worker.ring.collective.step_agreement import SlotNote
 from reknit.worker.ring.collective.transport import TransportChoice
 from reknit.worker.ring.data.batches import Batches
 from reknit.worker.ring.gradients.accumulation import SQUARED_NORM, Accumulation, squared_norm
-from reknit.worker.ring.gradients.flat_buffer import FlatLayout, StepSummary
+from reknit.worker.ring.gradients.flat_buffer import FlatPacker, StepSummary
 from reknit.worker.ring.gradients.overlap import BackwardOverlap
 from reknit.worker.ring.gradients.slot_gradients import gradient_digest, scaled_gradients
 from reknit.worker.ring.gradients.slot_sums import GradientBuffer, SlotSums
@@ -63,7 +63,7 @@ class SlotRunner:
         driver: RingDriver,
         tracked: Tracked,
         batches: Batches,
-        flat: FlatLayout,
+        flat: FlatPacker,
         sums: SlotSums,
         downloads: Downloads,
         transport: TransportChoice,
@@ -94,7 +94,7 @@ class SlotRunner:
         self.current: int | None = None
         self.samples: tuple[int, ...] = ()
         # The slot in which the script left a further pass over the current step.
-        self._abandoned: int | None = None
+        self._abandoned_slot: int | None = None
         # The step that the sums, the notes and the durations belong to.
         self._sums_step: int | None = None
         self._notes: dict[int, SlotNote] = {}
@@ -107,11 +107,11 @@ class SlotRunner:
         """The slot to name in the report of an exception that the script has raised, if any."""
         if self.current is not None:
             return self.current
-        return self._abandoned
+        return self._abandoned_slot
 
     def reset_failure_context(self, samples: tuple[int, ...] = ()) -> None:
         """Attribute later exceptions to ``samples`` instead of an earlier micro-batch."""
-        self._abandoned = None
+        self._abandoned_slot = None
         self.samples = samples
 
     def leave_slot(self) -> None:
@@ -190,7 +190,9 @@ class SlotRunner:
         accumulates = not ends_epoch and self._accumulation.continues_after(index)
         note = SlotNote(slot, lane=self.batches.note(index, slot), accumulates=accumulates)
         if self._accumulation.measures_noise and self._has_contributed(recorder):
-            gradients = scaled_gradients(self._flat.gradient_layout, recorder.scale / self._micro_batch)
+            gradients = scaled_gradients(
+                self._flat.gradient_layout, recorder.scale / self._micro_batch
+            )
             norm = squared_norm(gradients) * (self._micro_batch / recorder.weight) ** 2
             note = dataclasses.replace(note, metrics={SQUARED_NORM: (norm, 1.0)})
         return note
@@ -295,7 +297,7 @@ class SlotRunner:
 
     def _follow_layout(self, index: int) -> None:
         """Notify the ring if the gradient layout has changed, as when a layer is unfrozen."""
-        # `FlatLayout` creates a new shape object whenever it is rebuilt, even with equal contents.
+        # `FlatPacker` creates a new shape object whenever it is rebuilt, even with equal contents.
         if self._flat.shape is self._shape:
             return
         self._shape = self._flat.shape
@@ -392,7 +394,9 @@ class SlotRunner:
         """Report a micro-batch's data and gradient digests, and any error caught in it."""
         gradient = NO_GRADIENT
         if any(self._flat.has_gradients()):
-            gradient = gradient_digest(self._flat.gradient_layout, recorder.scale / self._micro_batch)
+            gradient = gradient_digest(
+                self._flat.gradient_layout, recorder.scale / self._micro_batch
+            )
         self.driver.send(ev.SlotAudited(index, slot, self._batch_digest or 0, gradient, caught))
 
     # Further passes over a complete step.
@@ -446,7 +450,7 @@ class SlotRunner:
         finally:
             # An exception ends this generator before it is reported, and looks the same as a
             # harmless `break`.
-            self._abandoned = self.current
+            self._abandoned_slot = self.current
             self.current = None
 
         summary, notes = self._apply_local_sum(index, used)
@@ -469,7 +473,11 @@ class SlotRunner:
         notes = [self._notes.pop(slot) for slot in total.slots]
         samples = self.batches.count(index)
         summary = self._flat.apply(
-            total.buffer, total.on_device, samples=samples, micro_batch=self._micro_batch, used_slots=used
+            total.buffer,
+            total.on_device,
+            samples=samples,
+            micro_batch=self._micro_batch,
+            used_slots=used,
         )
         self.driver.pool.give(total.buffer)
         return summary, notes

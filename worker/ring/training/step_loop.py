@@ -51,7 +51,7 @@ from reknit.worker.process import sigterm
 from reknit.worker.process.failure import Interrupted, Left
 from reknit.worker.process.script_misuse import print_notice
 from reknit.worker.ring.gradients.accumulation import Accumulation
-from reknit.worker.ring.gradients.flat_buffer import FlatLayout
+from reknit.worker.ring.gradients.flat_buffer import FlatPacker
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.protocol.tasks import (
     Apply,
@@ -112,7 +112,7 @@ class StepLoop:
         job: JobClient,
         replica: ReplicaManager,
         slots: SlotRunner,
-        flat: FlatLayout,
+        flat: FlatPacker,
         accumulation: Accumulation,
         meter: HeartbeatMeter,
     ) -> None:
@@ -135,7 +135,7 @@ class StepLoop:
         self.ended = False
         self._has_applied = False
         # A peer's state that arrived before the script started the step.
-        self._received: StateCopy | None = None
+        self._received_state: StateCopy | None = None
 
     # The outer loop.
 
@@ -217,11 +217,11 @@ class StepLoop:
             step.index = self.replica.position
         for hook in self.hooks:
             hook.before_micro_batches(step.index)
-        if self._received is not None and self._received.step == step.index:
+        if self._received_state is not None and self._received_state.step == step.index:
             # The peer copied its state at this point of its script, so this script has just applied
             # its changes twice.
-            self.replica.reload(self._received)
-        self._received = None
+            self.replica.reload(self._received_state)
+        self._received_state = None
         self.replica.before_micro_batches(step.index)
         self.timeline.mark("step.script")
 
@@ -234,7 +234,7 @@ class StepLoop:
                 case Load(copy):
                     self.replica.load(copy)
                     if step is None:
-                        self._received = copy
+                        self._received_state = copy
                     else:
                         self.replica.begin_step(copy.step)
                     return Begin(copy.step)

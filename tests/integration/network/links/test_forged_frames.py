@@ -49,9 +49,11 @@ def test_unexpected_frame_is_rejected(
             route=where,
             previous=mine,
             following=onward,
-            take=lambda _shape: result,
+            allocate=lambda _shape: result,
             chain=1,
-            own=lambda: [SlotSum(where.before, where.before + 1, np.zeros(32, np.uint8))],
+            wait_for_sums=lambda: [
+                SlotSum(where.slots_before, where.slots_before + 1, np.zeros(32, np.uint8))
+            ],
             requests=StepRequests,
             decide=lambda _requests: StepDecision(()),
         )

@@ -151,7 +151,9 @@ class Cluster:
         where = route(self.names, self.owners, self.names[rank])
         own = [
             SlotSum(n, n + 1, slots[n])
-            for n in range(where.before, min(where.before + where.own, self.used))
+            for n in range(
+                where.slots_before, min(where.slots_before + where.local_slots, self.used)
+            )
         ]
         work = Reduction(
             step=self.step,
@@ -161,7 +163,7 @@ class Cluster:
             previous=self.previous[rank],
             following=self.following[rank],
             chain=self.chain,
-            own=lambda: own,
+            wait_for_sums=lambda: own,
             blocks=Blocks(BLOCK_SIZE, self.used),
             requests=lambda: StepRequests(chain=self.chain),
             decide=lambda requests: StepDecision(
@@ -187,7 +189,7 @@ def make_cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[MakeCluster]:
         ServerExchange, "_measure", lambda self, probe: 1e9 if measure(self, probe) else 0.0
     )
     monkeypatch.setattr(exchange, "_PROBE_BYTES", exchange._PROBE_BYTES[:1])
-    monkeypatch.setattr(pool, "SILENCE", 60.0)
+    monkeypatch.setattr(pool, "SILENCE_TIMEOUT", 60.0)
     with contextlib.ExitStack() as stack:
         yield lambda nodes, dtype="f4", method="servers": Cluster(stack, nodes, dtype, method)
 

@@ -82,7 +82,7 @@ def test_partial_sum_corrupted_in_transit_is_not_committed(
     def corrupt_in_transit(
         self: Reduction, kind: Any, number: int, coverage: int, values: Any
     ) -> None:
-        if self.step == 3 and self.route.place == receiver - 1 and not corrupted:
+        if self.step == 3 and self.route.position == receiver - 1 and not corrupted:
             corrupted.append(3)
             values[6] ^= 2  # Corrupt the data after its digest was taken, as the network would.
         send(self, kind, number, coverage, values)
@@ -113,7 +113,7 @@ def test_result_corrupted_in_transit_is_not_committed(make_ring, baseline):
     was = Reduction._receive
     try:
         Reduction._receive = lambda self, piece: (
-            receive(piece, lambda p: was(self, p)) if self.route.place == 0 else was(self, piece)
+            receive(piece, lambda p: was(self, p)) if self.route.position == 0 else was(self, piece)
         )
         ring.start()
         assert set(ring.finish()) == {baseline}

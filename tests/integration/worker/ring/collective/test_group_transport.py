@@ -61,11 +61,13 @@ class WorkerPair:
             step=5,
             slots=3,
             shape=SHAPE,
-            route=RingRoute(place=rank, last=1, size=2, before=rank, own=rank + 1),
+            route=RingRoute(
+                position=rank, last_position=1, size=2, slots_before=rank, local_slots=rank + 1
+            ),
             previous=self.links[rank][0],
             following=self.links[rank][1],
             chain=77,
-            own=lambda: mine,
+            wait_for_sums=lambda: mine,
             own_shape=lambda: shape,
             requests=lambda: StepRequests(chain=77),
             decide=lambda requests: StepDecision(owners=OWNERS, chain=requests.chain),

@@ -197,8 +197,8 @@ def test_slice_that_is_copied_incorrectly_is_not_committed(
             and work.previous is rings.workers[victim].ring_thread.links.previous
         ):
             broken.append(victim)
-            other = offers[work.route.place - 1]
-            offers[work.route.place - 1] = type(other)(
+            other = offers[work.route.position - 1]
+            offers[work.route.position - 1] = type(other)(
                 other.name, other.sums[0][2], other.sums, has_new_shape=False
             )
         return reduce(self, work, offers)

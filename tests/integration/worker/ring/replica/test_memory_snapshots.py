@@ -60,7 +60,7 @@ class Worker:
     def die(self) -> None:
         """Release the file lock, as a process exit would."""
         wait_until(lambda: self.snapshots._pending is None, what="the last snapshot to be sealed")
-        self.snapshots._pair._lock(fcntl.LOCK_UN)
+        self.snapshots._file_pair._lock(fcntl.LOCK_UN)
 
     def train_until_copied(self, step: int = 1) -> int:
         """Train until a snapshot of `step` or later exists, and return the next step."""
@@ -196,7 +196,7 @@ def test_snapshots_are_disabled_when_state_outgrows_the_budget(
 
     def is_disabled() -> bool:
         worker.train(next(steps))
-        return not worker.snapshots._pair.files
+        return not worker.snapshots._file_pair.files
 
     wait_until(is_disabled, what="the snapshots are disabled")
     assert memory.latest() is None

@@ -74,7 +74,7 @@ def reduce_in_ring(owned: Sequence[int], size: int, block_size: int) -> list[Ord
             previous=None,
             following=None,
             chain=0,
-            own=lambda: own,
+            wait_for_sums=lambda: own,
             requests=StepRequests,
             decide=lambda _requests: StepDecision(()),
             blocks=Blocks(block_size, sum(owned)),

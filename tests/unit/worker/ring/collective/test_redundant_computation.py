@@ -10,10 +10,10 @@ from reknit.events import Range
 from reknit.job.sampling.micro_batch_assignment import split
 from reknit.worker.ring.collective import redundant_computation, step_agreement
 from reknit.worker.ring.collective.redundant_computation import (
-    ATTEMPTS,
-    INTERVAL,
+    AUDIT_INTERVAL,
     NO_GRADIENT,
-    ORDER,
+    RECOMPUTE_ATTEMPTS,
+    SAMPLE_ORDER_SLOT,
     AuditAttempt,
     AuditVerdict,
     describe,
@@ -135,7 +135,7 @@ def test_inexact_gradients_do_not_hide_different_data_in_the_same_step() -> None
     assert evaluate([*noisy, *data], ("a", "b"), exact_gradients=False) == AuditVerdict(
         "contested", 5
     )
-    order = [AuditAttempt(ORDER, "a", 1, 0), AuditAttempt(ORDER, "b", 2, 0)]
+    order = [AuditAttempt(SAMPLE_ORDER_SLOT, "a", 1, 0), AuditAttempt(SAMPLE_ORDER_SLOT, "b", 2, 0)]
     assert evaluate([*noisy, *order], ("a", "b"), exact_gradients=False).cause == "data"
 
 
@@ -193,7 +193,7 @@ def test_each_worker_checks_another_and_is_checked(
     owners = [r for r in split(slots, [f"w{n}" for n in range(workers)]) if r.end > r.first]
     used = min(used, slots)
     busy = {r.worker for r in owners if r.first < min(r.end, used)}
-    found = select_checks(turn * INTERVAL, owners, used)
+    found = select_checks(turn * AUDIT_INTERVAL, owners, used)
     assert {c.checker for c in found} == {c.owner for c in found} == busy
     assert all((c.checker != c.owner) == (len(busy) > 1) for c in found)
     for check in found:
@@ -203,8 +203,10 @@ def test_each_worker_checks_another_and_is_checked(
 
 def test_description_names_unverified_steps() -> None:
     verdict = evaluate(attempts(a="x1 x1 x1", b="x2 x2 x2", c="x1 x1 x1"), ABC)
-    description = describe(verdict, INTERVAL, (1,), compared=128)
-    assert description.endswith(f"b computed in steps 129 to {INTERVAL - 1} were not verified")
+    description = describe(verdict, AUDIT_INTERVAL, (1,), compared=128)
+    assert description.endswith(
+        f"b computed in steps 129 to {AUDIT_INTERVAL - 1} were not verified"
+    )
     assert "not verified" not in describe(verdict, 1, (1,), compared=0)
 
 
@@ -275,13 +277,13 @@ def test_every_pair_of_workers_is_eventually_compared() -> None:
     owners = split(8, ABC)
     met = {
         (c.checker, c.owner)
-        for step in range(3 * INTERVAL)
+        for step in range(3 * AUDIT_INTERVAL)
         if is_audit_due(step)
         for c in select_checks(step, owners, 8)
     }
     assert met == {(a, b) for a in ABC for b in ABC if a != b}
     assert (
-        sum(map(is_audit_due, range(100 * INTERVAL)))
-        <= 100 + redundant_computation.INITIAL_STEPS + (100 * INTERVAL).bit_length()
+        sum(map(is_audit_due, range(100 * AUDIT_INTERVAL)))
+        <= 100 + redundant_computation.INITIAL_STEPS + (100 * AUDIT_INTERVAL).bit_length()
     )
-    assert ATTEMPTS >= 2
+    assert RECOMPUTE_ATTEMPTS >= 2

@@ -11,7 +11,7 @@ import pytest
 import torch
 from torch import nn
 
-from reknit.worker.ring.gradients.flat_buffer import FlatLayout
+from reknit.worker.ring.gradients.flat_buffer import FlatPacker
 from reknit.worker.ring.gradients.overlap import STABLE_SLOTS
 from reknit.worker.ring.replica.tracked import Tracked
 from support.worker.hooked_model import (
@@ -173,7 +173,7 @@ def test_partial_slot_is_weighted_and_not_overlapped():
     harness.begin()
     submitted = harness.slot(plain, full=False)
     assert harness.early_chunks[-1] == 0
-    flat = FlatLayout(Tracked(model=model))
+    flat = FlatPacker(Tracked(model=model))
     torch.manual_seed(1000 * harness.step)
     flat.begin_slot()
     plain(model, 0)

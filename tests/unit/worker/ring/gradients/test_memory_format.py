@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import torch
 
-from reknit.worker.ring.gradients.flat_buffer import FlatLayout
+from reknit.worker.ring.gradients.flat_buffer import FlatPacker
 from reknit.worker.ring.replica.tracked import Tracked
 from support.worker.hooked_model import collect
 from support.worker.sent_state import send
@@ -25,7 +25,7 @@ def backward(model: torch.nn.Module) -> None:
 
 def test_step_through_flat_buffer_matches_plain_step() -> None:
     (plain, plain_optimizer), (model, optimizer) = built(), built()
-    flat = FlatLayout(Tracked(model=model))
+    flat = FlatPacker(Tracked(model=model))
     backward(plain)
     backward(model)
     flat.apply(collect(flat).buffer, samples=4, micro_batch=4, used_slots=1)

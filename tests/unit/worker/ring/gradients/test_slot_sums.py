@@ -14,7 +14,7 @@ import torch
 from reknit.network.reduction.block_sum import Blocks
 from reknit.worker.process.accelerator import Downloads
 from reknit.worker.reduction.flat_layout import Shape
-from reknit.worker.ring.gradients.flat_buffer import FlatLayout
+from reknit.worker.ring.gradients.flat_buffer import FlatPacker
 from reknit.worker.ring.gradients.slot_sums import GradientBuffer, SlotSums
 from reknit.worker.ring.replica.tracked import Tracked
 from reknit.worker.ring.runtime.buffer_pool import BufferPool
@@ -26,7 +26,7 @@ def test_worker_needs_at_most_two_buffers_when_it_owns_all_slots(
     monkeypatch: pytest.MonkeyPatch, block_size: int, buffers: int, keep_on_device: bool
 ) -> None:
     model = torch.nn.Linear(4, 4)
-    flat = FlatLayout(Tracked(model=model))
+    flat = FlatPacker(Tracked(model=model))
     pool = BufferPool(flat.shape, threading.Condition())
     sums = SlotSums(flat, pool, Downloads(), keep_on_device=keep_on_device)
     allocate = sums.allocate
@@ -52,7 +52,7 @@ def test_worker_needs_at_most_two_buffers_when_it_owns_all_slots(
 
 def test_open_block_is_continued_when_a_recovery_adds_earlier_slots() -> None:
     model = torch.nn.Linear(4, 4)
-    flat = FlatLayout(Tracked(model=model))
+    flat = FlatPacker(Tracked(model=model))
     sums = SlotSums(
         flat, BufferPool(flat.shape, threading.Condition()), Downloads(), keep_on_device=False
     )
@@ -74,7 +74,7 @@ def test_only_a_slot_with_a_nonfinite_gradient_is_reported(
     dtype: torch.dtype, values: tuple[float, ...]
 ) -> None:
     model = torch.nn.Linear(4, 4, dtype=dtype)
-    flat = FlatLayout(Tracked(model=model))
+    flat = FlatPacker(Tracked(model=model))
     sums = SlotSums(
         flat, BufferPool(flat.shape, threading.Condition()), Downloads(), keep_on_device=False
     )
