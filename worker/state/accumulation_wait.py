@@ -1,4 +1,4 @@
-"""Decides for how long a save waits for the end of a gradient accumulation. This module is pure."""
+"""Decides for how long a save waits for the end of a gradient accumulation. It performs no I/O."""
 
 from __future__ import annotations
 

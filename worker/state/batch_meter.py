@@ -1,6 +1,6 @@
 """Measures the global batch, and compares it across a resize.
 
-This module is pure; see docs/design/resizing.md.
+This module performs no I/O; see docs/design/resizing.md.
 
 An *update* is an optimizer step together with the iterations whose gradients it applies.
 """
@@ -139,10 +139,10 @@ class BatchMeter:
 
     def __init__(self, world_size: int) -> None:
         self._world_size = world_size
-        self._counts: collections.Counter[Update] = collections.Counter()
-        self._latest: Update | None = None
+        self._update_counts: collections.Counter[Update] = collections.Counter()
+        self._latest_update: Update | None = None
         # The completed iterations of the current accumulation.
-        self._iterations = 0
+        self._accumulated_iterations = 0
         # Whether the current accumulation may have an irregular length, and is not counted.
         self._is_partial = False
         # This exists only during the first updates after a resize.
@@ -156,21 +156,21 @@ class BatchMeter:
         usual = self.usual_update
         if usual is None or usual.world_size != self._world_size:
             return False
-        return self._iterations + 1 < usual.iterations
+        return self._accumulated_iterations + 1 < usual.iterations
 
     @property
     def usual_update(self) -> Update | None:
         """The size of nearly all optimizer steps, or ``None`` if it is unknown or varies."""
-        if self._latest is None:
+        if self._latest_update is None:
             return None
-        if self._counts[self._latest] < _REGULAR_SHARE * self._counts.total():
+        if self._update_counts[self._latest_update] < _REGULAR_SHARE * self._update_counts.total():
             return None
-        return self._latest
+        return self._latest_update
 
     @property
     def expected_iterations(self) -> int:
         """An upper estimate of the length of the current accumulation, also after a resize."""
-        latest = self._latest
+        latest = self._latest_update
         if latest is None:
             return 1
         return max(latest.iterations, latest.iterations * latest.world_size // self._world_size)
@@ -180,14 +180,14 @@ class BatchMeter:
         """Whether the weights may contain a :class:`ShortUpdate`, and must not be saved yet."""
         if self._comparison is None:
             return False
-        return self._iterations < max(self._comparison.longer_lengths(), default=0)
+        return self._accumulated_iterations < max(self._comparison.longer_lengths(), default=0)
 
     def resume(self, saved: Update, *, is_resized: bool, declared_size: int | None) -> None:
         """Continue with the saved :attr:`usual_update`.
 
         ``declared_size`` is the script's global batch size.
         """
-        self._latest = saved
+        self._latest_update = saved
         if is_resized:
             self._comparison = _Comparison(saved, declared_size)
 
@@ -195,12 +195,12 @@ class BatchMeter:
         """Start to count in a new or a resumed loop."""
         if self._comparison is not None:
             updates = self._comparison.updates
-            if self._iterations:
+            if self._accumulated_iterations:
                 updates.append(None)
             elif updates:
                 # That update has ended the previous loop, so it was allowed to be short.
                 updates[-1] = None
-        self._iterations = 0
+        self._accumulated_iterations = 0
         self._is_partial = is_accumulating
 
     def iteration_completed(
@@ -214,7 +214,7 @@ class BatchMeter:
             is_irregular: Whether its accumulation may have another length, as at the end of an
                 epoch.
         """
-        self._iterations += 1
+        self._accumulated_iterations += 1
         self._is_partial |= is_irregular
         if not has_stepped:
             self._resume_saving_if_confirmed()
@@ -222,10 +222,10 @@ class BatchMeter:
 
         update = None
         if not self._is_partial:
-            update = Update(self._iterations, samples, self._world_size)
-            self._counts[update] += 1
-            self._latest = update
-        self._iterations = 0
+            update = Update(self._accumulated_iterations, samples, self._world_size)
+            self._update_counts[update] += 1
+            self._latest_update = update
+        self._accumulated_iterations = 0
         self._is_partial = False
         return self._compare(update)
 

@@ -13,15 +13,12 @@ import time
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
 
-import msgspec
-
 from reknit._utils.errors import CheckpointError, UsageError
-from reknit._utils.formatting import format_count
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.events import StepRanges
 from reknit.worker.process import agent_channel
 
-from . import prepared_schedulers, restorable_sizes, schedule
+from . import prepared_schedulers, schedule
 from .accumulation import declared_batch
 from .accumulation_wait import AccumulationWait
 from .agent_inbox import AgentInbox
@@ -38,7 +35,6 @@ from .epoch_restriction import EpochRestriction
 from .final_save import FinalSave
 from .group import Group
 from .history_requests import HistoryRequests
-from .initial_state import initialize
 from .keep_best import KeepBest
 from .live_state import LiveState, Locate
 from .loss_watcher import LossWatcher
@@ -46,14 +42,14 @@ from .milestones import Milestones
 from .numerics.guard import NumericalGuard
 from .options import Options
 from .saved import SavedState
-from .snapshots.parts import Part, PartCopy
+from .snapshot_builder import SnapshotBuilder
 from .snapshots.replicated import ReplicatedSnapshots
 from .snapshotter import RankSnapshotter
-from .state_search import FromCheckpoint, FromFinishedTraining, FromSnapshot, StateSearch
+from .state_search import StateSearch
 from .step_tracker import StepTracker
 from .stop_handshake import StopHandshake
+from .training_starter import TrainingStarter
 from .trainings import RankState, Trainings, fits_in_memory, label_candidates
-from .verification.checkpoint_record import read_trace
 from .verification.resume_check import ResumeCheck
 from .verification.step_recorder import StepRecorder
 from .verification.verdict import Condition
@@ -62,9 +58,9 @@ from .verification.verdict import Condition
 class Coordinator:
     """Schedules the snapshots and checkpoints of a ``reknit.State``, and resumes from them.
 
-    It is used only under ``reknit run``. Its public methods are collective, except for
-    :meth:`set_looping`, :meth:`report_difference`, :meth:`note_change`, :meth:`note_caveat` and
-    :meth:`note_data_order_checked`.
+    It is used only under ``reknit run``. All ranks must make the calls below in the same order,
+    because most of them can run collectives. :meth:`set_looping`, :meth:`report_difference` and the
+    ``note_*`` methods affect only this rank.
 
     One instance serves all trainings of a process. For each training, the loops call:
 
@@ -92,7 +88,7 @@ class Coordinator:
         self._items = Items({})
         self._has_started = False
         # The step after which the next regular coordination point follows.
-        self._next_coordination = 0
+        self._next_coordination_step = 0
         self._servers: RankServers | None = None
         self._accumulation_wait = AccumulationWait()
         self.group = Group()
@@ -107,6 +103,7 @@ class Coordinator:
         self._init_storage()
         self._init_checks()
         self._init_stopping()
+        self._init_start_and_snapshots()
         agent_channel.exit_handlers.append(self._before_exit)
 
     def _attach(self, *, is_trainer: bool) -> agent_channel.Attached:
@@ -144,7 +141,7 @@ class Coordinator:
             self.group,
             self._context,
             self._memory,
-            self._checkpoints,
+            self._checkpoints.finder,
             self.trainings,
             announced=attached.latest_checkpoint,
         )
@@ -158,12 +155,12 @@ class Coordinator:
             self._context.run,
             rank=self.group.rank,
             size=self.group.size,
-            find_checkpoint=self._checkpoints.latest_step_up_to,
+            find_checkpoint=self._checkpoints.finder.latest_step_up_to,
         )
         self._resume_check = ResumeCheck(
             self._items, self.group, self._agent, attached, self._context
         )
-        self._digests = StepRecorder(
+        self._step_recorder = StepRecorder(
             self._resume_check, self._memory, self._steps.queue, rank=self.group.rank
         )
         self.guard = NumericalGuard(
@@ -173,7 +170,7 @@ class Coordinator:
             confirm_reads=self._steps.check_collectives,
             before_rollback=self._prepare_rollback,
         )
-        self._live = LiveState(
+        self._live_state = LiveState(
             self.group,
             self._steps,
             self.guard,
@@ -186,8 +183,8 @@ class Coordinator:
         """Create the components that save the state before a stop or a resize."""
         self._inbox = AgentInbox(self._agent, self._checkpoints)
         self.epoch_restriction = EpochRestriction(self.group, self._agent, self._inbox)
-        self._stop = StopHandshake(self._agent, self._inbox, grace=self._context.grace)
-        self.sigterm = self._stop.sigterm
+        self._stop_handshake = StopHandshake(self._agent, self._inbox, grace=self._context.grace)
+        self.sigterm = self._stop_handshake.sigterm
         self._final_save = FinalSave(
             self.group,
             self._agent,
@@ -197,10 +194,43 @@ class Coordinator:
             counter=self._steps.counter,
         )
 
+    def _init_start_and_snapshots(self) -> None:
+        """Create the components that start a training and assemble its snapshots."""
+        self._starter = TrainingStarter(
+            context=self._context,
+            group=self.group,
+            steps=self._steps,
+            trainings=self.trainings,
+            search=self._search,
+            memory=self._memory,
+            snapshotter=self._snapshotter,
+            losses=self._losses,
+            resume_check=self._resume_check,
+            step_recorder=self._step_recorder,
+            guard=self.guard,
+            milestones=self.milestones,
+            optimizer_steps=self.optimizer_steps,
+        )
+        self._snapshot_builder = SnapshotBuilder(
+            group=self.group,
+            steps=self._steps,
+            trainings=self.trainings,
+            snapshotter=self._snapshotter,
+            losses=self._losses,
+            resume_check=self._resume_check,
+            step_recorder=self._step_recorder,
+            guard=self.guard,
+            checkpoints=self._checkpoints,
+            live_state=self._live_state,
+            inbox=self._inbox,
+            keep_best=self.keep_best,
+            batch_planner=self.batch_planner,
+        )
+
     def start_training(self, items: Items, options: Options) -> SavedState | None:
         """Start the next training, and return its saved state, which is final if it is skipped."""
-        self._use(items)
-        if self._stop.has_stopped:
+        self._set_items(items)
+        if self._stop_handshake.has_stopped:
             return None
 
         may_have_saved_state = not self._has_started or self.trainings.is_skipped
@@ -219,10 +249,14 @@ class Coordinator:
         self.guard.start_training(items)
         self._snapshotter.start_training(options.snapshot_every)
         self._accumulation_wait = AccumulationWait()
-        self._next_coordination = 0
+        self._next_coordination_step = 0
         self._steps.reset_timer()
 
-        saved = self._find_saved() if may_have_saved_state else None
+        saved = None
+        if may_have_saved_state:
+            saved = self._starter.start(items)
+            if saved is None:  # The loops have no position to return to.
+                self.restored()
         prepared_schedulers.report_sizes(items, saved, self.group)
         return saved
 
@@ -231,24 +265,26 @@ class Coordinator:
 
         This is collective only if ``on_all_ranks``.
         """
-        is_exiting = self._stop.has_stopped or self._inbox.is_terminating or sys.is_finalizing()
+        is_exiting = (
+            self._stop_handshake.has_stopped or self._inbox.is_terminating or sys.is_finalizing()
+        )
         if is_exiting or self.trainings.is_skipped:
             return
-        self.trainings.hold(lambda: self._live.copy(locate, on_all_ranks=on_all_ranks))
+        self.trainings.hold(lambda: self._live_state.copy(locate, on_all_ranks=on_all_ranks))
         if on_all_ranks:
             self.guard.judge(self.step + 1)
 
     def end_training(self) -> None:
         """Release the items, so that the script can free their memory. This is not collective."""
-        self._use(Items({}))
+        self._set_items(Items({}))
         self.guard.end_training()
 
-    def _use(self, items: Items) -> None:
+    def _set_items(self, items: Items) -> None:
         self._items = items
         self.optimizer_steps.search_again()
         self.batches = BatchWatcher(items, self.optimizer_steps, self.group)
         self._resume_check.use(items)
-        self._live.use(items)
+        self._live_state.use(items)
         self.bucket_orders.use(items)
 
     def _save_previous_training(self) -> None:
@@ -256,9 +292,11 @@ class Coordinator:
 
         If memory is short, this also waits until the final checkpoints have released theirs.
         """
-        if (held := self.trainings.take_held()) is not None:
+        if (final_state := self.trainings.take_held()) is not None:
             self.guard.judge(self.step + 1)
-            self._save_result(lambda: held, self._measure_at_end(), evaluation={}, planned=True)
+            self._save_result(
+                lambda: final_state, self._measure_at_end(), evaluation={}, planned=True
+            )
 
         if self.group.is_true_on_all(fits_in_memory(self._checkpoints.unsaved_final_bytes)):
             return
@@ -268,48 +306,6 @@ class Coordinator:
                 "cannot remain in memory",
                 hint=f"check that {self._context.checkpoint_dir} is available and has free space",
             )
-
-    def _find_saved(self) -> SavedState | None:
-        """Return the state to resume from, or ``None`` if the run starts from the beginning."""
-        result = self._search.find(
-            self._items,
-            fixed_interval=self._snapshotter.intervals.snapshot_steps is not None,
-            is_rollback=self.guard.replay is not None,
-        )
-        if result is None:
-            self._start_from_beginning()
-            return None
-
-        restorable_sizes.report_saved(result.saved, self._items, self.group)
-        match result:
-            case FromFinishedTraining(saved):
-                self._losses.restore(saved.losses)
-                self._steps.skip_to(saved.step)
-            case FromSnapshot(saved, copies):
-                self._resume_from_snapshot(saved, copies)
-            case FromCheckpoint(saved, directory):
-                self._resume(saved)
-                trace = {} if saved.resized else read_trace(self._context, directory, self.group)
-                self._resume_check.start(saved, trace)
-                self.group.report(f"resuming after step {saved.step} from checkpoint {directory}")
-        return result.saved
-
-    def _start_from_beginning(self) -> None:
-        self._resume_check.start(None, {})
-        if self._memory.copies:
-            self.group.report(
-                "warning: no complete snapshot or checkpoint exists, so training starts again"
-            )
-        path = self._context.init_from
-        if path and self.trainings.number == 1:
-            digest = self._context.init_digest
-            summary = initialize(self._items, path, digest, self.group.is_true_on_all)
-            self.group.report(summary)
-        self.group.report(
-            "State is saved to memory, so a failure costs only the steps since the latest snapshot"
-        )
-        self._start_at(self.step)
-        self.restored()
 
     def prepare_trainer(self) -> bool:
         """Read the batch plan of the next training, and return whether it has a saved state."""
@@ -357,14 +353,14 @@ class Coordinator:
 
     def set_looping(self, *, looping: bool) -> None:
         """Notify the agent whether the script is in ``state.loop()``, where it can save."""
-        if looping and not self._stop.has_stopped:
-            self._stop.enter_loop()
+        if looping and not self._stop_handshake.has_stopped:
+            self._stop_handshake.enter_loop()
             return
         # After `break` or an exception, Python closes the loop's generator, which cannot raise into
         # the script.
         with suppress(RuntimeError):
             self._steps.queue.poll()
-        self._stop.leave_loop()
+        self._stop_handshake.leave_loop()
 
     @property
     def step(self) -> int:
@@ -383,25 +379,25 @@ class Coordinator:
 
     def offer_resize(self, locate: Locate, *, resumable: bool) -> None:
         """Save and stop before an epoch's first batch if a resize is waiting for that point."""
-        if self._stop.has_stopped or not self.epoch_restriction.is_active:
+        if self._stop_handshake.has_stopped or not self.epoch_restriction.is_active:
             return
-        if schedule.allows_deferred_resize(self._measure(postpone=not resumable)):
+        if schedule.allows_deferred_resize(self._exchange_measurements(postpone=not resumable)):
             self._coordinate(locate, self._measure_at_boundary(resumable=resumable))
 
     def inner_loop_starts(self, locate: Locate, *, resumable: bool) -> None:
         """Perform a waiting save before an epoch, since an accumulation may end with an epoch."""
-        if self._accumulation_wait.is_waiting and not self._stop.has_stopped:
+        if self._accumulation_wait.is_waiting and not self._stop_handshake.has_stopped:
             self._coordinate(locate, self._measure_at_boundary(resumable=resumable))
 
     def iteration_starts(self, item: object) -> None:
         """Record the item that a loop is about to yield. The innermost loop yields the batch."""
         step = self.step
-        self._digests.end_idle_period(step)
+        self._step_recorder.end_idle_period(step)
         self.optimizer_steps.observe(self._items, step)
         is_first = self.optimizer_steps.is_first_accumulation(self._items, step)
         self._steps.counter.store_first_accumulation(is_first)
-        if not self._stop.has_stopped:
-            self._digests.record_batch(step + 1, item)
+        if not self._stop_handshake.has_stopped:
+            self._step_recorder.record_batch(step + 1, item)
 
     def step_completed(
         self, locate: Locate, *, irregular: bool, resumable: bool, is_later_epoch: bool
@@ -416,7 +412,7 @@ class Coordinator:
                 postponed.
             is_later_epoch: Whether the step's loop has run before, as far as the loops show that.
         """
-        if self._stop.has_stopped:
+        if self._stop_handshake.has_stopped:
             return
 
         self._final_save.is_needed = True
@@ -428,14 +424,14 @@ class Coordinator:
         if irregular:
             self._steps.queue.wait()
 
-        digests = self._digests.record_step(step)
+        digests = self._step_recorder.record_step(step)
         self._resume_check.step_completed(step, is_later_epoch=is_later_epoch)
         if step == self._resume_check.last_step:
             self._conclude_resume_check()
 
         evaluated = resumable and self.keep_best.is_pending
-        confirms_digests = self._digests.needs_confirmation(step)
-        is_scheduled = step >= self._next_coordination or self._resume_check.is_test_due(step)
+        confirms_digests = self._step_recorder.needs_confirmation(step)
+        is_scheduled = step >= self._next_coordination_step or self._resume_check.is_test_due(step)
         if not (irregular or evaluated or confirms_digests or is_scheduled):
             return
 
@@ -445,7 +441,7 @@ class Coordinator:
         if resumable and measured.evaluated and measured.not_evaluated:
             raise self.keep_best.missing_on_some_ranks()
         if confirms_digests and digests is not None:
-            self._digests.store_confirmed(step, digests)
+            self._step_recorder.store_confirmed(step, digests)
         self._coordinate(locate, measured)
 
     def outer_iteration_completed(self, locate: Locate, *, resumable: bool) -> None:
@@ -453,7 +449,7 @@ class Coordinator:
 
         The arguments are those of :meth:`step_completed`.
         """
-        if self._stop.has_stopped or not resumable or not self.keep_best.metric:
+        if self._stop_handshake.has_stopped or not resumable or not self.keep_best.metric:
             return
         if self.group.is_true_on_any(self.keep_best.is_pending):
             self._coordinate(locate, self._measure_at_boundary(resumable=True))
@@ -467,13 +463,16 @@ class Coordinator:
                 prefers the previous snapshot, so that the last iteration assigns its variables
                 again.
         """
-        if self._stop.has_stopped or self.trainings.is_skipped:
+        if self._stop_handshake.has_stopped or self.trainings.is_skipped:
             return
         measured = self._measure_at_end()
         evaluation = self.keep_best.take() if measured.evaluated else {}
         self.keep_best.warn_if_unused()
         self._save_result(
-            lambda: self._live.read(locate), measured, evaluation=evaluation, planned=resumable
+            lambda: self._live_state.read(locate),
+            measured,
+            evaluation=evaluation,
+            planned=resumable,
         )
         self.guard.conclude_replay(self.step)
 
@@ -481,8 +480,8 @@ class Coordinator:
         """Measure after the last step of a training, and conclude a resume check that is due."""
         self._steps.queue.wait_for_current_stream()
         self._checkpoints.continue_training()
-        measured = self._measure(postpone=True)
-        if measured.mismatch or self._resume_check.ends_with_loop(self.step):
+        measured = self._exchange_measurements(postpone=True)
+        if measured.resume_mismatch or self._resume_check.ends_with_loop(self.step):
             self._conclude_resume_check()
         return measured
 
@@ -494,11 +493,16 @@ class Coordinator:
         evaluation: dict[str, float],
         planned: bool,
     ) -> None:
-        """Save the final state of a training. The options are those of :meth:`_snapshot`."""
+        """Save the final state of a training. See :meth:`SnapshotBuilder.take_snapshot`."""
         self._final_save.start(measured, checkpoint_step=self._snapshotter.last_checkpoint.step)
         with self._steps.counter.saving():
-            self._snapshot(
-                read, checkpoint=True, evaluation=evaluation, planned=planned, is_result=True
+            self._snapshot_builder.take_snapshot(
+                self._items,
+                read,
+                checkpoint=True,
+                evaluation=evaluation,
+                planned=planned,
+                is_result=True,
             )
             self.trainings.final_checkpoint = self._checkpoints.newest_directory
             self._memory.wait_for_replication()
@@ -507,7 +511,7 @@ class Coordinator:
 
     def finish_saving(self) -> None:
         """Complete the saves that are in progress, because the script is leaving its loop."""
-        if self._stop.has_stopped:
+        if self._stop_handshake.has_stopped:
             return
         if self._resume_check.awaits_verdict:
             self._conclude_resume_check()
@@ -519,7 +523,7 @@ class Coordinator:
             self._checkpoints.wait_before_exit(exit_code)
             return
 
-        if not self._stop.has_stopped:
+        if not self._stop_handshake.has_stopped:
             self.guard.conclude_replay()
         if self._final_save.is_needed:
             self.group.report(
@@ -538,33 +542,6 @@ class Coordinator:
         self._checkpoints.wait_before_exit(exit_code)
         self._losses.flush()
 
-    def _resume_from_snapshot(self, saved: SavedState, copies: list[PartCopy]) -> None:
-        part = copies[0].part
-        self._memory.latest = part.snapshot
-        self._steps.counter.store_snapshot(saved.step)
-        self._resume(saved)
-        self._snapshotter.continue_checkpoint_schedule()
-
-        reached = self._memory.last_step_since(part.snapshot)
-        self.milestones.reached = max(self.milestones.reached, reached)
-        repeated = format_count(self.milestones.reached - saved.step, "completed step")
-        self.group.report(f"resuming after step {saved.step} from memory, repeating {repeated}")
-
-        trace = {} if saved.resized else self._memory.read_digests(copies[self.group.rank])
-        self._resume_check.start(saved, trace)
-
-    def _resume(self, saved: SavedState) -> None:
-        self._losses.restore(saved.losses)
-        self._start_at(saved.step)
-        self.guard.resume(saved.description)
-
-    def _start_at(self, step: int) -> None:
-        self._steps.start_at(step)
-        self._snapshotter.start_at(step)
-        self._digests.snapshot_step = step
-        self.guard.good_step = step
-        self.optimizer_steps.update_step = step
-
     def _on_step_completed(self, step: int) -> None:
         self.milestones.step_completed(step)
         self._memory.record(step, None)
@@ -575,8 +552,8 @@ class Coordinator:
         with self._steps.counter.saving():
             self._memory.wait_for_replication()
             self._checkpoints.wait(schedule.Wait.UNTIL_STALLED)
-            if self._digests.checkpoint_record is not None:
-                self._digests.checkpoint_record.discard_after(self.guard.good_step)
+            if self._step_recorder.checkpoint_record is not None:
+                self._step_recorder.checkpoint_record.discard_after(self.guard.good_step)
         self._final_save.end(is_saved=False)
         self.group.barrier()
 
@@ -587,7 +564,7 @@ class Coordinator:
             self._final_save.wait()
             self._resume_check.restart()
 
-    def _measure(
+    def _exchange_measurements(
         self, *, postpone: bool, has_unreduced_gradients: bool = False
     ) -> schedule.Measurements:
         """Return the maximum over all ranks of the measurements that determine when to save."""
@@ -599,13 +576,14 @@ class Coordinator:
         for change in self._inbox.take_server_changes():
             if self._servers is not None:
                 self._servers.pool.on_event(change.event)
-        self._stop.announce(looping=True)  # The script may have replaced the SIGTERM handler.
+        # The script may have replaced the SIGTERM handler.
+        self._stop_handshake.announce(looping=True)
 
         local = self._measure_rank(
             postpone=postpone, has_unreduced_gradients=has_unreduced_gradients
         )
         measured = schedule.Measurements(*self.group.maximum(dataclasses.astuple(local)))
-        self._live.is_accumulating = bool(measured.accumulating)
+        self._live_state.is_accumulating = bool(measured.accumulating)
         self._losses.select(measured.loss_priority)
         measured.check_steps_are_equal()
         return measured
@@ -626,14 +604,14 @@ class Coordinator:
             stop_requested=self._inbox.stop is not None,
             writing=self._checkpoints.is_writing(),
             step_seconds=self._steps.seconds_per_step(now),
-            snapshot_seconds=self._snapshotter.seconds + self._memory.replication_seconds,
-            digest_seconds=self._digests.seconds,
+            snapshot_seconds=self._snapshotter.expected_seconds + self._memory.replication_seconds,
+            digest_seconds=self._step_recorder.seconds,
             since_snapshot=now - self._snapshotter.last_snapshot.time,
             since_checkpoint=now - self._snapshotter.last_checkpoint.time,
             servers_changed=self._servers is not None and self._servers.is_outdated,
             requested_step=self._inbox.requested_step,
             signaled=self.sigterm.is_pending,
-            mismatch=self._resume_check.has_mismatch(),
+            resume_mismatch=self._resume_check.has_mismatch(),
             keeps_snapshot=self._resume_check.is_testing or self.guard.is_replaying(self.step),
             non_finite_loss=self.guard.needs_early_check(),
             loss_priority=self._losses.priority,
@@ -647,7 +625,7 @@ class Coordinator:
             update_interval=max(updates.longest_interval, expected_interval),
             may_resize=is_elastic and self._snapshotter.intervals.in_memory,
             incomplete_update=self.batches.meter.is_unconfirmed,
-            negated_stop_timeout=-self._stop.accumulation_timeout(now),
+            negated_stop_timeout=-self._stop_handshake.accumulation_timeout(now),
             resize_window=self.epoch_restriction.window(),
             resize_deferred=self._inbox.is_resize_deferred,
         )
@@ -657,7 +635,7 @@ class Coordinator:
         self._checkpoints.continue_training()
         # This is collective, so it must not be skipped.
         postpone = self.bucket_orders.postpones_snapshot()
-        return self._measure(
+        return self._exchange_measurements(
             postpone=postpone or not resumable,
             has_unreduced_gradients=self._items.has_unreduced_gradients(),
         )
@@ -687,7 +665,7 @@ class Coordinator:
 
     def _coordinate(self, locate: Locate, measured: schedule.Measurements) -> None:
         """Decide whether to save or stop at a coordination point, and do so."""
-        if measured.mismatch:
+        if measured.resume_mismatch:
             self._conclude_resume_check()
         if measured.servers_changed and self._servers is not None:
             self._servers.agree()
@@ -697,8 +675,8 @@ class Coordinator:
         measured = self._postpone_in_accumulation(measured)
 
         plan = self._plan_with_checks(measured)
-        self._digests.interval = plan.digest_interval
-        self._digests.has_accelerator = bool(measured.has_accelerator)
+        self._step_recorder.interval = plan.digest_interval
+        self._step_recorder.has_accelerator = bool(measured.has_accelerator)
         starts_test = measured.is_resumable and self._resume_check.is_test_due(self.step)
         takes_snapshot = plan.snapshot or starts_test
         if takes_snapshot:
@@ -711,8 +689,9 @@ class Coordinator:
         if takes_snapshot:
             evaluation = self.keep_best.take() if measured.evaluated else {}
             with self._steps.counter.saving():
-                self._snapshot(
-                    lambda: self._live.read(locate),
+                self._snapshot_builder.take_snapshot(
+                    self._items,
+                    lambda: self._live_state.read(locate),
                     checkpoint=plan.checkpoint,
                     evaluation=evaluation,
                     planned=plan.stop or starts_test,
@@ -722,7 +701,7 @@ class Coordinator:
             self._complete_stop(plan, measured)
 
         self._steps.start_next_measurement()
-        self._next_coordination = plan.next_coordination
+        self._next_coordination_step = plan.next_coordination
 
     def _update_resume_test(self, *, starts_test: bool) -> None:
         if starts_test and not self._snapshotter.intervals.in_memory:
@@ -749,89 +728,11 @@ class Coordinator:
     def _complete_stop(self, plan: schedule.SavePlan, measured: schedule.Measurements) -> None:
         """Wait for the final save, and then let the stop signal reach the script."""
         # A script that handles the signal may run further steps differently.
-        self._digests.checkpoint_record = None
+        self._step_recorder.checkpoint_record = None
         message = f"saved step {self.step} before stopping" if plan.checkpoint else None
         is_committed = self._final_save.wait(message)
         self._final_save.end(is_saved=plan.checkpoint and is_committed)
         if measured.stop_requested:
-            self._stop.wait_for_signal()
+            self._stop_handshake.wait_for_signal()
         else:
             self.sigterm.deliver()
-
-    def _snapshot(
-        self,
-        read: Callable[[], RankState],
-        *,
-        checkpoint: bool,
-        evaluation: dict[str, float],
-        planned: bool,
-        is_result: bool = False,
-    ) -> None:
-        """Take a snapshot on all ranks.
-
-        Args:
-            read: Returns this rank's state.
-            checkpoint: Whether to also write the snapshot to storage.
-            evaluation: The value of the metric of ``--keep-best`` for this state, by name.
-            planned: Whether a restart must prefer this snapshot to the previous one.
-            is_result: Whether this is the final state of a training.
-        """
-        if evaluation or is_result:
-            self._checkpoints.wait(schedule.Wait.UNTIL_STALLED)
-        self._checkpoints.drop_superseded()
-
-        start_time = time.monotonic()
-        state = read()
-        if not is_result and not self._snapshotter.has_snapshot:
-            self._live.report_unsaved_parameters(state.captured)
-        header = self._header(start_time, evaluation, planned=planned, is_result=is_result)
-        contents = self._snapshotter.divide(self._annotate(state), header)
-        # All ranks have now read their tensors, and `state_dict()` may have run further
-        # collectives.
-        self._steps.check_collectives()
-        restorable_sizes.report_snapshot(contents, self._items, self.group)
-
-        self._snapshotter.store(
-            contents,
-            start_time=start_time,
-            checkpoint=checkpoint,
-            evaluation=evaluation,
-            leaving=self._inbox.is_node_leaving,
-        )
-        self._digests.snapshot_step = self.step
-        if self._snapshotter.intervals.in_memory or checkpoint:
-            self.guard.good_step = self.step
-        if checkpoint:
-            self._digests.checkpoint_record = self._checkpoints.create_record()
-
-    def _header(
-        self, start_time: float, evaluation: dict[str, float], *, planned: bool, is_result: bool
-    ) -> Part:
-        header = Part(
-            step=self.step,
-            rank=self.group.rank,
-            world_size=self.group.size,
-            seconds_since_previous=start_time - self._snapshotter.last_snapshot.time,
-            inside_accumulation=self._live.is_accumulating,
-            planned=planned,
-            loop_ended=is_result and not planned,
-            is_result=is_result,
-            evaluation=evaluation.get(self.keep_best.metric),
-            losses=self._losses.history_to_save(),
-        )
-        if self.group.rank != 0:
-            return header
-        return msgspec.structs.replace(
-            header,
-            final_checkpoints=self.trainings.earlier,
-            batch_plans=dict(self.batch_planner.plans),
-            labels=self.trainings.labels.to_save(),
-        )
-
-    def _annotate(self, state: RankState) -> RankState:
-        """Add the information that the checks need after a resume from this state."""
-        description = self.guard.annotate(state.captured.description)
-        description = msgspec.structs.replace(
-            description, conditions=self._resume_check.conditions()
-        )
-        return state._replace(captured=dataclasses.replace(state.captured, description=description))

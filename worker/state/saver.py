@@ -127,7 +127,7 @@ def _save_latest_snapshot(
         raise CheckpointError(f"{context.checkpoint_dir} is unresponsive")
 
     is_unchanged = group.is_true_on_all(memory.is_unchanged(part.snapshot))
-    if is_superseded(latest, checkpoints.latest_position()):
+    if is_superseded(latest, checkpoints.finder.find_latest_position()):
         # The ranks have saved a later step in the meantime, and a resume uses the last commit.
         return
     if not is_unchanged:
@@ -173,7 +173,7 @@ def _is_already_saved(
     outdated = latest
     if not repeats_last_step:
         outdated = msgspec.structs.replace(latest, step=latest.step - 1)
-    if is_superseded(outdated, checkpoints.latest_position()):
+    if is_superseded(outdated, checkpoints.finder.find_latest_position()):
         return True
 
     # The listing may be stale, and the previous snapshot must not be committed on top of the job's

@@ -70,7 +70,7 @@ class Measurements:
         requested_step: The minimum step of the latest checkpoint that a user has requested.
         servers_changed: The connections to the reduction servers have changed.
         signaled: A rank has received SIGTERM directly.
-        mismatch: A repeated step has given a different result.
+        resume_mismatch: A repeated step has given a different result.
         keeps_snapshot: Only a stop or an evaluation may cause a snapshot, as in a test or a replay.
         non_finite_loss: A rank has logged a non-finite loss, so the state is checked before the
             next snapshot.
@@ -105,7 +105,7 @@ class Measurements:
     requested_step: float = 0.0
     servers_changed: float = 0.0
     signaled: float = 0.0
-    mismatch: float = 0.0
+    resume_mismatch: float = 0.0
     keeps_snapshot: float = 0.0
     non_finite_loss: float = 0.0
     loss_priority: float = 0.0

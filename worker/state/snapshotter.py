@@ -61,7 +61,7 @@ class RankSnapshotter:
         self._memory = memory
         self._checkpoints = checkpoints
         self._counter = counter
-        self._count = 0
+        self._snapshots_taken = 0
         # The ranks that shared each bucket of tensors in the latest snapshot.
         self._holders: dict[int, Holders] = {}
         # The seconds that the latest snapshots of this training took.
@@ -79,7 +79,7 @@ class RankSnapshotter:
         return bool(self._durations)
 
     @property
-    def seconds(self) -> float:
+    def expected_seconds(self) -> float:
         """The expected duration of a snapshot, or 0 before the first one."""
         # An outage of 30 s during one snapshot must not postpone the next one by half an hour.
         return min(self._durations, default=0.0)
@@ -102,7 +102,7 @@ class RankSnapshotter:
 
         Frequent failures would otherwise postpone the periodic checkpoints forever.
         """
-        step, age = self._checkpoints.latest_step_and_age()
+        step, age = self._checkpoints.finder.latest_step_and_age()
         self.last_checkpoint = SavePoint(step, self.last_checkpoint.time - age)
 
     def plan(self, measured: schedule.Measurements) -> schedule.SavePlan:
@@ -136,9 +136,9 @@ class RankSnapshotter:
 
     def divide(self, state: RankState, header: Part) -> PartContents:
         """Number the next snapshot, and return this rank's share of it. This is collective."""
-        self._count += 1
+        self._snapshots_taken += 1
         header = msgspec.structs.replace(
-            header, snapshot=(self._generation, self._count), previous=self._memory.latest
+            header, snapshot=(self._generation, self._snapshots_taken), previous=self._memory.latest
         )
         contents = PartContents(state.captured, state.position, header, self._group, self._holders)
         self._holders = contents.holders
@@ -178,7 +178,7 @@ class RankSnapshotter:
         now = time.monotonic()
         self.last_snapshot = SavePoint(part.step, now)
         self._durations.append(now - start_time - self._memory.allocation_seconds)
-        _log.debug("snapshot taken", step=part.step, rank=part.rank, seconds=self.seconds)
+        _log.debug("snapshot taken", step=part.step, rank=part.rank, seconds=self.expected_seconds)
 
         if checkpoint:
             self._checkpoints.start([written], evaluation=evaluation)

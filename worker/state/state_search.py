@@ -10,7 +10,7 @@ from reknit._utils import log
 from reknit._utils.errors import CheckpointError
 from reknit.config.child_process_env import WorkerContext
 
-from .checkpoints.rank_checkpoints import Checkpoints
+from .checkpoints.finder import CheckpointFinder
 from .declared.items import Items
 from .group import Group
 from .restore_order import restore_order
@@ -61,7 +61,7 @@ class StateSearch:
         group: Group,
         context: WorkerContext,
         memory: ReplicatedSnapshots,
-        checkpoints: Checkpoints,
+        checkpoints: CheckpointFinder,
         trainings: Trainings,
         *,
         announced: tuple[int, int] | None,
@@ -79,7 +79,7 @@ class StateSearch:
         """Return whether the run has a snapshot or a checkpoint, without reading it."""
         if complete_snapshots(self._memory.copies) or self._context.resume_run:
             return True
-        return self._checkpoints.latest_position() is not None or self._is_saved(step=1)
+        return self._checkpoints.find_latest_position() is not None or self._is_saved(step=1)
 
     def find_header(self, training: int) -> Part | None:
         """Return rank 0's header of the latest saved state.
@@ -147,7 +147,7 @@ class StateSearch:
             complete, self._group.size, fixed_interval=fixed_interval, is_rollback=is_rollback
         )
         headers = [copies[0].part for copies in complete.values()]
-        checkpoint = self._checkpoints.latest_position()
+        checkpoint = self._checkpoints.find_latest_position()
         for part in restore_order(headers, checkpoint, preferred=preferred):
             if part.training > self._trainings.number:
                 try:

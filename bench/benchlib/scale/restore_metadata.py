@@ -29,7 +29,7 @@ from reknit.checkpoint.skeleton import SavedOptimizer
 from reknit.worker.state.checkpoints.source import CheckpointSource
 from reknit.worker.state.saved import PartSource, SavedState
 from reknit.worker.state.snapshots.contents import append_metadata
-from reknit.worker.state.snapshots.file import DATA
+from reknit.worker.state.snapshots.file import DATA_OFFSET
 from reknit.worker.state.snapshots.parts import Part, PartCopy
 from reknit.worker.state.tensors.blocks import Block
 
@@ -219,7 +219,9 @@ def _read_from_memory(snapshot: _Metadata, mesh: Mesh, rank: int) -> int:
         for part in snapshot.parts
     ]
     return (
-        sum(size for _, size in snapshot.reads) + DATA + _COPIES * len(msgpack_codec.encode(copies))
+        sum(size for _, size in snapshot.reads)
+        + DATA_OFFSET
+        + _COPIES * len(msgpack_codec.encode(copies))
     )
 
 

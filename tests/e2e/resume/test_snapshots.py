@@ -17,7 +17,7 @@ from harness.sandbox import REKNIT, WITH_TORCH, Command, Sandbox
 from harness.waiting import TIMEOUT, until
 from reknit.checkpoint.manifest import list_manifests
 from reknit.worker.state.snapshots import header
-from reknit.worker.state.snapshots.file import DATA
+from reknit.worker.state.snapshots.file import DATA_OFFSET
 from support.framework_jobs import preloading
 from support.launcher_comparison import (
     Outcome,
@@ -62,8 +62,8 @@ def damage(pid: int, steps: set[int]) -> None:
             if (part := header.read(file.fileno())) is not None and part.step in steps:
                 os.pwrite(
                     file.fileno(),
-                    bytes([os.pread(file.fileno(), 1, DATA + 1000)[0] ^ 1]),
-                    DATA + 1000,
+                    bytes([os.pread(file.fileno(), 1, DATA_OFFSET + 1000)[0] ^ 1]),
+                    DATA_OFFSET + 1000,
                 )
                 damaged.add(part.step)
     assert damaged == steps

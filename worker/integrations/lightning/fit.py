@@ -116,7 +116,7 @@ class Fit:
         self._sampler_epoch: int | None = None
         # Lightning's own checkpoint from which the run started.
         self._initial_path: str | None = None
-        self._requested = RequestedCheckpoint("ckpt_path", None, is_withheld=False)
+        self._requested_checkpoint = RequestedCheckpoint("ckpt_path", None, is_withheld=False)
         self._state = TrainerState(trainer, self._files, self._logs, self._position, self._warn)
         self._metrics = MetricReporter(trainer)
         self._stack = ExitStack()
@@ -214,10 +214,10 @@ class Fit:
         self, original: Callable[..., None], path: Any = None, *args: Any, **kwargs: Any
     ) -> None:
         """Keep Lightning from loading its own checkpoint if reknit has a saved state."""
-        self._requested = RequestedCheckpoint.from_argument(
+        self._requested_checkpoint = RequestedCheckpoint.from_argument(
             "ckpt_path", path, is_withheld=self._has_saved_state
         )
-        self._initial_path = self._requested.path
+        self._initial_path = self._requested_checkpoint.path
         if not self._has_saved_state:
             original(path, *args, **kwargs)
             return
@@ -231,14 +231,14 @@ class Fit:
 
     def _check_requested_checkpoint(self) -> None:
         """Raise ``UsageError`` if ``ckpt_path`` conflicts with the saved state."""
-        path = self._requested.path
+        path = self._requested_checkpoint.path
         if self._phase is not _Phase.RESUMING:
-            self._requested.check_new_run()
+            self._requested_checkpoint.check_new_run()
             return
         self._initial_path = self._state.saved["position"]["initial_path"]
         if path is not None and self._trainer.is_global_zero:
             is_latest = self._files.is_latest(path)
-            self._requested.check_resume(
+            self._requested_checkpoint.check_resume(
                 self._initial_path, is_latest=is_latest, report=self._ensure_loops_started().report
             )
 

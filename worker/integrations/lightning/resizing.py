@@ -22,17 +22,17 @@ from reknit.worker.state.loops import skipping
 from . import _compat
 
 _ACCUMULATION = "accumulate_grad_batches"
-_LIMIT = "limit_train_batches"
-_INTERVAL = "val_check_interval"
+_LIMIT_TRAIN_BATCHES = "limit_train_batches"
+_VAL_CHECK_INTERVAL = "val_check_interval"
 _CHANGING_ACCUMULATION = "a callback or hook changes accumulate_grad_batches during training"
 
 
 class BatchSettings:
     """Keeps the samples of each optimizer step during one call of ``fit``.
 
-    ``_plan`` has the world size and the batch settings that define the steps of the run, and
-    ``_script`` has the script's settings at the current size. A *planned* number counts batches of
-    the plan.
+    ``_run_plan`` has the world size and the batch settings that define the steps of the run, and
+    ``_script_plan`` has the script's settings at the current size. A *planned* number counts
+    batches of the plan.
 
     The constructor estimates the accumulation. :meth:`adapt_to` sets both plans once the first
     loader exists, and overrides the Trainer's settings. :meth:`check_accumulation` and
@@ -45,8 +45,8 @@ class BatchSettings:
             describe, if it differs.
     """
 
-    _plan: BatchPlan
-    _script: BatchPlan
+    _run_plan: BatchPlan
+    _script_plan: BatchPlan
 
     def __init__(
         self, trainer: Any, handle: TrainerHandle, declared_world_size: int | None
@@ -57,7 +57,7 @@ class BatchSettings:
         self._is_resizable = bool(handle.resizable)
         self._declared_world_size = declared_world_size
         # The script's value of a setting, and its replacement.
-        self._replaced: dict[str, tuple[Any, Any]] = {}
+        self._replaced_settings: dict[str, tuple[Any, Any]] = {}
         self._constraints = Constraints()
         self._has_batch_size = False
         # The accumulation at the current world size, or `None` until the first loader exists.
@@ -80,26 +80,26 @@ class BatchSettings:
 
     def restore(self) -> None:
         """Return all settings to the script's values."""
-        for name in list(self._replaced):
+        for name in list(self._replaced_settings):
             self._restore(name)
 
     @contextmanager
     def creating_loader(self) -> Iterator[None]:
         """Enclose Lightning's preparation of the training loader, which calls :meth:`adapt_to`."""
         yield
-        self._restore(_INTERVAL)
+        self._restore(_VAL_CHECK_INTERVAL)
 
     def adapt_to(self, loader: Any) -> None:
         """Convert the settings for a new training loader.
 
         At an unusable world size, this ends the attempt.
         """
-        self._restore(_LIMIT)
+        self._restore(_LIMIT_TRAIN_BATCHES)
         if self._accumulation is None:
             self._restore(_ACCUMULATION)
-            self._script = self._read_script(_batch_size(loader))
+            self._script_plan = self._read_script(_batch_size(loader))
             self._has_batch_size = isinstance(loader, DataLoader) and loader.batch_size is not None
-            self._plan = self._planner.choose(self._script, self._declared_world_size)
+            self._run_plan = self._planner.choose(self._script_plan, self._declared_world_size)
 
         length = self._planned_length(loader)
         self._planned_batches = self._apply_batch_limit(length)
@@ -107,7 +107,7 @@ class BatchSettings:
         omits_samples = drops_last or self._planned_batches != length
         samples = None
         if self._planned_batches is not None and omits_samples:
-            samples = self._planned_batches * self._plan.samples_per_batch
+            samples = self._planned_batches * self._run_plan.samples_per_batch
 
         fixed_size = self._constraints.fixed_size
         if fixed_size is None:
@@ -116,17 +116,19 @@ class BatchSettings:
         if self._accumulation is None:
             self._accumulation = steps
             self._replace(_ACCUMULATION, steps)
-        if self._plan.samples_per_batch != self._script.samples_per_batch:
+        if self._run_plan.samples_per_batch != self._script_plan.samples_per_batch:
             self._convert_batch_counts(samples)
 
     def _convert_batch_counts(self, samples: int | None) -> None:
         """Limit each epoch to ``samples``, if given, and convert the validation interval."""
-        if samples is not None and not self._is_converted_by_script(_LIMIT):
-            self._replace(_LIMIT, math.ceil(samples / self._script.samples_per_batch))
+        if samples is not None and not self._is_converted_by_script(_LIMIT_TRAIN_BATCHES):
+            self._replace(
+                _LIMIT_TRAIN_BATCHES, math.ceil(samples / self._script_plan.samples_per_batch)
+            )
         self._planned_interval = self._validation_interval()
         if self._planned_interval is not None:
             # Lightning would reject an interval that exceeds the shorter epoch.
-            self._replace(_INTERVAL, 1)
+            self._replace(_VAL_CHECK_INTERVAL, 1)
 
     def start_training(self) -> None:
         """Report the usable sizes again, now that the schedulers exist."""
@@ -176,7 +178,7 @@ class BatchSettings:
         self._constraints = dataclasses.replace(
             self._constraints, fixed_accumulation=reason, **changes
         )
-        return self._planner.apply(self._plan, self._script, self._constraints)
+        return self._planner.apply(self._run_plan, self._script_plan, self._constraints)
 
     def _fixed_size_reason(self, loader: Any) -> str | None:
         trainer = self._trainer
@@ -220,7 +222,10 @@ class BatchSettings:
 
     def _read_script(self, micro_batch_size: int) -> BatchPlan:
         trainer = self._trainer
-        settings = {name: getattr(trainer, name, None) for name in (_LIMIT, _INTERVAL)}
+        settings = {
+            name: getattr(trainer, name, None)
+            for name in (_LIMIT_TRAIN_BATCHES, _VAL_CHECK_INTERVAL)
+        }
         counts = {name: value for name, value in settings.items() if isinstance(value, int)}
         model_parallel = max(1, trainer.world_size // _replicas(trainer))
         # Lightning also accepts 4.0 or a NumPy integer.
@@ -229,22 +234,24 @@ class BatchSettings:
 
     def _is_converted_by_script(self, name: str) -> bool:
         """Return whether the script has adapted a setting to the world size by itself."""
-        adapts = self._script.global_batch_size == self._plan.global_batch_size
-        return adapts and self._script.batch_counts.get(name) != self._plan.batch_counts.get(name)
+        adapts = self._script_plan.global_batch_size == self._run_plan.global_batch_size
+        return adapts and self._script_plan.batch_counts.get(
+            name
+        ) != self._run_plan.batch_counts.get(name)
 
     def _to_planned(self, batches: int) -> int:
-        return batches * self._script.samples_per_batch // self._plan.samples_per_batch
+        return batches * self._script_plan.samples_per_batch // self._run_plan.samples_per_batch
 
     def _planned_length(self, loader: Any) -> int | None:
         """Return the length that a loader has at the world size of the plan."""
         if not skipping.can_redistribute(loader):
             length = skipping.length(loader)
             return None if length is None else self._to_planned(length)
-        plan = self._plan
+        plan = self._run_plan
         replicas = plan.world_size // plan.model_parallel_size
         share = _divide(len(loader.sampler.dataset), replicas, drop_last=loader.sampler.drop_last)
         # A reloaded loader may have another batch size than the first one.
-        batch_size = loader.batch_size * plan.micro_batch_size // self._script.micro_batch_size
+        batch_size = loader.batch_size * plan.micro_batch_size // self._script_plan.micro_batch_size
         return _divide(share, max(1, batch_size), drop_last=loader.drop_last)
 
     def _apply_batch_limit(self, length: int | None) -> int | None:
@@ -252,13 +259,15 @@ class BatchSettings:
         limit = self._trainer.limit_train_batches
         if not isinstance(limit, int):
             return None if length is None else int(length * limit)
-        if self._is_converted_by_script(_LIMIT):
+        if self._is_converted_by_script(_LIMIT_TRAIN_BATCHES):
             limit = self._to_planned(limit)
         return limit if length is None else min(length, limit)
 
     def _validation_interval(self) -> int | None:
         """Return the interval in planned batches, or ``None`` if it needs no conversion."""
-        if _compat.validates_by_time(self._trainer) or self._is_converted_by_script(_INTERVAL):
+        if _compat.validates_by_time(self._trainer) or self._is_converted_by_script(
+            _VAL_CHECK_INTERVAL
+        ):
             return None
         interval = self._trainer.val_check_interval
         if isinstance(interval, int):
@@ -268,13 +277,13 @@ class BatchSettings:
         return max(1, int(self._planned_batches * interval))
 
     def _replace(self, name: str, value: int) -> None:
-        self._replaced[name] = getattr(self._trainer, name), value
+        self._replaced_settings[name] = getattr(self._trainer, name), value
         setattr(self._trainer, name, value)
 
     def _restore(self, name: str) -> None:
         """Undo the replacement of a setting, unless the script has since assigned a new value."""
-        if name in self._replaced:
-            original, replacement = self._replaced.pop(name)
+        if name in self._replaced_settings:
+            original, replacement = self._replaced_settings.pop(name)
             if getattr(self._trainer, name) == replacement:
                 setattr(self._trainer, name, original)
 

@@ -125,7 +125,7 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         self._trainer = trainer
         self._handle = handle
         self._replay = replay
-        self._requested = RequestedCheckpoint(_RESUME_ARGUMENT, None, is_withheld=False)
+        self._requested_checkpoint = RequestedCheckpoint(_RESUME_ARGUMENT, None, is_withheld=False)
         # True from `_train` until `_count_steps`.
         self._is_starting = False
         # True from a restore in `on_train_begin` until `_run_epoch` enters the saved epoch.
@@ -145,7 +145,7 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         # The value that a derived accumulation has replaced.
         self._script_accumulation: int | None = None
 
-        self._fetch = trainer.get_batch_samples
+        self._original_get_batch_samples = trainer.get_batch_samples
         self._skip_batches = getattr(trainer, "get_resumed_dataloader", skip_first_batches)
         self._wrap_methods()
 
@@ -172,7 +172,7 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
             path = get_last_checkpoint(output_dir) if Path(output_dir).is_dir() else None
 
         has_saved_state = self._handle.prepare()
-        self._requested = RequestedCheckpoint.from_argument(
+        self._requested_checkpoint = RequestedCheckpoint.from_argument(
             _RESUME_ARGUMENT, path, is_withheld=has_saved_state
         )
         if has_saved_state:
@@ -208,7 +208,7 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         _compat.probe_attributes(trainer)
         self._start_time = None  # The script may call `train()` several times.
         self._epoch_offset = 0
-        self._progress = TrainerProgress(trainer, self._requested.path)
+        self._progress = TrainerProgress(trainer, self._requested_checkpoint.path)
 
         items = {
             "model": trainer.model_wrapped,
@@ -250,12 +250,12 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
 
     def _check_requested_checkpoint(self) -> None:
         args = self._trainer.args
-        path = self._requested.path
+        path = self._requested_checkpoint.path
         if not self._is_resuming:
-            self._requested.check_new_run()
+            self._requested_checkpoint.check_new_run()
         elif path is not None and args.process_index == 0:
             is_latest = checkpoint_files.is_latest(Path(path), Path(args.output_dir))
-            self._requested.check_resume(
+            self._requested_checkpoint.check_resume(
                 self._progress.initial_path, is_latest=is_latest, report=self._loops.report
             )
 
@@ -398,7 +398,7 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
             self._loops.step_completed(irregular=irregular, remaining_steps=remaining_steps)
 
         self._loops.start_step()
-        return self._fetch(self._batches, *args, **kwargs)
+        return self._original_get_batch_samples(self._batches, *args, **kwargs)
 
     def _finish(self, start_time: float) -> float:
         """End the loops, and return the start time from which the Trainer computes its speed.

@@ -24,7 +24,7 @@ from reknit.worker.ring.collective.step_agreement import Committed
 from reknit.worker.state.snapshots.buffers import Snapshot
 from reknit.worker.state.snapshots.file import SnapshotFile, pinning_device
 from reknit.worker.state.snapshots.parts import Part
-from reknit.worker.state.snapshots.placement import COPIES
+from reknit.worker.state.snapshots.placement import MAX_COPIES_PER_PART
 from reknit.worker.state.snapshots.store import FilePair, describe_shortage, memory_budget
 
 from . import serialization, snapshot_contents
@@ -49,10 +49,10 @@ class _UnsealedSnapshot(NamedTuple):
 def host_copies(context: WorkerContext) -> int:
     """Return how many copies of the state must fit into the node's budget for snapshots."""
     if context.snapshot_memory:
-        return COPIES
+        return MAX_COPIES_PER_PART
     # The default budget is most of the free memory, from which each worker takes a copy to join or
     # to serve a join.
-    return COPIES + context.local_workers
+    return MAX_COPIES_PER_PART + context.local_workers
 
 
 class BackgroundSnapshots:

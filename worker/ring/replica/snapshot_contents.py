@@ -12,7 +12,7 @@ from reknit._utils import msgpack_codec
 from reknit._utils.errors import CheckpointError
 from reknit.checkpoint.tensor_layout import Layout
 from reknit.worker.state.snapshots.buffers import Snapshot
-from reknit.worker.state.snapshots.file import DATA, SnapshotFile
+from reknit.worker.state.snapshots.file import DATA_OFFSET, SnapshotFile
 from reknit.worker.state.snapshots.parts import Part
 from reknit.worker.state.snapshots.store import FilePair
 
@@ -40,7 +40,7 @@ def seal(file: SnapshotFile, snapshot: Snapshot, ledger: bytes) -> None:
             checksum=_checksum(snapshot.memory),
         )
     )
-    os.pwrite(file.descriptor, description, DATA + size)
+    os.pwrite(file.descriptor, description, DATA_OFFSET + size)
 
     part = Part(
         step=snapshot.step,
@@ -69,11 +69,13 @@ def read(pair: FilePair, part: Part, *, copy: bool = False) -> tuple[Snapshot, b
 
     size = part.description_offset
     if copy:
-        memory = np.fromfile(f"/proc/self/fd/{file.descriptor}", np.uint8, size, offset=DATA).data
+        memory = np.fromfile(
+            f"/proc/self/fd/{file.descriptor}", np.uint8, size, offset=DATA_OFFSET
+        ).data
     else:
         memory = file.allocate(size).data
 
-    encoded = os.pread(file.descriptor, part.description_size, DATA + size)
+    encoded = os.pread(file.descriptor, part.description_size, DATA_OFFSET + size)
     if _checksum(encoded) != part.description_digest:
         raise CheckpointError(f"the metadata of the snapshot of step {part.step} is damaged")
     description: _Description = msgpack_codec.decode(encoded, _Description)

@@ -63,7 +63,7 @@ _UPLOAD_TIMEOUT = 3600.0
 _PROGRESS_INTERVAL = 30.0
 # Reports are read concurrently, since hundreds of consecutive requests would take many seconds.
 _REPORT_READERS = 16
-_LISTED_WRITERS = 4
+_MAX_LISTED_WRITERS = 4
 _MIB = 2**20
 _log = log.get("checkpoint")
 
@@ -73,7 +73,7 @@ class _Cancelled(Exception):
 
 
 class Committer:
-    """Saves this process's share of each checkpoint, in order. No method blocks on the storage.
+    """Saves this process's share of each checkpoint, in order and in the background.
 
     Each checkpoint has its own thread, so a cancelled one that hangs in the file system does not
     delay the next.
@@ -118,7 +118,7 @@ class Committer:
         self.resumed_from: str | None = None
         self.progress_at = time.monotonic()
         # The seconds for which the rate limit can delay one upload.
-        self._upload_pause = MAX_OBJECT_BYTES / upload_limit if upload_limit else 0.0
+        self._throttle_seconds = MAX_OBJECT_BYTES / upload_limit if upload_limit else 0.0
         self.writer = Writer(
             name,
             job=context.job,
@@ -132,7 +132,7 @@ class Committer:
         self._announce = announce
         self._event_log = event_log
         # Guards changes of `unfinished` and of each checkpoint's stage, and wakes their waiters.
-        self._changed = threading.Condition()
+        self._state_changed = threading.Condition()
         # Whether a blocked operation has failed a checkpoint since the latest success.
         self._was_blocked = False
         # The directories in which the progress of other writers counts. There are two, because a
@@ -142,7 +142,7 @@ class Committer:
     def start(self, pending: PendingCheckpoint) -> None:
         """Start to save a checkpoint in the background."""
         pending.start_time = time.monotonic()
-        with self._changed:
+        with self._state_changed:
             earlier = self.unfinished
             self.unfinished = (*earlier, pending)
             self._recent_paths.append(self._path(pending))
@@ -154,22 +154,22 @@ class Committer:
 
     def mark_verified(self, pending: PendingCheckpoint) -> None:
         """Allow this process to report its files, because its snapshot is known to be valid."""
-        with self._changed:
+        with self._state_changed:
             pending.is_verified = True
-            self._changed.notify_all()
+            self._state_changed.notify_all()
 
     def expect_no_more_reports(self, pending: PendingCheckpoint) -> None:
         """Make a checkpoint fail unless its reports exist, because no writer is still working."""
-        with self._changed:
+        with self._state_changed:
             pending.expects_reports = False
-            self._changed.notify_all()
+            self._state_changed.notify_all()
 
     def cancel(self, pending: PendingCheckpoint) -> None:
         """Cancel a checkpoint, so that its memory can be reused.
 
         A commit in progress continues, without retries.
         """
-        with self._changed:
+        with self._state_changed:
             pending.is_final = False
             if pending.stage is not Stage.COMMITTING:
                 self._end(pending)
@@ -198,11 +198,11 @@ class Committer:
                     worker=self.name,
                 )
             )
-        with self._changed:
+        with self._state_changed:
             pending.error = reason
             if not pending.is_final:
                 self.discard(pending)
-            self._changed.notify_all()
+            self._state_changed.notify_all()
 
     def discard(self, pending: PendingCheckpoint) -> None:
         """Cancel a checkpoint that can no longer be committed, and remove this process's files."""
@@ -230,8 +230,8 @@ class Committer:
         """Return the seconds without progress that slow or throttled uploads can explain."""
         has_failed = any(pending.error is not None for pending in self.unfinished)
         if self.writer.uploads is None or has_failed:
-            return self._upload_pause
-        return self._upload_pause + _UPLOAD_TIMEOUT - schedule.OUTAGE_TIMEOUT
+            return self._throttle_seconds
+        return self._throttle_seconds + _UPLOAD_TIMEOUT - schedule.OUTAGE_TIMEOUT
 
     def seconds_until_outage(self) -> float:
         """Return the seconds until the storage counts as unavailable, unless it makes progress."""
@@ -240,10 +240,10 @@ class Committer:
 
     def wait_for(self, condition: Callable[[], bool], timeout: float | None) -> bool:
         """Wait for a condition on the pending checkpoints, and return False after the timeout."""
-        with self._changed:
-            return self._changed.wait_for(condition, timeout)
+        with self._state_changed:
+            return self._state_changed.wait_for(condition, timeout)
 
-    # The remaining methods run on a checkpoint's own threads.
+    # The remaining methods run on background threads. Only `_path` and `_end` have other callers.
 
     def _fail_if_blocked(self, pending: PendingCheckpoint) -> None:
         """Fail a checkpoint that hangs although the storage works, because later ones wait for it.
@@ -269,7 +269,7 @@ class Committer:
 
     def _fail(self, pending: PendingCheckpoint, reason: str) -> None:
         """Record an error, after leaving ``COMMITTING`` so that the checkpoint can be cancelled."""
-        with self._changed:
+        with self._state_changed:
             if pending.has_ended:
                 return
             pending.stage = min(pending.stage, Stage.REPORTED)
@@ -296,7 +296,7 @@ class Committer:
                 # Later checkpoints would otherwise wait for this one forever.
                 if pending.has_ended:
                     break
-                self._fail(pending, self._describe(pending, error))
+                self._fail(pending, self._describe_error(pending, error))
                 self.wait_for(lambda: pending.has_ended, RETRY_PAUSE)
             else:
                 self._was_blocked = False
@@ -334,10 +334,12 @@ class Committer:
         if (uploads := self.writer.uploads) is not None:
             if pending.commits_locally:
                 self._commit_locally(pending, report)
-            names = [stored.file for stored in report.files if stored.file not in pending.uploaded]
+            names = [
+                stored.file for stored in report.files if stored.file not in pending.uploaded_files
+            ]
             is_cancelled = partial(self.wait_for, lambda: pending.has_ended)
             for name in uploads.send(self.writer.root / pending.directory, names, is_cancelled):
-                pending.uploaded.add(name)
+                pending.uploaded_files.add(name)
                 self._record_progress(pending, f"uploaded {name}")
         self._advance(pending, Stage.STORED)
 
@@ -367,7 +369,7 @@ class Committer:
         missing = {number: data for number, data in files.items() if number not in pending.files}
 
         if shares:  # A cancellation removes them.
-            written = self.writer.write(pending.directory, missing, pending.synced, on_piece)
+            written = self.writer.write(pending.directory, missing, pending.synced_pieces, on_piece)
             with closing(written):
                 for stored in written:
                     pending.files[stored.number] = stored
@@ -422,8 +424,8 @@ class Committer:
             with suppress(OSError):
                 current = _measure_progress(path)
                 # Retries that keep failing must not count as progress.
-                highest = max(current, pending.observed.get(path.name, current))
-                pending.observed[path.name] = highest
+                highest = max(current, pending.directory_progress.get(path.name, current))
+                pending.directory_progress[path.name] = highest
                 self._record_progress(pending, f"found {highest} in {path.name}")
 
     def _read_reports(self, pending: PendingCheckpoint, path: StoragePath) -> list[Report]:
@@ -438,8 +440,8 @@ class Committer:
         missing = [writer for writer in pending.writers if writer not in reports]
         if missing:
             raise CheckpointError(
-                f"the share of {format_names(missing, _LISTED_WRITERS)} is not visible in {path} "
-                "on this machine",
+                f"the share of {format_names(missing, _MAX_LISTED_WRITERS)} is not visible in "
+                f"{path} on this machine",
                 hint=(
                     "unless a writer has failed or left, check that all nodes see the same "
                     "checkpoint directory"
@@ -541,19 +543,19 @@ class Committer:
             raise _Cancelled
 
     def _advance(self, pending: PendingCheckpoint, stage: Stage) -> None:
-        with self._changed:
+        with self._state_changed:
             if pending.has_ended:
                 raise _Cancelled
             pending.stage = max(pending.stage, stage)
-            self._changed.notify_all()
+            self._state_changed.notify_all()
 
     def _end(self, pending: PendingCheckpoint) -> None:
         """Remove a checkpoint from :attr:`unfinished`, and release its snapshot's memory."""
-        with self._changed:
+        with self._state_changed:
             pending.stage = Stage.ENDED
             pending.shares = ()
             self.unfinished = tuple(other for other in self.unfinished if other is not pending)
-            self._changed.notify_all()
+            self._state_changed.notify_all()
 
     def _record_progress(self, pending: PendingCheckpoint, operation: str) -> None:
         """Count each operation once, so that failing retries cannot extend a wait forever."""
@@ -562,7 +564,7 @@ class Committer:
             pending.operations.add(operation)
             self.progress_at = time.monotonic()
 
-    def _describe(self, pending: PendingCheckpoint, error: Exception) -> str:
+    def _describe_error(self, pending: PendingCheckpoint, error: Exception) -> str:
         if isinstance(error, ReknitError):
             return f"{error}; {error.hint}" if error.hint else str(error)
         if isinstance(error, OSError):

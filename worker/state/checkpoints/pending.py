@@ -67,9 +67,9 @@ class PendingCheckpoint:
         verified_steps: Computes the manifest's field of that name from the parent checkpoint.
         assigned_files: The numbers of this process's files, which a discard removes.
         files: This process's files on a disk.
-        synced: The progress within each file. See `Writer.write`.
-        observed: The most progress that was seen in each directory.
-        uploaded: The names of the files that the object store has received.
+        synced_pieces: The progress within each file. See `Writer.write`.
+        directory_progress: The most progress that was seen in each directory.
+        uploaded_files: The names of the files that the object store has received.
         operations: The operations that have counted as progress.
         busy_since: The start of the current storage operation, or None while its thread waits.
         expects_reports: Whether a missing report may still arrive.
@@ -105,9 +105,9 @@ class PendingCheckpoint:
     start_time: float = 0.0
     assigned_files: Sequence[int] = ()
     files: dict[int, StoredFile] = dataclasses.field(default_factory=dict)
-    synced: dict[int, list[bytes]] = dataclasses.field(default_factory=dict)
-    observed: dict[str, DirectoryProgress] = dataclasses.field(default_factory=dict)
-    uploaded: set[str] = dataclasses.field(default_factory=set)
+    synced_pieces: dict[int, list[bytes]] = dataclasses.field(default_factory=dict)
+    directory_progress: dict[str, DirectoryProgress] = dataclasses.field(default_factory=dict)
+    uploaded_files: set[str] = dataclasses.field(default_factory=set)
     operations: set[str] = dataclasses.field(default_factory=set)
     busy_since: float | None = None
     expects_reports: bool = True

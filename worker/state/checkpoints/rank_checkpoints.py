@@ -7,47 +7,35 @@ checkpoints are queued, and for how long they wait. See "Storage outages" in doc
 from __future__ import annotations
 
 import itertools
-import math
 import os
 import socket
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from reknit._utils import msgpack_codec
-from reknit._utils.errors import CheckpointError, StoreUnreachable
-from reknit.checkpoint.deadline import list_within
-from reknit.checkpoint.latest import candidates, read_latest_on_all_ranks
-from reknit.checkpoint.manifest import INDEX_NUMBER, Manifest, checkpoint_id
+from reknit.checkpoint.manifest import INDEX_NUMBER, checkpoint_id
 from reknit.checkpoint.object_store import storage_path
-from reknit.checkpoint.policy import latest_up_to
-from reknit.checkpoint.storage import StoragePath
 from reknit.checkpoint.tensor_layout import chunk_count
 from reknit.config.child_process_env import RunContext
 from reknit.events import CheckpointCommitted, CheckpointFailed
 from reknit.worker.process import agent_channel
 from reknit.worker.state import schedule
 from reknit.worker.state.group import Group
-from reknit.worker.state.restore_order import RunPosition, position_in
-from reknit.worker.state.saved import PartSource
 from reknit.worker.state.schedule import Wait
 from reknit.worker.state.snapshots.contents import WrittenPart
 from reknit.worker.state.snapshots.parts import Part, SnapshotId, loss_history_of
 from reknit.worker.state.verification.checkpoint_record import CheckpointRecord
 
 from .committer import Committer
+from .finder import CheckpointFinder
 from .pending import PendingCheckpoint, Share, Stage
-from .source import CheckpointSource
 from .writer import MAX_THREADS
-
-T = TypeVar("T")
 
 # Seconds between the collectives in which waiting ranks compare their progress.
 _POLL_INTERVAL = 0.25
-# Seconds by which a checkpoint in progress may delay the alert about a loss spike.
-_COMMIT_TIMEOUT = 30.0
 # Seconds by which a commit may delay the exit of a script that has failed.
 _FAILED_EXIT_TIMEOUT = 1.0
 
@@ -63,7 +51,8 @@ class _WriteProgress(NamedTuple):
 class Checkpoints:
     """The checkpoints of one run.
 
-    The methods that find, start or finish a checkpoint are collective.
+    The methods that start or finish a checkpoint are collective. ``finder`` looks up the
+    checkpoints that are already committed.
 
     A checkpoint is *pending* from :meth:`start` until no rank writes it anymore, and
     :meth:`conclude_oldest` then makes it *concluded*. Rank 0 commits it in the background,
@@ -95,7 +84,7 @@ class Checkpoints:
         self._group = group
         self._agent = agent
         self._context = context
-        self._announced = announced
+        self._announced_position = announced
         self._committer = Committer(
             f"rank{group.rank}",
             context,
@@ -107,26 +96,27 @@ class Checkpoints:
         # The checkpoints that some rank may be writing, oldest first.
         self._queue: dict[PendingCheckpoint, SnapshotId] = {}
         # The latest checkpoint that all ranks have finished writing.
-        self._concluded: PendingCheckpoint | None = None
+        self._last_concluded: PendingCheckpoint | None = None
         # The checkpoint that was started last, even if it has ended.
-        self._newest: PendingCheckpoint | None = None
+        self._last_started: PendingCheckpoint | None = None
         # The checkpoint after a loop, until the script trains again.
-        self._result: PendingCheckpoint | None = None
+        self._result_checkpoint: PendingCheckpoint | None = None
         # The checkpoints at the ends of trainings. Later checkpoints require them, so they are
         # never cancelled.
-        self._final: dict[PendingCheckpoint, SnapshotId] = {}
+        self._final_checkpoints: dict[PendingCheckpoint, SnapshotId] = {}
         # Orders the messages about the result, which the committer's threads also send.
         self._result_lock = threading.Lock()
         # When the latest checkpoint was started or concluded.
-        self._started_at = time.monotonic()
+        self._queue_advanced_at = time.monotonic()
         # Whether a wait has timed out, so that training does not wait for that operation again.
         self._has_stalled = False
         # Whether `warn_if_slow` has printed its warning.
         self._has_exceeded_grace = False
         # The warnings since the latest commit.
-        self._warnings: set[str] = set()
-        # The latest checkpoint that rank 0 has listed.
-        self._listed: Manifest | None = None
+        self._printed_warnings: set[str] = set()
+        self.finder = CheckpointFinder(
+            group, context, self._committer, announced=announced, warn=self._warn
+        )
 
     @property
     def has_pending(self) -> bool:
@@ -140,130 +130,26 @@ class Checkpoints:
     def snapshots_in_use(self) -> set[SnapshotId]:
         """The snapshots from whose memory this rank may still be writing files."""
         return {
-            snapshot for pending, snapshot in (self._queue | self._final).items() if pending.shares
+            snapshot
+            for pending, snapshot in (self._queue | self._final_checkpoints).items()
+            if pending.shares
         }
 
     @property
     def unsaved_final_bytes(self) -> int:
         """The memory that this rank holds for final checkpoints that are not stored yet."""
-        shares = [share for pending in self._final for share in pending.shares]
+        shares = [share for pending in self._final_checkpoints for share in pending.shares]
         return sum(len(data) for share in shares for data in share.files.values())
 
     @property
     def newest_directory(self) -> str:
         """The directory of the checkpoint that was started last."""
-        assert self._newest is not None
-        return self._newest.directory
+        assert self._last_started is not None
+        return self._last_started.directory
 
     @property
-    def _oldest(self) -> PendingCheckpoint | None:
+    def _oldest_pending(self) -> PendingCheckpoint | None:
         return next(iter(self._queue), None)
-
-    def _list_resumable(self) -> list[Manifest]:
-        """Return the intact checkpoints that this run may resume from, latest first."""
-        context = self._context
-        listed = list_within(context.checkpoint_dir, context.job)
-        usable = candidates(
-            listed, run=context.run, resume=context.resume, after=context.resume_run
-        )
-        return [item.manifest for item in usable if item.manifest and not item.problem]
-
-    def latest_step_and_age(self) -> tuple[int, float]:
-        """Return the step and the age in seconds of the checkpoint at :meth:`latest_position`.
-
-        Without a checkpoint, the step is 0 and the age is infinite.
-        """
-        if self._group.rank != 0:  # Only rank 0 lists the checkpoints.
-            local = (0, 0.0)
-        elif self._listed is None:
-            local = (0, math.inf)
-        else:
-            local = (self._listed.step, max(0.0, time.time() - self._listed.created))
-        step, age = self._group.maximum(local)
-        return int(step), age
-
-    def latest_step_up_to(self, step: int) -> int | None:
-        """Return the step of the latest checkpoint up to ``step``, or None.
-
-        Any thread of one rank may call this.
-
-        Raises:
-            StoreUnreachable: If the storage is unavailable, or is still writing the only such
-                checkpoint.
-        """
-        awaited = [pending for pending in self._committer.unfinished if pending.step <= step]
-        have_ended = self._committer.wait_for(
-            lambda: all(pending.has_ended for pending in awaited), _COMMIT_TIMEOUT
-        )
-        latest = latest_up_to(self._list_resumable(), step)
-        if latest is not None:
-            return latest.step
-
-        is_outcome_known = have_ended and self._group.rank == 0  # Only rank 0 waits for the commit.
-        if awaited and not is_outcome_known:
-            raise StoreUnreachable(f"the checkpoint of step {awaited[0].step} is not committed yet")
-        return None
-
-    def latest_position(self) -> RunPosition | None:
-        """Return the position of this run's latest checkpoint.
-
-        If the storage is unavailable, the event log decides.
-        """
-        position = self._find_latest_position() if self._group.rank == 0 else None
-        agreed: RunPosition | None = self._group.broadcast(position, RunPosition | None, source=0)
-        return agreed
-
-    def _find_latest_position(self) -> RunPosition | None:
-        """List the checkpoints on rank 0, and make the latest one the parent of the next."""
-        fallback = None
-        try:
-            manifests = self._list_resumable()
-        except StoreUnreachable as error:
-            self._warn(f"the checkpoints are unavailable: {error}")
-            if self._announced is not None:
-                fallback = RunPosition(*self._announced)
-        else:
-            self._listed = manifests[0] if manifests else None
-            self._committer.parent = self._listed
-
-        position = position_in(self._context.run, self._listed)
-        return fallback if position is None else position
-
-    def open_latest(self, read: Callable[[PartSource], T]) -> tuple[Manifest, T] | None:
-        """Return the latest checkpoint that all ranks can read, or ``None`` if none exists.
-
-        Args:
-            read: Reads this rank's state from a checkpoint, and raises ``CheckpointError`` if it is
-                damaged.
-
-        Raises:
-            CheckpointError: If all checkpoints are damaged, or only some ranks find one.
-        """
-        context = self._context
-
-        def read_checkpoint(path: StoragePath) -> tuple[Manifest, T]:
-            source = CheckpointSource(path)
-            try:
-                return source.manifest, read(source)
-            except CheckpointError as error:
-                raise CheckpointError(f"{path.name}: {error}") from error
-
-        opened, skipped = read_latest_on_all_ranks(
-            context.checkpoint_dir,
-            context.job,
-            read_checkpoint,
-            lambda name: self._group.all_gather(name, str),
-            run=context.run,
-            resume=context.resume,
-            after=context.resume_run,
-        )
-        for reason in skipped:
-            self._group.report(f"warning: skipped a checkpoint: {reason}")
-        if opened is None:
-            self._committer.parent = None
-        else:
-            self._committer.parent, _ = opened
-        return opened
 
     def start(
         self,
@@ -315,12 +201,12 @@ class Checkpoints:
             if losses.last_normal is not None and not header.is_result:
                 pending.normal_loss_step = losses.last_normal.step
 
-        self._started_at = time.monotonic()
+        self._queue_advanced_at = time.monotonic()
         is_still_stalled = self._has_stalled and self.is_writing()
         if not is_still_stalled:
-            self._committer.progress_at = self._started_at
+            self._committer.progress_at = self._queue_advanced_at
         self._queue[pending] = header.snapshot
-        self._newest = pending
+        self._last_started = pending
         self._committer.start(pending)
 
     def _divide(self, parts: Sequence[Part], written: Sequence[WrittenPart]) -> list[Share]:
@@ -330,8 +216,8 @@ class Checkpoints:
         """
         chunk_bytes = self._committer.writer.chunk_bytes
         sizes = {part.size for part in parts}
-        counts = {size: chunk_count(size, chunk_bytes(size)) for size in sizes}
-        first_numbers = [0, *itertools.accumulate(counts[part.size] for part in parts)]
+        chunks_by_part_size = {size: chunk_count(size, chunk_bytes(size)) for size in sizes}
+        first_numbers = [0, *itertools.accumulate(chunks_by_part_size[part.size] for part in parts)]
 
         shares = []
         for written_part in written:
@@ -348,7 +234,7 @@ class Checkpoints:
 
     def create_record(self) -> CheckpointRecord:
         """Return an empty record for the steps that follow the checkpoint that was started last."""
-        pending = self._newest
+        pending = self._last_started
         assert pending is not None
 
         def wait_for_commit() -> bool:
@@ -361,7 +247,7 @@ class Checkpoints:
     def drop_superseded(self) -> None:
         """Cancel the queued checkpoints that a new snapshot replaces, to bound their memory."""
         queue = list(self._queue)
-        replaceable = [pending for pending in queue[1:] if pending not in self._final]
+        replaceable = [pending for pending in queue[1:] if pending not in self._final_checkpoints]
         remaining = self._committer.cancel_superseded(queue[:1] + replaceable)
         for pending in set(replaceable) - set(remaining):
             del self._queue[pending]
@@ -371,7 +257,7 @@ class Checkpoints:
 
         All ranks must call this method.
         """
-        cancellable = [pending for pending in self._queue if pending not in self._final]
+        cancellable = [pending for pending in self._queue if pending not in self._final_checkpoints]
         for pending in reversed(cancellable):
             del self._queue[pending]
             self._committer.cancel(pending)
@@ -401,9 +287,9 @@ class Checkpoints:
 
     def is_writing(self) -> bool:
         """Return whether this rank writes the oldest pending checkpoint or commits an older one."""
-        if self._concluded is not None and self._concluded.is_before(Stage.ENDED):
+        if self._last_concluded is not None and self._last_concluded.is_before(Stage.ENDED):
             return True
-        oldest = self._oldest
+        oldest = self._oldest_pending
         return oldest is not None and oldest.is_before(Stage.REPORTED)
 
     def warn_if_slow(self) -> None:
@@ -411,7 +297,7 @@ class Checkpoints:
 
         Call this only while a rank :meth:`is_writing`.
         """
-        oldest = self._oldest
+        oldest = self._oldest_pending
         if oldest is None or self._has_exceeded_grace:
             return
         grace = self._context.grace
@@ -429,12 +315,12 @@ class Checkpoints:
         A commit does not wait for this call, but rank 0 learns from it that a missing report will
         never arrive.
         """
-        previous = self._concluded
+        previous = self._last_concluded
         pending = next(iter(self._queue))
         del self._queue[pending]
-        self._concluded = pending
-        self._started_at = time.monotonic()
-        self._committer.progress_at = self._started_at
+        self._last_concluded = pending
+        self._queue_advanced_at = time.monotonic()
+        self._committer.progress_at = self._queue_advanced_at
         self._has_stalled = False
 
         # Only rank 0 knows whether a commit has failed. The service would keep the files until
@@ -447,19 +333,19 @@ class Checkpoints:
         if previous is not None and discards_previous:
             self._committer.discard(previous)
         if not has_failed:
-            pending.is_final = pending in self._final
+            pending.is_final = pending in self._final_checkpoints
             self._committer.expect_no_more_reports(pending)
             return
 
         error = self._group.first(pending.error, str)
         if not pending.is_committed:  # A retry may have succeeded.
             self._committer.record_error(pending, error)
-        if pending not in self._final:
+        if pending not in self._final_checkpoints:
             self._committer.cancel(pending)
 
     def wait(self, policy: Wait) -> bool:
         """Wait until all checkpoints have ended, and return False if that takes too long."""
-        while self._newest is not None:
+        while self._last_started is not None:
             progress = self._reduce_progress(policy)
             if progress.is_writing:
                 self.warn_if_slow()
@@ -484,7 +370,7 @@ class Checkpoints:
             idle -= self._committer.upload_allowance()
 
         # The negation lets the same all-reduce compute the minimum of the idle times.
-        local = [self.is_writing(), now - self._started_at, -idle]
+        local = [self.is_writing(), now - self._queue_advanced_at, -idle]
         is_writing, age, negated_idle = self._group.maximum(local)
         return _WriteProgress(bool(is_writing), age, -negated_idle)
 
@@ -496,11 +382,11 @@ class Checkpoints:
 
     def finish(self) -> bool:
         """Wait for all checkpoints, and return whether the latest one was committed."""
-        if self._newest is None:
+        if self._last_started is None:
             return False
-        self._committer.mark_verified(self._newest)
+        self._committer.mark_verified(self._last_started)
         self.wait(Wait.THROUGH_OUTAGE)
-        return self._group.is_true_on_any(self._newest.is_committed)
+        return self._group.is_true_on_any(self._last_started.is_committed)
 
     def finish_result(self) -> bool:
         """Wait for the latest checkpoint, which is the job's result unless training continues.
@@ -509,11 +395,11 @@ class Checkpoints:
         background. Returns False in that case.
         """
         result = next(reversed(self._queue))
-        self._result = result
-        self._final[result] = self._queue[result]
+        self._result_checkpoint = result
+        self._final_checkpoints[result] = self._queue[result]
         self.wait(Wait.UNTIL_STALLED)
         if self._group.is_true_on_any(result.is_committed) or self._is_unshared(result):
-            del self._final[result]
+            del self._final_checkpoints[result]
             if result not in self._queue:
                 self._committer.cancel(result)
             self.continue_training()
@@ -528,7 +414,9 @@ class Checkpoints:
     def _is_unshared(self, result: PendingCheckpoint) -> bool:
         """Return whether only an unshared directory prevents the commit, so retries are futile."""
         spans_nodes = self._group.size > int(os.environ["LOCAL_WORLD_SIZE"])
-        has_saved_before = self._committer.parent is not None or self._announced is not None
+        has_saved_before = (
+            self._committer.parent is not None or self._announced_position is not None
+        )
         is_stored = result.stage >= Stage.REPORTED
         if not self._group.is_true_on_all(spans_nodes and is_stored and not has_saved_before):
             return False
@@ -542,8 +430,8 @@ class Checkpoints:
 
         This is not collective.
         """
-        if self._result is not None:
-            self._result = None
+        if self._result_checkpoint is not None:
+            self._result_checkpoint = None
             self._report_result()
 
     def wait_before_exit(self, exit_code: int) -> None:
@@ -554,11 +442,11 @@ class Checkpoints:
         committer = self._committer
 
         def has_ended() -> bool:
-            awaited = (self._concluded, self._result)
+            awaited = (self._last_concluded, self._result_checkpoint)
             return all(pending.has_ended for pending in awaited if pending is not None)
 
         committer.progress_at = time.monotonic()
-        if exit_code == 0 and self._result is not None and not has_ended():
+        if exit_code == 0 and self._result_checkpoint is not None and not has_ended():
             timeout = committer.seconds_until_outage()
             self._group.report(
                 f"waiting for the final checkpoint, for up to {timeout:.0f} s without progress"
@@ -568,8 +456,8 @@ class Checkpoints:
                 return
 
     def _warn(self, warning: str) -> None:
-        if warning not in self._warnings:
-            self._warnings.add(warning)
+        if warning not in self._printed_warnings:
+            self._printed_warnings.add(warning)
             self._group.report(f"warning: {warning}")
 
     def _announce(self, event: CheckpointCommitted | CheckpointFailed) -> None:
@@ -583,10 +471,10 @@ class Checkpoints:
                 f"warning: failed to write the checkpoint of step {event.step}: {cause}"
             )
         else:
-            self._warnings.clear()
+            self._printed_warnings.clear()
         with suppress(OSError):  # A lost agent does not change the outcome.
             agent_channel.send(self._agent, agent_channel.CheckpointEnded(event))
-            if self._result is not None:
+            if self._result_checkpoint is not None:
                 self._report_result(cause)
 
     def _report_result(self, cause: str | None = None) -> None:
@@ -594,7 +482,7 @@ class Checkpoints:
         if self._group.rank != 0:
             return
         with self._result_lock:
-            result = self._result
+            result = self._result_checkpoint
             error = None
             if result is not None and not result.is_committed:
                 if not cause:

@@ -76,7 +76,7 @@ class Writer:
             self.uploads = Uploads(address, job, upload_limit, threads)
         self.min_chunk_bytes = _MIN_CHUNK_BYTES
         self._worker = worker
-        self._keep = keep
+        self._local_copies_to_keep = keep
         self._threads = threads
 
     def chunk_bytes(self, total: int, writers: int = 1) -> int:
@@ -113,7 +113,9 @@ class Writer:
             make_directory(directory)
         else:
             make_directory(directory, PRIVATE)
-            prune_cache(self.root, self._keep + 1)  # The count includes the directory just created.
+            prune_cache(
+                self.root, self._local_copies_to_keep + 1
+            )  # The count includes the directory just created.
 
         def write_file(number: int) -> StoredFile:
             path = directory / chunk_file(number, self._worker)
@@ -180,10 +182,10 @@ class Uploads:
         self, address: str, job: str, limit: float = 0.0, threads: int = MAX_THREADS
     ) -> None:
         self._threads = threads
-        self._job = ObjectPath.at(address) / job
-        self._limit = limit
+        self._job_directory = ObjectPath.at(address) / job
+        self._max_bytes_per_second = limit
         self._lock = threading.Lock()
-        self._free_at = 0.0  # The earliest time at which the next upload may start.
+        self._next_upload_at = 0.0  # The earliest time at which the next upload may start.
 
     def send(
         self, directory: Path, files: Iterable[str], cancelled: Callable[[float], bool]
@@ -203,7 +205,7 @@ class Uploads:
             delay = self._reserve_bandwidth(len(data))
             if cancelled(delay):
                 return None
-            (self._job / directory.name / name).write_bytes(data)
+            (self._job_directory / directory.name / name).write_bytes(data)
             return name
 
         with contextlib.closing(map_concurrently(tuple(files), upload, self._threads)) as sent:
@@ -211,12 +213,12 @@ class Uploads:
 
     def _reserve_bandwidth(self, size: int) -> float:
         """Schedule an upload of ``size`` bytes, and return the seconds until it may start."""
-        if not self._limit:
+        if not self._max_bytes_per_second:
             return 0.0
         with self._lock:
             now = time.monotonic()
-            start_time = max(now, self._free_at)
-            self._free_at = start_time + size / self._limit
+            start_time = max(now, self._next_upload_at)
+            self._next_upload_at = start_time + size / self._max_bytes_per_second
             return start_time - now
 
 

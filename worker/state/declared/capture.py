@@ -30,7 +30,7 @@ from reknit.worker.state.tensors.dtensors import is_dtensor, local, shard_grid, 
 from . import optimizers, random_state
 from .items import Items, accessors, is_generator, needs_object
 
-_HINT = (
+_SUPPORTED_TYPES_HINT = (
     "State accepts objects with state_dict() and load_state_dict(), random generators, tensors, "
     "arrays, numbers, strings, and containers of plain values; pass each module or optimizer "
     "under a name of its own"
@@ -71,7 +71,9 @@ def capture(items: Items, values: Mapping[str, Any], *, gradients: bool = True) 
                 try:
                     encoder.add(name, items.stand_in(values[name]))
                 except StateError as error:
-                    raise StateError(f"State cannot save {name}: {error}", hint=_HINT) from None
+                    raise StateError(
+                        f"State cannot save {name}: {error}", hint=_SUPPORTED_TYPES_HINT
+                    ) from None
     return encoder.finish()
 
 
@@ -119,32 +121,34 @@ class _ItemEncoder:
 
     def __init__(self, items: Items, values: Mapping[str, Any], *, gradients: bool) -> None:
         self._items = items
-        self._gradients = gradients
+        self._includes_gradients = gradients
         # This keeps the IDs below valid.
-        self._contained = items.contained_tensors(values)
-        self._declared_indices = {id(tensor): index for index, tensor in self._contained.items()}
+        self._container_tensors = items.contained_tensors(values)
+        self._declared_indices = {
+            id(tensor): index for index, tensor in self._container_tensors.items()
+        }
         self.accelerator = items.accelerator()
         # The path of a module's DTensor for each combination of a mesh and placements.
         self._templates: dict[Any, str] = {}
         self._grids: dict[str, ShardGrid] = {}
         # The index of a tied DTensor, by each of its further paths.
         self._aliases: dict[str, int] = {}
-        self._coded: dict[str, Any] = {}
+        self._encoded_items: dict[str, Any] = {}
         self._tensors: list[torch.Tensor] = []
-        self._stored: list[StoredTensor] = []
-        # The position of each tensor in `_tensors` and `_stored`, by its `identity`.
+        self._stored_tensors: list[StoredTensor] = []
+        # The position of each tensor in `_tensors` and `_stored_tensors`, by its `identity`.
         self._indices: dict[Any, int] = {}
         self._optimizer_indices: list[int] = []
         self._in_plain_container = False
 
     def add(self, name: str, item: Any) -> None:
         deepspeed_items.reject_part_of_engine(name, item)
-        first = len(self._stored)
+        first = len(self._stored_tensors)
         self._in_plain_container = False
 
         if isinstance(item, nn.Module):
             state = self._encode(item.state_dict(), name)
-            extras = module_extras.read(item, gradients=self._gradients)
+            extras = module_extras.read(item, gradients=self._includes_gradients)
             coded = ["module", state, self._encode(extras, name)]
         elif _torchdata_compat.is_unstarted_loader(item):
             coded = ["unstarted loader", self._encode(_torchdata_compat.pending_state(item), name)]
@@ -155,8 +159,8 @@ class _ItemEncoder:
             coded = self._encode_plain_value(name, item)
 
         if isinstance(item, torch.optim.Optimizer):
-            self._optimizer_indices += range(first, len(self._stored))
-        self._coded[name] = coded
+            self._optimizer_indices += range(first, len(self._stored_tensors))
+        self._encoded_items[name] = coded
 
     def finish(self) -> CapturedState:
         shards = filter(has_plain_data, map(local, self._items.parameters()))
@@ -167,8 +171,8 @@ class _ItemEncoder:
         parallel = tuple(name for name, module in modules.items() if is_parallel(module))
 
         description = Description(
-            tensors=tuple(self._stored),
-            items=self._coded,
+            tensors=tuple(self._stored_tensors),
+            items=self._encoded_items,
             parameters=parameters,
             grids=self._grids,
             aliases=self._aliases,
@@ -185,16 +189,16 @@ class _ItemEncoder:
             return ["value", self._encode(value, name)]
 
         coded = ["declared value", self._encode(value, name)]
-        if self._gradients and _is_trainable(value):
+        if self._includes_gradients and _is_trainable(value):
             coded.append(self._encode(value.grad, f"{name}.grad"))
         return coded
 
     def _encode(self, value: Any, path: str) -> Any:
         # Storing the encoder would form a reference cycle, which would keep the gradients allocated
         # after `zero_grad`.
-        return Encoder(self._take).encode(value, path)
+        return Encoder(self._collect_tensor).encode(value, path)
 
-    def _take(self, tensor: Any, path: str) -> int:
+    def _collect_tensor(self, tensor: Any, path: str) -> int:
         """Collect a tensor and return its index, which tied tensors share."""
         if self._in_plain_container and _is_trainable(tensor):
             raise StateError(
@@ -205,11 +209,11 @@ class _ItemEncoder:
 
         is_empty_shard = is_dtensor(tensor) and not shard.numel()
         key = path if is_empty_shard else identity(shard)
-        index = self._indices.setdefault(key, len(self._stored))
-        if index == len(self._stored):
+        index = self._indices.setdefault(key, len(self._stored_tensors))
+        if index == len(self._stored_tensors):
             self._tensors.append(shard)
-            self._stored.append(self._describe(tensor, shard, path))
-        elif is_dtensor(tensor) and self._stored[index].sharded_like:
+            self._stored_tensors.append(self._describe(tensor, shard, path))
+        elif is_dtensor(tensor) and self._stored_tensors[index].sharded_like:
             self._aliases[path] = index
         return index
 

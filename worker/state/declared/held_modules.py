@@ -51,7 +51,7 @@ class HeldModules:
         self._declared = declared
         self._warn = warn
         self._report_difference = report_difference
-        self._unchanged = {
+        self._unchanged_checksums = {
             path: self._reproducible_checksums(tensors) for path, tensors in self._tensors().items()
         }
         """The checksum of each tensor that has the values that a restart recreates, by module and
@@ -62,8 +62,8 @@ class HeldModules:
         """Return the tensors that have changed, and a digest of the remaining parameters."""
         modules = {}
         for path, tensors in self._tensors().items():
-            if path in self._unchanged:
-                modules[path] = self._read_module(path, tensors)
+            if path in self._unchanged_checksums:
+                modules[path] = self._collect_changes(path, tensors)
             elif tensors:
                 self._warn(
                     f"{path} is created during training, so it is not saved; create it before "
@@ -152,9 +152,9 @@ class HeldModules:
     def _declared_modules(self) -> list[nn.Module]:
         return [item for item in self._declared.values() if isinstance(item, nn.Module)]
 
-    def _read_module(self, path: str, tensors: Mapping[str, torch.Tensor]) -> dict[str, Any]:
+    def _collect_changes(self, path: str, tensors: Mapping[str, torch.Tensor]) -> dict[str, Any]:
         """Return a module's changed tensors, and mark them to be saved in all later snapshots."""
-        initial = self._unchanged[path]
+        initial = self._unchanged_checksums[path]
         current = _checksums({name: tensor for name, tensor in tensors.items() if name in initial})
         changed = {
             name for name in tensors if name not in initial or current[name] != initial[name]
@@ -163,17 +163,17 @@ class HeldModules:
         if changed & sharded:
             changed |= sharded  # A resize needs the shards of all ranks, including empty ones.
 
-        self._unchanged[path] = {
+        self._unchanged_checksums[path] = {
             name: checksum for name, checksum in current.items() if name not in changed
         }
         weights = {name: _deepspeed_compat.local_weights(tensors[name]) for name in sorted(changed)}
-        return {"changed": weights, "digests": _digests(tensors, self._unchanged[path])}
+        return {"changed": weights, "digests": _digests(tensors, self._unchanged_checksums[path])}
 
     def _load_module(
         self, path: str, tensors: Mapping[str, torch.Tensor], saved: Mapping[str, Any]
     ) -> None:
         """Load a module's changed tensors, and check that the script has recreated the rest."""
-        unchanged = self._unchanged.setdefault(path, {})
+        unchanged = self._unchanged_checksums.setdefault(path, {})
         for name, values in saved["changed"].items():
             unchanged.pop(name, None)
             if name in tensors:

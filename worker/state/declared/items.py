@@ -24,7 +24,7 @@ from reknit.worker.state.tensors.dtensors import is_dtensor
 from . import hyperparameters, optimizers
 from .held_modules import HeldModules
 
-_GENERATORS = (torch.Generator, random.Random, np.random.Generator, np.random.RandomState)
+_GENERATOR_TYPES = (torch.Generator, random.Random, np.random.Generator, np.random.RandomState)
 _MAX_NESTING = 8
 
 
@@ -43,7 +43,7 @@ def has_state_dict(item: object) -> bool:
 
 def is_generator(item: object) -> bool:
     """Return whether an object is a random number generator of torch, Python or NumPy."""
-    return isinstance(item, _GENERATORS)
+    return isinstance(item, _GENERATOR_TYPES)
 
 
 def is_data_source(item: object) -> bool:
@@ -102,7 +102,7 @@ class Items:
         self._declared = dict(values)
         # Weak references let the script free the device memory of an object by replacing it.
         self._replaced: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
-        self._contained = {
+        self._container_tensor_refs = {
             name: [weakref.ref(tensor) for tensor in _contained_tensors(item)]
             for name, item in values.items()
         }
@@ -166,7 +166,9 @@ class Items:
 
         The script may refer to these tensors directly, so they are restored in place.
         """
-        tensors = (reference() for name in names for reference in self._contained.get(name, ()))
+        tensors = (
+            reference() for name in names for reference in self._container_tensor_refs.get(name, ())
+        )
         return {index: tensor for index, tensor in enumerate(tensors) if tensor is not None}
 
     def reject_fsdp1(self) -> None:

@@ -39,8 +39,9 @@ class TensorReader:
     """Reads the tensors of a saved state, which are identified by their indices in its description.
 
     A resume can restore an item more than once. Before it loads an item, the ``Restorer`` offers
-    the results of the earlier restore in ``current`` and ``released``. Reading an index consumes
-    its offer, which replaces the read if it is *intact*, that is, still has its checksum.
+    the results of the earlier restore in ``item_tensors`` and ``released_tensors``. Reading an
+    index consumes its offer, which replaces the read if it is *intact*, that is, still has its
+    checksum.
 
     Args:
         items: The items of the ``State``, which determine the devices and the sharding.
@@ -48,11 +49,11 @@ class TensorReader:
         history: Recognizes the tensors that are still intact after an earlier restore.
 
     Attributes:
-        contained: The tensors of declared containers, which are always restored in place.
-        current: The tensors of the item that is being loaded, which may still be intact.
-        released: The optimizer state and the gradients that were taken from their owners, which may
-            still be intact.
-        reusable: The indices of the released tensors that share no memory.
+        container_tensors: The tensors of declared containers, which are always restored in place.
+        item_tensors: The tensors of the item that is being loaded, which may still be intact.
+        released_tensors: The optimizer state and the gradients that were taken from their owners,
+            which may still be intact.
+        reusable_indices: The indices of the released tensors that share no memory.
         may_repeat: Whether another restore follows, for which the checksums must be recorded.
     """
 
@@ -60,26 +61,26 @@ class TensorReader:
         self._items = items
         self._saved = saved
         self._history = history
-        self._stored = saved.description.tensors
+        self._stored_tensors = saved.description.tensors
         self._accelerator = items.accelerator()
         self._templates: dict[str, Any] = {}
 
         contained = items.contained_tensors(saved.description.items)
-        self.contained = {
+        self.container_tensors = {
             index: contained[entry.declared_index]
-            for index, entry in enumerate(self._stored)
+            for index, entry in enumerate(self._stored_tensors)
             if entry.declared_index in contained
         }
-        self.current: dict[int, torch.Tensor] = {}
-        self.released: dict[int, torch.Tensor] = {}
-        self.reusable: set[int] = set()
+        self.item_tensors: dict[int, torch.Tensor] = {}
+        self.released_tensors: dict[int, torch.Tensor] = {}
+        self.reusable_indices: set[int] = set()
         self.may_repeat = False
 
     def read(
         self, index: int, *, on_device: bool = True, target: torch.Tensor | None = None
     ) -> torch.Tensor:
         """Return a saved tensor, in ``target`` or else on its saved device or on the host."""
-        target = self.contained.get(index, target)
+        target = self.container_tensors.get(index, target)
         if target is not None:
             self._overwrite(index, target)
             return target
@@ -128,19 +129,19 @@ class TensorReader:
 
         A changed one is freed.
         """
-        tensor = self.released.get(index)
-        if tensor is None or index not in self.reusable or not self.can_hold(tensor, index):
+        tensor = self.released_tensors.get(index)
+        if tensor is None or index not in self.reusable_indices or not self.can_hold(tensor, index):
             return None
-        del self.released[index]
-        return tensor if self._history.intact({self._stored[index]: tensor}) else None
+        del self.released_tensors[index]
+        return tensor if self._history.intact({self._stored_tensors[index]: tensor}) else None
 
     def fill(self, index: int, target: torch.Tensor) -> None:
         """Give a tensor the saved values.
 
         They are read only if the result of an earlier restore is not intact.
         """
-        entry = self._stored[index]
-        earlier = self.current.pop(index, self.released.pop(index, None))
+        entry = self._stored_tensors[index]
+        earlier = self.item_tensors.pop(index, self.released_tensors.pop(index, None))
         if earlier is None or not self._history.intact({entry: earlier}):
             self._saved.read_into(entry, target)
             if self.may_repeat:
@@ -150,7 +151,7 @@ class TensorReader:
 
     def allocate(self, index: int, device: torch.device) -> torch.Tensor:
         """Return an uninitialized tensor with the layout of a saved one."""
-        entry = self._stored[index]
+        entry = self._stored_tensors[index]
         if not entry.sharded_like:
             return torch.empty(entry.shape, dtype=parse_dtype(entry.dtype), device=device)
         return torch.empty_like(dtensors.placeholder(entry, self._template(entry)), device=device)
@@ -164,11 +165,11 @@ class TensorReader:
 
     def device(self, index: int) -> torch.device:
         """Return the device to which a saved tensor is restored."""
-        return devices.resolve(self._stored[index], self._accelerator)
+        return devices.resolve(self._stored_tensors[index], self._accelerator)
 
     def _overwrite(self, index: int, target: torch.Tensor) -> None:
         if self._has_layout(target, index):
-            self.current[index] = target
+            self.item_tensors[index] = target
             self.fill(index, target)
         else:
             update_in_place(target, self._read_new(index, HOST))
@@ -180,7 +181,7 @@ class TensorReader:
 
     def _has_layout(self, tensor: torch.Tensor, index: int) -> bool:
         """Return whether a tensor is writable, and has the saved shape, dtype and sharding."""
-        entry = self._stored[index]
+        entry = self._stored_tensors[index]
         shard = dtensors.local(tensor)
         if not has_plain_data(shard) or shard.is_inference() or 0 in shard.stride():
             return False

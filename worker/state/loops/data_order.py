@@ -147,13 +147,13 @@ class DataOrder:
         self._context = context
         self._iterable = iterable
         self._pipeline = Pipeline(iterable)
-        self._lengths = self._pipeline.dataset_lengths()
+        self._dataset_lengths = self._pipeline.dataset_lengths()
         # The sites of the loops inside this one, by ordinal. `_site` is that of this loop.
         self._sites: dict[int, _Site] = {}
         self._site = _Site()
         if enclosing is not None and ordinal < _MAX_SITES:
             self._site = enclosing._sites.setdefault(ordinal, self._site)  # noqa: SLF001
-        self._at_start: list[VariableReading] = []
+        self._start_readings: list[VariableReading] = []
         self._running_loaders: list[str] = []
         # Whether an epoch that is shorter than `len()` must be reported as a faulty resume.
         self._must_be_complete = False
@@ -184,7 +184,7 @@ class DataOrder:
         previous = self._context.histories.match(self._pipeline, site.state["at_end"])
         if site.histories is not None:
             self._observe_changes(previous)
-        elif previous and site.state["lengths"] == self._lengths:
+        elif previous and site.state["lengths"] == self._dataset_lengths:
             self._restore_kept(previous)
         elif self._pipeline.has_dataset:
             self._warn_if_unclaimed()
@@ -223,7 +223,7 @@ class DataOrder:
         group = coordinator.group
         change = None
         if not may_depend_on_world_size:
-            change = _changed_length(saved["lengths"], self._lengths)
+            change = _changed_length(saved["lengths"], self._dataset_lengths)
         change = group.first(change, tuple[int, int])
         if change is None:
             return
@@ -307,7 +307,7 @@ class DataOrder:
         if count == total and state["is_length_exact"] is None:
             state["is_length_exact"] = True
 
-        at_start = {reading.variable: reading.digest for reading in self._at_start}
+        at_start = {reading.variable: reading.digest for reading in self._start_readings}
         for reading in self._context.histories.read(at_start):
             # An integer is its own digest. For other kinds, this only shows whether they changed.
             increment = reading.digest - at_start[reading.variable]
@@ -335,12 +335,12 @@ class DataOrder:
             readings = self._context.histories.read(self._pipeline.variables)
             running_loaders = self._find_running_loaders()
         else:
-            readings = self._at_start
+            readings = self._start_readings
             running_loaders = self._running_loaders
         return SavedLoop(
             variables=pipeline_state.save(readings),
             order=self.digest.state_dict(consumed),
-            lengths=[self._lengths, self._pipeline.dataset_lengths()],
+            lengths=[self._dataset_lengths, self._pipeline.dataset_lengths()],
             running_loaders=running_loaders,
             sites={ordinal: site.state for ordinal, site in self._sites.items()},
         )
@@ -407,8 +407,8 @@ class DataOrder:
         """Read the variables that a resume returns to, and warn if another loop shares them."""
         context = self._context
         site = self._site
-        self._at_start = context.histories.read(self._pipeline.variables)
-        context.histories.claim(self._at_start)
+        self._start_readings = context.histories.read(self._pipeline.variables)
+        context.histories.claim(self._start_readings)
         self._running_loaders = self._find_running_loaders()
 
         if self._shares_unsaved_variables():
@@ -417,9 +417,9 @@ class DataOrder:
             else:
                 context.warn(self._iterable, _ONLY_WHILE_IN_USE)
 
-        site.histories = {reading.history for reading in self._at_start}
+        site.histories = {reading.history for reading in self._start_readings}
         site.state["at_end"] = []
-        site.state["lengths"] = self._lengths
+        site.state["lengths"] = self._dataset_lengths
 
     def _shares_unsaved_variables(self) -> bool:
         """Return whether a loop at another site has changed a variable that no item saves."""
@@ -428,7 +428,7 @@ class DataOrder:
             return False
 
         own_histories = self._site.histories
-        for reading in self._at_start:
+        for reading in self._start_readings:
             if own_histories is not None and reading.history in own_histories:
                 continue
             if reading.history.changes_in_loop and not context.is_declared(reading.variable.owner):

@@ -110,15 +110,15 @@ class OpenLoop:
     # The loader inside the iterable, if it can be redistributed.
     wrapped: WrappedLoader | None = None
     # The number of items that this process has requested.
-    fetched: int = 0
+    items_fetched: int = 0
     # The iterator, if Accelerate has prepared the loader.
-    prefetching: AccelerateIterator | None = None
+    accelerate_iterator: AccelerateIterator | None = None
     # The iterator, if it saves the generators of worker processes.
-    batches: LoaderIterator | None = None
+    loader_iterator: LoaderIterator | None = None
     # Before the body of the current iteration.
-    at_iteration: Moment | None = None
+    iteration_start: Moment | None = None
     # The moment at which each inner loop of the current iteration ended.
-    inner_loops: list[Moment | None] = dataclasses.field(default_factory=list)
+    inner_loop_ends: list[Moment | None] = dataclasses.field(default_factory=list)
 
     @property
     def total(self) -> int | None:
@@ -136,6 +136,6 @@ class OpenLoop:
         return self.total == self.frame.started
 
     @property
-    def active_batches(self) -> LoaderIterator | None:
-        """The value of ``batches`` until the loop has ended. Its workers are idle after that."""
-        return None if self.frame.ended else self.batches
+    def active_loader_iterator(self) -> LoaderIterator | None:
+        """The ``loader_iterator`` until the loop has ended. Its workers are idle after that."""
+        return None if self.frame.ended else self.loader_iterator

@@ -135,16 +135,16 @@ class LoopIterators:
 
         For one of the first items, warn if producing it draws from a global generator.
         """
-        loop.fetched += 1
+        loop.items_fetched += 1
         # A wrapper may start its loader, which draws the seed of its workers, when the first batch
         # is requested.
-        is_wrapped = loop.prefetching is not None or bool(loop.order.wrapped_loaders)
-        if is_wrapped and loop.fetched == 1:
+        is_wrapped = loop.accelerate_iterator is not None or bool(loop.order.wrapped_loaders)
+        if is_wrapped and loop.items_fetched == 1:
             with loop.order.protecting_workers():
                 return next(loop.iterator, END)
 
         item_to_check = 2 if is_wrapped else 1
-        if loop.fetched != item_to_check or not _is_replayed_in_this_process(loop.iterable):
+        if loop.items_fetched != item_to_check or not _is_replayed_in_this_process(loop.iterable):
             return next(loop.iterator, END)
 
         before = random_state.capture(device=None)
@@ -191,13 +191,13 @@ class LoopIterators:
                 state = saved if skipped else _SavedIterator()
                 return self._open_source(loop, base, state, skipped)
 
-        loop.prefetching = AccelerateIterator(loop.iterable, open_source, saved.prefetching)
+        loop.accelerate_iterator = AccelerateIterator(loop.iterable, open_source, saved.prefetching)
         can_skip = not is_dispatched and not loop.replay and skipping.is_indexed(source)
         if can_skip or saved.position is not None:
-            loop.prefetching.skip(count)
+            loop.accelerate_iterator.skip(count)
         else:
-            loop.prefetching.replay(count, self._group.report)
-        return loop.prefetching
+            loop.accelerate_iterator.replay(count, self._group.report)
+        return loop.accelerate_iterator
 
     def _open_source(
         self, loop: OpenLoop, iterable: Any, saved: _SavedIterator, count: int
@@ -214,12 +214,14 @@ class LoopIterators:
 
         digest = loop.order.digest
         if not loop.replay:
-            loop.batches = self.worker_loaders.start_epoch(iterable, saved.workers, digest.indices)
-        if loop.batches is not None and saved.workers is not None:
-            skipping.advance(loop.batches, count - loop.batches.position)
-            if loop.batches.sampler_differs:
+            loop.loader_iterator = self.worker_loaders.start_epoch(
+                iterable, saved.workers, digest.indices
+            )
+        if loop.loader_iterator is not None and saved.workers is not None:
+            skipping.advance(loop.loader_iterator, count - loop.loader_iterator.position)
+            if loop.loader_iterator.sampler_differs:
                 self._warn(iterable, _SAMPLER_DIFFERS)
-            return loop.batches
+            return loop.loader_iterator
 
         def before_first_item() -> None:
             if loop.frame.at_first_item is not None:
@@ -231,7 +233,9 @@ class LoopIterators:
         if not count and skipping.saves_position(loop.iterable):
             return iter(iterable)  # A resume skips nothing that it could compare.
 
-        iterator = digest.items(iter(iterable)) if loop.batches is None else loop.batches
+        iterator = (
+            digest.items(iter(iterable)) if loop.loader_iterator is None else loop.loader_iterator
+        )
         before_first_item()
         skipping.discard(iterator, count, self._group.report)
         return iterator

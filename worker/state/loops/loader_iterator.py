@@ -69,7 +69,7 @@ class LoaderIterator:
         self._num_workers = len(saved["workers"])
         # The generator states of each worker, after its latest batch and before this round.
         self._worker_states = list(saved["workers"])
-        self._before_round = list(saved["workers"])
+        self._states_before_round = list(saved["workers"])
         self._seed_source = saved["seed_source"]
         self._is_first_epoch = not saved["seed_source"]
 
@@ -116,8 +116,8 @@ class LoaderIterator:
         starts_round = self.position - self._round_start == self._num_workers
         if starts_round:
             self._round_start = self.position
-            self._before_round = list(self._worker_states)
-            del self._sampler.recent[: self._num_workers]
+            self._states_before_round = list(self._worker_states)
+            del self._sampler.round_indices[: self._num_workers]
         self._worker_states[worker] = generators
         self.position += 1
         return batch
@@ -127,7 +127,7 @@ class LoaderIterator:
         self.finish_epoch()
         self.position = 0
         self._round_start = 0
-        self._before_round = list(self._worker_states)
+        self._states_before_round = list(self._worker_states)
         self._is_first_epoch = False
         self._sampler.open(skip=0, saved=[], observe=observe)
         self._batches = iter(self._loader)
@@ -138,16 +138,16 @@ class LoaderIterator:
         Loading them advances the generators of the workers.
         """
         self._sampler.close()
-        prefetched = self._round_start + len(self._sampler.recent) - self.position
+        prefetched = self._round_start + len(self._sampler.round_indices) - self.position
         for _ in range(prefetched):
             with suppress(Exception):  # A DataLoader also discards the errors of these batches.
                 next(self)
-        del self._sampler.recent[self.position - self._round_start :]
+        del self._sampler.round_indices[self.position - self._round_start :]
 
     def state_dict(self) -> LoaderState:
         """Return a state from which the latest batch, or the one after it, can be loaded."""
         indices = []
-        for index in self._sampler.recent:
+        for index in self._sampler.round_indices:
             packed = _pack(index)
             if packed is None:
                 break
@@ -156,7 +156,7 @@ class LoaderIterator:
         seed_source = b"" if self._is_first_epoch else self._seed_source
         return LoaderState(
             start=self._round_start,
-            workers=self._before_round,
+            workers=self._states_before_round,
             indices=indices,
             seed_source=seed_source,
         )
@@ -202,22 +202,22 @@ class _RecordingSampler:
         self.inner = inner
         self._generator = generator
         # The indices of each batch since the start of the current round, including prefetched ones.
-        self.recent: list[Any] = []
+        self.round_indices: list[Any] = []
         # The generator state from which the loader drew its workers' seed. Empty before that.
         self.seed_source = b""
         self.differs = False
         self._is_open = False
         self._iterator: Iterator[Any] = iter(())
-        self._skip = 0
-        self._saved: collections.deque[Any] = collections.deque()
+        self._batches_to_skip = 0
+        self._saved_indices: collections.deque[Any] = collections.deque()
         self._observe: Observe = unobserved
 
     def open(self, skip: int, saved: list[Any], observe: Observe) -> None:
         self._observe = observe
         self._is_open = True
-        self._skip = skip
-        self._saved = collections.deque(saved)
-        self.recent = []
+        self._batches_to_skip = skip
+        self._saved_indices = collections.deque(saved)
+        self.round_indices = []
 
     def close(self) -> None:
         self._is_open = False
@@ -234,16 +234,16 @@ class _RecordingSampler:
         if not self._is_open:
             raise StopIteration
         # Not in `__iter__`, because a lazy sampler must draw after the loader has drawn its seed.
-        if self._skip:
-            skipping.advance(self._iterator, self._skip)
-            self._skip = 0
-        if self._saved:
-            index = self._saved.popleft()
+        if self._batches_to_skip:
+            skipping.advance(self._iterator, self._batches_to_skip)
+            self._batches_to_skip = 0
+        if self._saved_indices:
+            index = self._saved_indices.popleft()
             if not _is_equal(next(self._iterator, None), index):
                 self.differs = True
         else:
             index = next(self._iterator)
-        self.recent.append(index)
+        self.round_indices.append(index)
         return index
 
 

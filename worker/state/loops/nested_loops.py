@@ -84,13 +84,13 @@ class Loops:
         # `None` once the saved position is reached.
         self._resume: LoopResume | None = None
         # The running loops, outermost first. `PositionTransfer` shares this list.
-        self._open: list[OpenLoop] = []
+        self._open_loops: list[OpenLoop] = []
         # Whether a loop has raised an exception since the latest iteration started.
         self._has_raised = False
         self._histories = Histories()
-        self._transfer = PositionTransfer(coordinator, self._open, self._warn)
+        self._position_transfer = PositionTransfer(coordinator, self._open_loops, self._warn)
         self._iterators = LoopIterators(
-            coordinator, self._transfer, self._warn, self._restore_random
+            coordinator, self._position_transfer, self._warn, self._restore_random
         )
 
         self.group = coordinator.group
@@ -104,7 +104,7 @@ class Loops:
 
     def is_looping_over(self, items: Items) -> bool:
         """Return whether a loop of the ``State`` with these items is running."""
-        return bool(self._open) and items is self._items
+        return bool(self._open_loops) and items is self._items
 
     @property
     def is_skipped(self) -> bool:
@@ -116,7 +116,7 @@ class Loops:
 
         This is collective.
         """
-        if self._open:
+        if self._open_loops:
             raise UsageError(
                 "a Trainer or the loop of another State cannot start inside a running "
                 "state.loop() or Trainer",
@@ -161,9 +161,9 @@ class Loops:
         self, iterable: Iterable[Any], *, replay: bool = False, resizable: Resizable = False
     ) -> Iterator[Any]:
         """Iterate over ``iterable``, from the saved position if there is one."""
-        depth = len(self._open)
+        depth = len(self._open_loops)
         is_outermost = depth == 0
-        siblings = self._siblings(depth)
+        siblings = self._sibling_ends(depth)
         ordinal = len(siblings)
         if ordinal > 0:
             self.group.report_once(_CONSECUTIVE_INNER_LOOPS)
@@ -204,17 +204,17 @@ class Loops:
 
         If the saved state was taken in this loop, restore it.
         """
-        depth = len(self._open)
+        depth = len(self._open_loops)
         is_outermost = depth == 0
-        siblings = self._siblings(depth)
+        siblings = self._sibling_ends(depth)
         context = OrderContext(self._items, self._coordinator, self._warn, self._histories)
-        enclosing_order = None if is_outermost else self._open[-1].order
+        enclosing_order = None if is_outermost else self._open_loops[-1].order
         order = DataOrder(context, iterable, enclosing_order, ordinal=len(siblings))
         frame = self._create_frame(iterable, order, depth, ordinal=len(siblings))
         loop = OpenLoop(iterable, frame, order, replay=replay, resizable=resizable)
 
         if not is_outermost:
-            self._open[-1].frame.encloses_loops = True
+            self._open_loops[-1].frame.encloses_loops = True
         if wrapped is not None:
             loop.wrapped = wrapped
             loop.frame.samples_per_step = wrapped.samples_per_step
@@ -222,7 +222,7 @@ class Loops:
             order.digest.keep_indices()
 
         siblings.append(None)  # `leave` records the moment at which this loop ends.
-        self._open.append(loop)
+        self._open_loops.append(loop)
         try:
             if is_outermost:
                 self._coordinator.set_looping(looping=True)
@@ -243,7 +243,7 @@ class Loops:
             loop: An open loop.
             encloses_loops: Whether an inner loop may start in this iteration.
         """
-        self._transfer.before_fetch(loop)
+        self._position_transfer.before_fetch(loop)
         item = self._iterators.fetch(loop)
         if item is END:
             loop.is_exhausted = True
@@ -253,12 +253,12 @@ class Loops:
 
         loop.frame.started += 1
         if self._resume is not None:
-            self._resume.enter_iteration(loop, depth=self._open.index(loop))
+            self._resume.enter_iteration(loop, depth=self._open_loops.index(loop))
         else:
             self._coordinator.restored()
 
-        loop.at_iteration = self._capture_moment() if encloses_loops else None
-        loop.inner_loops = []
+        loop.iteration_start = self._capture_moment() if encloses_loops else None
+        loop.inner_loop_ends = []
         self._coordinator.iteration_starts(item)
         if self.guard.replay is not None:
             self.guard.record_batch(item, loop.order.digest.samples(loop.frame.started))
@@ -266,7 +266,7 @@ class Loops:
 
     def mark_iteration(self, loop: OpenLoop) -> None:
         """Record that the body of the current iteration starts only now."""
-        loop.at_iteration = self._capture_moment()
+        loop.iteration_start = self._capture_moment()
 
     def mark_first_item(self, loop: OpenLoop) -> None:
         """Record the generators with which the first item is about to be produced."""
@@ -278,12 +278,12 @@ class Loops:
         See :meth:`Coordinator.step_completed`.
         """
         self._changes.step_completed(self._items)
-        if self.milestones.workload is None and self._open:
-            positions = [(loop.iterable, loop.remaining) for loop in self._open]
+        if self.milestones.workload is None and self._open_loops:
+            positions = [(loop.iterable, loop.remaining) for loop in self._open_loops]
             self.milestones.workload = workload.of_loops(positions, self.group.size)
 
-        if len(self._open) > 1:
-            earlier_epochs = self._open[-2].frame.started - 1
+        if len(self._open_loops) > 1:
+            earlier_epochs = self._open_loops[-2].frame.started - 1
         else:
             # Without an enclosing `state.loop()`, each epoch is a further outermost loop.
             earlier_epochs = len(self._coordinator.trainings.earlier)
@@ -322,8 +322,8 @@ class Loops:
 
         See :meth:`Coordinator.hold_final_state`.
         """
-        if self._resume is None and loop in self._open:
-            del self._open[1:]
+        if self._resume is None and loop in self._open_loops:
+            del self._open_loops[1:]
             loop.frame.ended = True
             loop.frame.was_left = True
             self._coordinator.hold_final_state(
@@ -336,28 +336,28 @@ class Loops:
 
     def leave(self, loop: OpenLoop) -> None:
         """Close a loop, and the loops inside it."""
-        if loop not in self._open:
+        if loop not in self._open_loops:
             return
 
-        depth = self._open.index(loop)
+        depth = self._open_loops.index(loop)
         is_outermost = depth == 0
         if not is_outermost:
             # If a device error is ending the loop, reading the device's generator raises that error
             # again.
             with suppress(torch.AcceleratorError):
-                self._siblings(depth)[loop.frame.ordinal] = self._capture_moment()
+                self._sibling_ends(depth)[loop.frame.ordinal] = self._capture_moment()
                 loop.order.end(loop.frame.started, loop.total)
 
-        self._transfer.loop_left(loop)
-        del self._open[depth:]
+        self._position_transfer.loop_left(loop)
+        del self._open_loops[depth:]
         if is_outermost:
             self._coordinator.set_looping(looping=False)
 
-    def restore_ahead(self, names: Collection[str]) -> bool:
+    def restore_before_loops(self, names: Collection[str]) -> bool:
         """Restore the named items before the first loop, and return whether the run resumes."""
         if self._resume is None:
             return False
-        self._resume.restore_ahead(names)
+        self._resume.restore_before_loops(names)
         return True
 
     @property
@@ -376,19 +376,21 @@ class Loops:
 
     def _can_reenter_enclosing_loops(self) -> bool:
         """Return whether a resume could reenter the current iterations of the enclosing loops."""
-        return all(outer.at_iteration is not None for outer in self._open[:-1])
+        return all(outer.iteration_start is not None for outer in self._open_loops[:-1])
 
     def _can_resume_before_first_item(self, loop: OpenLoop) -> bool:
         return not is_stateful_stream(loop.iterable) and self._can_reenter_enclosing_loops()
 
     def _can_save(self) -> bool:
-        return self._can_reenter_enclosing_loops() and self._transfer.can_save(self._open[-1])
+        return self._can_reenter_enclosing_loops() and self._position_transfer.can_save(
+            self._open_loops[-1]
+        )
 
-    def _siblings(self, depth: int) -> list[Moment | None]:
+    def _sibling_ends(self, depth: int) -> list[Moment | None]:
         """Return the end of each loop that has started at a depth in the enclosing iteration."""
         if depth == 0:
             return []
-        return self._open[depth - 1].inner_loops
+        return self._open_loops[depth - 1].inner_loop_ends
 
     def _iterate(self, loop: OpenLoop, depth: int) -> Iterator[Any]:
         """Yield the items, and report each iteration as a step unless it had an inner loop."""
@@ -402,25 +404,25 @@ class Loops:
 
             self.start_step()
             self._has_raised = False
-            is_skipped = False
+            skips_step = False
             if self._resume is None:
-                is_skipped = self.skipped_steps.skips(iterations, loop.iterable, loop.frame.started)
-            if not is_skipped:
+                skips_step = self.skipped_steps.skips(iterations, loop.iterable, loop.frame.started)
+            if not skips_step:
                 yield item
 
-            if loop not in self._open:
+            if loop not in self._open_loops:
                 raise UsageError(
                     "two state.loop() iterators are interleaved, but they must be nested or "
                     "consecutive",
                     hint="wrap only one of them, or combine them in one dataset",
                 )
             # An inner loop is still listed if the script holds its unfinished iterator.
-            del self._open[depth + 1 :]
+            del self._open_loops[depth + 1 :]
             # The saved iteration has ended without reaching the saved loop, which is an error.
             if self._resume is not None:
                 break
 
-            if loop.inner_loops:
+            if loop.inner_loop_ends:
                 resumable = not loop.is_last_iteration and self._can_reenter_enclosing_loops()
                 self._coordinator.outer_iteration_completed(
                     self._capture_position, resumable=resumable
@@ -428,10 +430,10 @@ class Loops:
                 steps_in_a_row = 0
             else:
                 iterations["has_steps"] = True
-                self._complete_iteration(loop, is_irregular=is_irregular, is_skipped=is_skipped)
+                self._complete_iteration(loop, is_irregular=is_irregular, skips_step=skips_step)
                 steps_in_a_row += 1
             # The duration of a skipped step must not determine the next coordination point.
-            is_irregular = is_skipped
+            is_irregular = skips_step
 
         if self._resume is not None:
             raise StateError(
@@ -450,7 +452,9 @@ class Loops:
             coordinator.batches.loop_starts(
                 coordinator.step, is_inside_epoch=loop.frame.is_inside_epoch
             )
-        iterations = self.skipped_steps.enter_loop([outer.frame.ordinal for outer in self._open])
+        iterations = self.skipped_steps.enter_loop(
+            [outer.frame.ordinal for outer in self._open_loops]
+        )
 
         if loop.frame.started:
             if iterations["has_steps"] and not iterations["has_inner_loop"]:
@@ -464,7 +468,7 @@ class Loops:
             coordinator.inner_loop_starts(self._capture_position, resumable=resumable)
         return iterations
 
-    def _complete_iteration(self, loop: OpenLoop, *, is_irregular: bool, is_skipped: bool) -> None:
+    def _complete_iteration(self, loop: OpenLoop, *, is_irregular: bool, skips_step: bool) -> None:
         """Count an iteration that had no inner loop as a step."""
         self.skipped_steps.warn_if_missed()
         frame = loop.frame
@@ -473,14 +477,14 @@ class Loops:
             self._coordinator.step + 1,
             samples,
             is_last=loop.is_last_iteration,
-            is_skipped=is_skipped,
+            is_skipped=skips_step,
         )
 
         # The code after a loop may use the variables of its last iteration, so one iteration must
         # remain after a resume.
         is_last_to_run = loop.is_last_iteration or self.skipped_steps.covers_rest(loop.remaining)
         resumable = not is_last_to_run or loop.total == 1
-        self.complete_step(irregular=is_irregular or is_skipped, resumable=resumable)
+        self.complete_step(irregular=is_irregular or skips_step, resumable=resumable)
 
     def _create_frame(self, iterable: Any, order: DataOrder, depth: int, ordinal: int) -> Frame:
         if self._resume is None:
@@ -491,7 +495,7 @@ class Loops:
             ordinal=ordinal,
             at_start=random_state.capture(self._device),
             fingerprint=skipping.fingerprint(iterable),
-            continues_stream=self._transfer.is_unfinished(iterable),
+            continues_stream=self._position_transfer.is_unfinished(iterable),
             samples_per_step=accelerate_loaders.samples_per_step(iterable),
         )
 
@@ -525,7 +529,7 @@ class Loops:
     def _finish_resume(self, resume: LoopResume) -> None:
         """Restore the whole state, report what has changed, and call ``on_resize`` if needed."""
         saved = resume.saved
-        not_iterated = resume.restore_all(self._open)
+        not_iterated = resume.restore_all(self._open_loops)
         self._resume = None
         saved.close()
 
@@ -533,7 +537,7 @@ class Loops:
         if not self.is_skipped:
             if saved.resized:
                 items = {name: self._items.values.get(name) for name in not_iterated}
-                self._transfer.warn_about_items(items)
+                self._position_transfer.warn_about_items(items)
             if on_resize is None:  # The callback may change the hyperparameters deliberately.
                 self._changes.optimizers_restored(self._items, resume.values.get("script"))
 
@@ -552,25 +556,25 @@ class Loops:
 
     def _capture_position(self, *, collective: bool = True) -> tuple[bytes, Any]:
         """Return the encoded position of the open loops, and the ``values`` of a later resume."""
-        frames = [loop.frame for loop in self._open]
+        frames = [loop.frame for loop in self._open_loops]
         generators = random_state.capture(self._device)
         position = LoopPosition(frames, generators, torch_internals.has_rng_tracker())
-        active = [loop.active_batches for loop in self._open]
+        active = [loop.active_loader_iterator for loop in self._open_loops]
         values = {
             "loaders": [_state_of(batches) for batches in active],
-            "prefetching": [_state_of(loop.prefetching) for loop in self._open],
+            "prefetching": [_state_of(loop.accelerate_iterator) for loop in self._open_loops],
             "orders": [
                 loop.order.state_dict(loop.frame.started, ended=loop.frame.ended)
-                for loop in self._open
+                for loop in self._open_loops
             ],
             "idle_loaders": self._iterators.worker_loaders.idle_states(active),
-            "iterations": [loop.at_iteration for loop in self._open[:-1]],
-            "siblings": [self._siblings(depth) for depth in range(len(self._open))],
+            "iterations": [loop.iteration_start for loop in self._open_loops[:-1]],
+            "siblings": [self._sibling_ends(depth) for depth in range(len(self._open_loops))],
             "script": self._changes.record(self._items),
             "batches": self._coordinator.batches.state_dict(),
             "skips": self.skipped_steps.state_dict(),
             "buckets": self._coordinator.bucket_orders.read(rebuild=collective),
-            **self._transfer.save(self._items.values, collective=collective),
+            **self._position_transfer.save(self._items.values, collective=collective),
         }
         return msgpack_codec.encode(position), values
 

@@ -30,8 +30,8 @@ _MAX_DEPTH = 12
 _MAX_OBJECTS = 2000
 _MAX_CONTAINER_LENGTH = 64  # A longer list or dict holds data, and not loaders.
 _MAX_INDICES = 2_000_000  # Index lists are copied twice per epoch.
-_CONTAINERS = (list, tuple, dict)
-_DATA = (str, bytes, range, np.ndarray, torch.Tensor, nn.Module)
+_CONTAINER_TYPES = (list, tuple, dict)
+_DATA_TYPES = (str, bytes, range, np.ndarray, torch.Tensor, nn.Module)
 
 
 class VariableKind(enum.Enum):
@@ -106,11 +106,11 @@ class Pipeline:
         """The loaders by path. A loader may have several paths."""
         self.has_dataset = False
         self._variables: dict[tuple[int, str], Variable] = {}
-        self._datasets: set[int] = set()
-        self._samplers: set[int] = set()
+        self._dataset_ids: set[int] = set()
+        self._sampler_ids: set[int] = set()
 
         queue: collections.deque[_Node] = collections.deque()
-        if not isinstance(iterable, (Sequence, *_CONTAINERS, *_DATA)):
+        if not isinstance(iterable, (Sequence, *_CONTAINER_TYPES, *_DATA_TYPES)):
             queue.append(_Node(iterable, path="", ancestors=(), owner=None, name=""))
         for _ in range(_MAX_OBJECTS):
             if not queue:
@@ -149,7 +149,7 @@ class Pipeline:
         for member in (node.value, *members.values()):
             self._note_roles(member)
 
-        is_container = _has_type(node.value, *_CONTAINERS, types.GeneratorType)
+        is_container = _has_type(node.value, *_CONTAINER_TYPES, types.GeneratorType)
         if node.ancestors and not is_container and _is_indexable(node.value):
             # This may be a dataset, whose own values must not be restored. Lightning also presents
             # a sampler as one, so the members that are only iterable are still searched.
@@ -162,7 +162,7 @@ class Pipeline:
         owner = node.owner if is_container else node.value
         ancestors = (*node.ancestors, id(node.value))
         for key, value in members.items():
-            if id(value) in self._datasets or id(value) in ancestors:
+            if id(value) in self._dataset_ids or id(value) in ancestors:
                 continue
             path = f"{node.path}.{key}"
             name = f"{node.name}.{key}" if is_container else key
@@ -176,15 +176,15 @@ class Pipeline:
     def _note_roles(self, value: Any) -> None:
         """Record which objects are samplers or map-style datasets."""
         if _has_type(value, Sampler):
-            self._samplers.add(id(value))
+            self._sampler_ids.add(id(value))
         elif _is_loader(value):
-            self._samplers.update(
+            self._sampler_ids.update(
                 id(sampler)
                 for sampler in (value.sampler, value.batch_sampler)
                 if sampler is not None
             )
             if skipping.is_indexed(value):
-                self._datasets.add(id(value.dataset))
+                self._dataset_ids.add(id(value.dataset))
 
     def _variable(
         self, owner: Any, name: str, value: Any, *, is_attribute: bool
@@ -196,7 +196,7 @@ class Pipeline:
             return Variable(VariableKind.INTEGER, owner, name)
         # Outside a sampler, the integers may be labels, which must stay in the order of their
         # inputs.
-        if id(owner) not in self._samplers:
+        if id(owner) not in self._sampler_ids:
             return None
         if (id(owner), name) in self._variables or _is_index_list(value):
             return Variable(VariableKind.INDICES, owner, name, value)
@@ -240,9 +240,9 @@ def _attributes(value: object) -> dict[str, Any]:
 
 def _is_searched(value: Any) -> bool:
     """Return whether a member may be part of the pipeline, as opposed to data or a model."""
-    if _has_type(value, *_CONTAINERS):
+    if _has_type(value, *_CONTAINER_TYPES):
         return len(value) <= _MAX_CONTAINER_LENGTH
-    if _has_type(value, *_DATA) or type(value).__module__.startswith("reknit."):
+    if _has_type(value, *_DATA_TYPES) or type(value).__module__.startswith("reknit."):
         return False
     if _has_type(value, Iterator) and not _has_type(value, DataLoader):
         # The counters of a loader's iterator describe worker processes, which a restart does not

@@ -84,7 +84,7 @@ class LoopResume:
         self._find_shared_generators()
         self._restore_rng_tracker()
 
-    def restore_ahead(self, names: Collection[str]) -> None:
+    def restore_before_loops(self, names: Collection[str]) -> None:
         """Restore the named items before the first loop starts."""
         self._items.check_saved(self.saved.description.items, names)
         self._restorer().restore(names, is_final=False)

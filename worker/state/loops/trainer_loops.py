@@ -66,14 +66,14 @@ class TrainerLoops:
 
     def restore_counters(self, names: Collection[str]) -> bool:
         """Restore the named items before :meth:`start`, and return whether the run resumes."""
-        return self._loops.restore_ahead(names)
+        return self._loops.restore_before_loops(names)
 
     def start(self, counters: Collection[str]) -> bool:
         """Enter the loop over the epochs, and return whether the run resumes.
 
         A resume restores the items named in ``counters`` immediately.
         """
-        resumes = self._loops.restore_ahead(counters)
+        resumes = self._loops.restore_before_loops(counters)
         self._epochs = self._loops.enter(range(sys.maxsize))
         return resumes
 

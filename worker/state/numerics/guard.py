@@ -64,9 +64,9 @@ class NumericalGuard:
         self._only_alerts = attached.on_numerical_fault == "alert"
         self._compares_replicas = attached.numerical_checks.compare_replicas
         # The kinds of faults that have been reported without a rollback.
-        self._ignored: set[FaultKind] = set()
+        self._ignored_kinds: set[FaultKind] = set()
         # The value of `good_step` at the latest check between snapshots.
-        self._checked_after: int | None = None
+        self._checked_after_step: int | None = None
         # The name of the first suspect tensor that the latest read has found on this rank.
         self._suspect_tensor: str | None = None
         # Whether no rank had a suspect tensor in the latest judgment.
@@ -80,8 +80,8 @@ class NumericalGuard:
     def start_training(self, items: Items) -> None:
         """Continue with the items of another training."""
         self._items = items
-        self._finite = FiniteCheck()
-        self._replicas = ReplicaCheck(self._group)
+        self._finite_check = FiniteCheck()
+        self._replica_check = ReplicaCheck(self._group)
         self._has_baseline = False
         self.can_skip_steps = True
         if self.replay is not None and self.replay.kind == "non-finite":
@@ -94,12 +94,12 @@ class NumericalGuard:
 
     def resume(self, saved: Description) -> None:
         """Continue the checks of a saved state."""
-        self._finite.resume(saved)
+        self._finite_check.resume(saved)
 
     def annotate(self, description: Description) -> Description:
         """Add the result of the latest check to the description of a snapshot."""
         return msgspec.structs.replace(
-            description, tolerated=self._finite.tolerated, is_finite=self._is_finite
+            description, tolerated=self._finite_check.tolerated, is_finite=self._is_finite
         )
 
     def step_starts(self) -> None:
@@ -126,10 +126,10 @@ class NumericalGuard:
             return
         self._ensure_baseline()
         if self.replay.kind == "replicas-differ":
-            self._replicas.read(self._items, {})
+            self._replica_check.read(self._items, {})
             self._judge_replicas(step)
         else:
-            self._suspect_tensor = self._finite.find_suspect(self._items)
+            self._suspect_tensor = self._finite_check.find_suspect(self._items)
             self._judge_finite(step)
 
     def conclude_replay(self, step: int | None = None) -> None:
@@ -157,21 +157,21 @@ class NumericalGuard:
         loss = recorder.latest().get("loss")
         if loss is None or math.isfinite(loss.value):
             return False
-        return self._checked_after != self.good_step
+        return self._checked_after_step != self.good_step
 
     def check(self, step: int) -> None:
         """Check for non-finite values between two snapshots."""
-        self._checked_after = self.good_step
+        self._checked_after_step = self.good_step
         self._ensure_baseline()
-        self._suspect_tensor = self._finite.find_suspect(self._items)
+        self._suspect_tensor = self._finite_check.find_suspect(self._items)
         self._judge_finite(step)
 
     def read(self, cached_checksums: Mapping[Any, int]) -> None:
         """Read the live tensors for :meth:`judge`, reusing checksums by each tensor's identity."""
         self._ensure_baseline()
-        self._suspect_tensor = self._finite.find_suspect(self._items)
+        self._suspect_tensor = self._finite_check.find_suspect(self._items)
         if self._compares_replicas:
-            self._replicas.read(self._items, cached_checksums)
+            self._replica_check.read(self._items, cached_checksums)
 
     def judge(self, step: int) -> None:
         """Decide whether the state that all ranks have read may be saved."""
@@ -200,9 +200,9 @@ class NumericalGuard:
     def _ensure_baseline(self) -> None:
         if not self._has_baseline:
             self._has_baseline = True
-            self._finite.record_baseline(self._items)
+            self._finite_check.record_baseline(self._items)
             if self._compares_replicas:
-                self._replicas.record_baseline(self._items)
+                self._replica_check.record_baseline(self._items)
 
     def _judge_finite(self, step: int) -> None:
         # A rank whose collective has failed raises here, so that no rank reports the resulting
@@ -230,7 +230,7 @@ class NumericalGuard:
 
     def _judge_replicas(self, step: int) -> None:
         self._confirm_reads()
-        difference = self._replicas.compare()
+        difference = self._replica_check.compare()
         if difference is None:
             return
         fault = NumericalFault(
@@ -246,8 +246,8 @@ class NumericalGuard:
         """
         has_recurred = self.replay is not None and self.replay.kind == fault.kind
         if self._only_alerts:
-            if fault.kind not in self._ignored:
-                self._ignored.add(fault.kind)
+            if fault.kind not in self._ignored_kinds:
+                self._ignored_kinds.add(fault.kind)
                 self._send("ignored", fault)
             return
         if has_recurred and fault.kind == "replicas-differ":

@@ -28,16 +28,16 @@ from .parts import Part, StepDigests
 from .placement import headroom
 
 # The offset in bytes at which the journal starts in a snapshot file.
-JOURNAL = header.SIZE
+JOURNAL_OFFSET = header.SIZE
 # The offset in bytes at which the data starts in a snapshot file.
-DATA = JOURNAL + 64 * 1024
+DATA_OFFSET = JOURNAL_OFFSET + 64 * 1024
 # The last completed step, and the number of records.
 _COUNTS = struct.Struct("<QQ")
 # A step and its digests.
 _RECORD = struct.Struct(f"<{1 + len(StepDigests._fields)}Q")
 # The offset of the journal's first record in the file.
-_RECORDS_OFFSET = JOURNAL + _COUNTS.size
-_MAX_RECORDS = (DATA - _RECORDS_OFFSET) // _RECORD.size
+_RECORDS_OFFSET = JOURNAL_OFFSET + _COUNTS.size
+_MAX_RECORDS = (DATA_OFFSET - _RECORDS_OFFSET) // _RECORD.size
 # cudaHostRegisterPortable
 _PORTABLE = 1
 _log = log.get("state")
@@ -65,7 +65,7 @@ class SnapshotFile:
     def __init__(self, descriptor: int) -> None:
         self.descriptor = descriptor
         weakref.finalize(self, os.close, descriptor).atexit = False
-        self._map = self._grow(DATA)
+        self._map = self._grow(DATA_OFFSET)
         self._data: Buffer = np.empty(0, np.uint8)
         self._is_pinned = False
         self._record_count = 0
@@ -81,8 +81,8 @@ class SnapshotFile:
         if len(self._data) < size:
             capacity = size + headroom(size)
             self._data = np.empty(0, np.uint8)  # Unpin the previous mapping first.
-            self._map = self._grow(DATA + capacity)
-            self._data = np.frombuffer(self._map, np.uint8, capacity, DATA)
+            self._map = self._grow(DATA_OFFSET + capacity)
+            self._data = np.frombuffer(self._map, np.uint8, capacity, DATA_OFFSET)
             first_bytes = self._data[:: mmap.PAGESIZE]
             # NumPy releases the GIL for this, but `mmap.madvise` does not.
             np.add(first_bytes, 0, out=first_bytes)
@@ -101,7 +101,7 @@ class SnapshotFile:
     def seal(self, part: Part) -> None:
         """Write the header, which marks the data as complete."""
         self._record_count = 0
-        _COUNTS.pack_into(self._map, JOURNAL, part.step, 0)
+        _COUNTS.pack_into(self._map, JOURNAL_OFFSET, part.step, 0)
         header.write(self.descriptor, part)
 
     def release(self) -> None:
@@ -119,17 +119,17 @@ class SnapshotFile:
                 self._map, _RECORDS_OFFSET + self._record_count * _RECORD.size, step, *digests
             )
             self._record_count += 1
-        _COUNTS.pack_into(self._map, JOURNAL, step, self._record_count)
+        _COUNTS.pack_into(self._map, JOURNAL_OFFSET, step, self._record_count)
 
     def discard_digests(self) -> None:
         """Remove the digests from the journal."""
-        last_step, _ = _COUNTS.unpack_from(self._map, JOURNAL)
+        last_step, _ = _COUNTS.unpack_from(self._map, JOURNAL_OFFSET)
         self._record_count = 0
         self.record(last_step, None)
 
     def metadata(self) -> bytes:
         """Return a copy of everything that precedes the data."""
-        return self._map[:DATA]
+        return self._map[:DATA_OFFSET]
 
     def _grow(self, size: int) -> mmap.mmap:
         # Unlike `ftruncate`, this cannot shrink a shared file.
@@ -139,11 +139,11 @@ class SnapshotFile:
 
 def read_journal(descriptor: int) -> Journal:
     """Return the journal of a complete snapshot file."""
-    return parse_journal(os.pread(descriptor, DATA - JOURNAL, JOURNAL))
+    return parse_journal(os.pread(descriptor, DATA_OFFSET - JOURNAL_OFFSET, JOURNAL_OFFSET))
 
 
 def parse_journal(data: bytes) -> Journal:
-    """Parse the bytes of a snapshot file from `JOURNAL` to `DATA`."""
+    """Parse the bytes of a snapshot file from `JOURNAL_OFFSET` to `DATA_OFFSET`."""
     last_step, count = _COUNTS.unpack_from(data)
     end = _COUNTS.size + min(count, _MAX_RECORDS) * _RECORD.size
     records = _RECORD.iter_unpack(data[_COUNTS.size : end])

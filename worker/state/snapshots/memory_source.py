@@ -16,7 +16,7 @@ from reknit._utils.large_buffers import Buffer
 from reknit.config.child_process_env import RunContext
 
 from . import transfer
-from .file import DATA
+from .file import DATA_OFFSET
 from .parts import Part, PartCopy
 
 _RETRY_PAUSES = (0.0, 0.5, 2.0, 5.0)  # Seconds.
@@ -63,13 +63,13 @@ class MemorySource:
         """
         chosen = self._copies[rank][copy % len(self._copies[rank])]
         if chosen.node == self._context.node:
-            return _view(self._mapped[chosen.name], DATA + offset, size)
+            return _view(self._mapped[chosen.name], DATA_OFFSET + offset, size)
 
         data = np.empty(size, np.uint8)
         with self._locks[chosen.node]:
             if chosen.node not in self._errors:
                 try:
-                    self._download(chosen, DATA + offset, data.data)
+                    self._download(chosen, DATA_OFFSET + offset, data.data)
                     return data
                 except (OSError, ReknitError) as error:
                     self._errors[chosen.node] = str(error)

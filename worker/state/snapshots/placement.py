@@ -9,8 +9,8 @@ import heapq
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-COPIES = 3
-"""The copies of a part that a node may hold.
+MAX_COPIES_PER_PART = 3
+"""The number of copies of a part that a node may hold.
 
 Two snapshots alternate. A third copy exists while a replica arrives, or while a slow checkpoint is
 being written.
@@ -56,40 +56,57 @@ class Placement:
     """
 
     holders: dict[str, str]  # A node without an entry has no replica.
-    needed: dict[str, int]
+    needed_bytes: dict[str, int]
 
 
-def place_replicas(nodes: Sequence[NodeDemand], *, own_copies: int = COPIES) -> Placement:
+def place_replicas(
+    nodes: Sequence[NodeDemand], *, own_copies: int = MAX_COPIES_PER_PART
+) -> Placement:
     """Return the safest placement that fits into the nodes' budgets, or else the balanced one.
 
     Args:
         nodes: The nodes in rank order.
         own_copies: The number of copies of its own parts that a node may have to hold.
     """
-    for holders in _candidates(nodes):
-        needed = {node.name: own_copies * node.size for node in nodes}
-        for node, holder in holders.items():
-            needed[holder.name] += COPIES * node.size
-        if all(needed[node.name] <= node.budget for node in nodes):
-            break
-    return _avoid_leaving(holders, needed)
+    balanced = _opposite_nodes(nodes)
+    for holders in _separated_placements(balanced):
+        needed_bytes = _memory_needed(nodes, holders, own_copies)
+        if all(needed_bytes[node.name] <= node.budget for node in nodes):
+            return _avoid_leaving(holders, needed_bytes)
+    return _avoid_leaving(balanced, _memory_needed(nodes, balanced, own_copies))
 
 
-def _candidates(nodes: Sequence[NodeDemand]) -> Iterator[dict[NodeDemand, NodeDemand]]:
-    """Yield placements that separate regions, zones and racks, and finally a balanced one."""
+def _memory_needed(
+    nodes: Sequence[NodeDemand], holders: Mapping[NodeDemand, NodeDemand], own_copies: int
+) -> dict[str, int]:
+    """Return the bytes that each node needs for its parts and for the replicas that it holds."""
+    needed_bytes = {node.name: own_copies * node.size for node in nodes}
+    for node, holder in holders.items():
+        needed_bytes[holder.name] += MAX_COPIES_PER_PART * node.size
+    return needed_bytes
+
+
+def _opposite_nodes(nodes: Sequence[NodeDemand]) -> dict[NodeDemand, NodeDemand]:
+    """Map each node to the one that is half of the nodes away, in the order of their locations.
+
+    The opposite node is outside every zone and rack that has at most half of the nodes. Without
+    labels, that is still likely.
+    """
     if len(nodes) == 1:
-        yield {}
-        return
-
+        return {}
     ordered = sorted(nodes, key=lambda node: node.location)
     half = len(ordered) // 2
-    # The opposite node is outside every zone and rack that has at most half of the nodes. Without
-    # labels, that is still likely.
-    opposite = dict(zip(ordered, ordered[half:] + ordered[:half], strict=True))
-    for depth in range(1, len(ordered[0].location) + 1):
-        if len({node.location[:depth] for node in nodes}) > 1:
+    return dict(zip(ordered, ordered[half:] + ordered[:half], strict=True))
+
+
+def _separated_placements(
+    opposite: Mapping[NodeDemand, NodeDemand],
+) -> Iterator[dict[NodeDemand, NodeDemand]]:
+    """Yield placements that put each replica into a different region, then zone, then rack."""
+    levels = min((len(node.location) for node in opposite), default=0)
+    for depth in range(1, levels + 1):
+        if len({node.location[:depth] for node in opposite}) > 1:
             yield _separate(opposite, depth)
-    yield opposite
 
 
 def _separate(
@@ -104,13 +121,13 @@ def _separate(
         for node, holder in opposite.items()
         if node.location[:depth] != holder.location[:depth]
     }
-    load = collections.Counter(holder.name for holder in holders.values())
+    replica_counts = collections.Counter(holder.name for holder in holders.values())
     remaining = [node for node in opposite if node not in holders]
     # Only a location with more than half of the nodes is opposite to itself, so there is at most
     # one.
     crowded = {node.location[:depth] for node in remaining}
     outside = [
-        (load[node.name], index, node)
+        (replica_counts[node.name], index, node)
         for index, node in enumerate(opposite)
         if node.location[:depth] not in crowded
     ]
@@ -122,48 +139,56 @@ def _separate(
     return holders
 
 
-def _avoid_leaving(holders: Mapping[NodeDemand, NodeDemand], needed: dict[str, int]) -> Placement:
-    """Redirect the replicas for nodes that leave.
+def _avoid_leaving(
+    holders: Mapping[NodeDemand, NodeDemand], initial_bytes: Mapping[str, int]
+) -> Placement:
+    """Move the replicas whose holders are leaving to nodes that stay.
 
-    The ranks stop after this snapshot, so each needs only one copy.
+    The ranks stop after this snapshot, so a moved replica needs only one copy.
     """
-    names = {node.name: holder.name for node, holder in holders.items() if not holder.leaving}
+    needed_bytes = dict(initial_bytes)
+    holder_names = {
+        node.name: holder.name for node, holder in holders.items() if not holder.leaving
+    }
 
-    def load(node: NodeDemand) -> tuple[int, str]:
-        return needed[node.name], node.name
+    def memory_load(node: NodeDemand) -> tuple[int, str]:
+        return needed_bytes[node.name], node.name
 
     # By location, least loaded first.
     staying: dict[tuple[str, ...], list[NodeDemand]] = collections.defaultdict(list)
-    for node in sorted(holders, key=load):
+    for node in sorted(holders, key=memory_load):
         if not node.leaving:
             staying[node.location].append(node)
 
     # A node that leaves has priority, because its replica is the only copy that remains.
-    unplaced = [node for node in holders if node.name not in names]
+    unplaced = [node for node in holders if node.name not in holder_names]
     unplaced.sort(key=lambda node: not node.leaving)
     for node in unplaced:
-        choices = _holders_with_space(node, staying, needed)
+        choices = _holders_with_space(node, staying, needed_bytes)
         if not choices:
             continue
         remote = [choice for choice in choices if choice.location != node.location]
-        holder = min(remote or choices, key=load)
-        names[node.name] = holder.name
+        holder = min(remote or choices, key=memory_load)
+        holder_names[node.name] = holder.name
         staying[holder.location].remove(holder)
-        needed[holder.name] += node.size
-        bisect.insort(staying[holder.location], holder, key=load)
-    return Placement(names, needed)
+        needed_bytes[holder.name] += node.size
+        bisect.insort(staying[holder.location], holder, key=memory_load)
+    return Placement(holder_names, needed_bytes)
 
 
 def _holders_with_space(
     node: NodeDemand,
     by_location: Mapping[tuple[str, ...], list[NodeDemand]],
-    needed: Mapping[str, int],
+    needed_bytes: Mapping[str, int],
 ) -> list[NodeDemand]:
     """Return the first node in each location whose budget allows a replica of ``node``."""
     choices = []
     for candidates in by_location.values():
         for candidate in candidates:
-            if candidate is not node and needed[candidate.name] + node.size <= candidate.budget:
+            if (
+                candidate is not node
+                and needed_bytes[candidate.name] + node.size <= candidate.budget
+            ):
                 choices.append(candidate)
                 break
     return choices

@@ -21,10 +21,10 @@ from reknit.worker.state.group import Group, report
 
 from . import header, transfer
 from .contents import BufferContents, PartContents, WrittenPart
-from .file import DATA, JOURNAL, SnapshotFile, parse_journal, read_journal
+from .file import DATA_OFFSET, JOURNAL_OFFSET, SnapshotFile, parse_journal, read_journal
 from .memory_source import MemorySource
 from .parts import PartCopy, SnapshotId, StepDigests
-from .placement import COPIES, Demand, NodeDemand, place_replicas
+from .placement import MAX_COPIES_PER_PART, Demand, NodeDemand, place_replicas
 from .spares import copies_on_spares
 from .store import FilePair, describe_shortage, memory_budget
 
@@ -72,7 +72,7 @@ class ReplicatedSnapshots:
         self._has_spares = bool(attached.snapshot_spares)
 
         # The descriptors of the files of earlier attempts, by name.
-        self._inherited: dict[str, int] = {}
+        self._inherited_fds: dict[str, int] = {}
         local_copies = self._open_inherited(attached)
         self._inventories = self._exchange_inventories(attached, local_copies)
         unique = {
@@ -86,16 +86,16 @@ class ReplicatedSnapshots:
         self.has_only_abandoned_copies = bool(unique) and not self.copies
 
         self.latest: SnapshotId | None = None
-        self._pair = FilePair()
+        self._file_pair = FilePair()
         # The contents of each file, by number.
-        self._stored: dict[int, BufferContents] = {}
+        self._file_contents: dict[int, BufferContents] = {}
         self._latest_file: SnapshotFile | None = None
         self._budget: int | None = None
-        # The demand for which `_peer` was chosen, or None if a new placement is needed.
-        self._demand: Demand | None = None
+        # The demand for which `_replica_holder` was chosen, or None if a new placement is needed.
+        self._placed_demand: Demand | None = None
         # The node that receives this rank's replicas, if any.
-        self._peer: _Inventory | None = None
-        self._background = ThreadPoolExecutor(1, "reknit-replicate")
+        self._replica_holder: _Inventory | None = None
+        self._replication_executor = ThreadPoolExecutor(1, "reknit-replicate")
         self._replication: Future[None] | None = None
         self.replication_seconds = 0.0
         self.allocation_seconds = 0.0
@@ -109,7 +109,7 @@ class ReplicatedSnapshots:
         for name, path in attached.files.items():
             with suppress(OSError):  # A replica that was still arriving has replaced the file.
                 descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-                self._inherited[name] = descriptor
+                self._inherited_fds[name] = descriptor
                 part = header.read(descriptor)
                 if part is None:
                     continue
@@ -160,25 +160,25 @@ class ReplicatedSnapshots:
     def is_unchanged(self, snapshot: SnapshotId) -> bool:
         """Return whether no rank has started to overwrite this node's copies of a snapshot."""
         copies = self._local_copies(snapshot)
-        return all(header.read(self._inherited[copy.name]) == copy.part for copy in copies)
+        return all(header.read(self._inherited_fds[copy.name]) == copy.part for copy in copies)
 
     def source(self, snapshot: SnapshotId) -> MemorySource:
         """Return a reader for a complete snapshot."""
         copies = [copy for copy in self.copies if copy.part.snapshot == snapshot]
         readable = [copy for copy in copies if self._is_readable(copy)]
-        return MemorySource(readable, self._inherited, self._context)
+        return MemorySource(readable, self._inherited_fds, self._context)
 
     def read_digests(self, copy: PartCopy) -> dict[int, StepDigests]:
         """Return the digests in the journal of a copy by step, or none if they are unavailable."""
         if not copy.has_digests:
             return {}
-        if copy.node == self._context.node and copy.name in self._inherited:
-            return read_journal(self._inherited[copy.name]).digests
+        if copy.node == self._context.node and copy.name in self._inherited_fds:
+            return read_journal(self._inherited_fds[copy.name]).digests
 
-        journal = bytearray(DATA - JOURNAL)
+        journal = bytearray(DATA_OFFSET - JOURNAL_OFFSET)
         try:
             with transfer.connect(self._context, copy.node, copy.address) as connection:
-                transfer.get(connection, copy.name, JOURNAL, memoryview(journal))
+                transfer.get(connection, copy.name, JOURNAL_OFFSET, memoryview(journal))
         except (OSError, ReknitError) as error:
             report(
                 f"warning: failed to read the digests of rank {copy.part.rank} from node "
@@ -196,13 +196,13 @@ class ReplicatedSnapshots:
         """
         self.wait_for_replication()
         demand = Demand(size, leaving, self._memory_budget())
-        has_placement = self._demand is not None and self._demand.is_close_to(demand)
+        has_placement = self._placed_demand is not None and self._placed_demand.is_close_to(demand)
         if self._group.is_true_on_all(has_placement):
             return True
 
-        self._demand = None
-        nodes = self._nodes(self._group.all_gather(demand, Demand))
-        own_copies = COPIES
+        self._placed_demand = None
+        nodes = self._node_demands(self._group.all_gather(demand, Demand))
+        own_copies = MAX_COPIES_PER_PART
         if self._context.keep_best:
             # During a storage outage, the best checkpoint waits in memory behind the one that is
             # being written.
@@ -210,10 +210,10 @@ class ReplicatedSnapshots:
         placement = place_replicas(nodes, own_copies=own_copies)
         inventories = {inventory.node: inventory for inventory in self._inventories}
         holder = placement.holders.get(self._context.node)
-        self._peer = None if holder is None else inventories[holder]
+        self._replica_holder = None if holder is None else inventories[holder]
 
         for node in nodes:
-            needed = placement.needed[node.name]
+            needed = placement.needed_bytes[node.name]
             if needed > node.budget:
                 shortage = describe_shortage(node.name, needed, node.budget)
                 self._group.report(
@@ -223,7 +223,7 @@ class ReplicatedSnapshots:
                 self._release_older_file()
                 self._report_replication(None)
                 return False
-        self._demand = demand
+        self._placed_demand = demand
         return True
 
     def write(self, contents: PartContents, *, in_use: Collection[SnapshotId]) -> WrittenPart:
@@ -236,20 +236,20 @@ class ReplicatedSnapshots:
         """
         start_time = time.monotonic()
         number = self._prepare_next_file(in_use)
-        file = self._pair.files[number]
+        file = self._file_pair.files[number]
         file.invalidate()
         buffer = file.allocate(contents.part.size, pin_for=contents.pinning_device)
         self.allocation_seconds = time.monotonic() - start_time
 
-        written, self._stored[number] = contents.write(buffer, self._stored[number])
+        written, self._file_contents[number] = contents.write(buffer, self._file_contents[number])
         file.seal(written.part)
         self.latest = written.part.snapshot
         self._latest_file = file
 
-        if self._peer is not None:
+        if self._replica_holder is not None:
             data = file.metadata(), buffer.data
-            self._replication = self._background.submit(
-                self._replicate, self._peer, self._file_name(number), data
+            self._replication = self._replication_executor.submit(
+                self._replicate, self._replica_holder, self._file_name(number), data
             )
         return written
 
@@ -275,7 +275,7 @@ class ReplicatedSnapshots:
         ]
 
     def _is_readable(self, copy: PartCopy) -> bool:
-        return copy.node != self._context.node or copy.name in self._inherited
+        return copy.node != self._context.node or copy.name in self._inherited_fds
 
     def _memory_budget(self) -> int:
         """Return the bytes that this node's snapshots may take.
@@ -283,13 +283,15 @@ class ReplicatedSnapshots:
         It is measured before the first one is allocated.
         """
         if self._budget is None:
-            self._budget = memory_budget(self._context.snapshot_memory, self._inherited.values())
+            self._budget = memory_budget(
+                self._context.snapshot_memory, self._inherited_fds.values()
+            )
         return self._budget
 
     def _prepare_next_file(self, in_use: Collection[SnapshotId]) -> int:
         """Return the number of the file for the next snapshot, and release obsolete files."""
-        number = self._pair.next_number()
-        older = self._pair.headers().get(number)
+        number = self._file_pair.next_number()
+        older = self._file_pair.headers().get(number)
         if older is None:
             self._release_inherited()
             if self._has_spares:
@@ -305,22 +307,22 @@ class ReplicatedSnapshots:
         name = self._file_name(number)
         file = SnapshotFile(memfd.create(f"reknit-snapshot-{name}"))
         agent_channel.send(self._agent, agent_channel.HoldFile(name), [file.descriptor])
-        self._pair.files[number] = file
-        self._stored[number] = frozenset()
+        self._file_pair.files[number] = file
+        self._file_contents[number] = frozenset()
 
     def _file_name(self, number: int) -> str:
         return header.file_name(self._generation, self._group.rank, number)
 
     def _close_inherited(self) -> None:
-        while self._inherited:
-            _, descriptor = self._inherited.popitem()
+        while self._inherited_fds:
+            _, descriptor = self._inherited_fds.popitem()
             os.close(descriptor)
 
     def _release_inherited(self) -> None:
         """Release the files from before the restart, except for those of the latest snapshot."""
         keep = {copy.name for copy in self._local_copies(self.latest)}
-        for name in self._inherited.keys() - keep:
-            os.close(self._inherited.pop(name))
+        for name in self._inherited_fds.keys() - keep:
+            os.close(self._inherited_fds.pop(name))
             agent_channel.send(self._agent, agent_channel.ReleaseFile(name))
 
     def _release_older_file(self) -> None:
@@ -328,11 +330,11 @@ class ReplicatedSnapshots:
 
         The latest snapshot remains useful until the next checkpoint.
         """
-        number = self._pair.next_number()
-        if self._pair.files.pop(number, None) is not None:
+        number = self._file_pair.next_number()
+        if self._file_pair.files.pop(number, None) is not None:
             agent_channel.send(self._agent, agent_channel.ReleaseFile(self._file_name(number)))
 
-    def _nodes(self, gathered: Sequence[Demand]) -> list[NodeDemand]:
+    def _node_demands(self, gathered: Sequence[Demand]) -> list[NodeDemand]:
         """Combine each rank's part size, leaving flag and memory budget by node."""
         by_node = collections.defaultdict(list)
         for inventory, demand in zip(self._inventories, gathered, strict=True):

@@ -30,7 +30,7 @@ TESTED_STEPS = 24
 _NO_BATCH = 0
 """The batch digest of a step that has fetched no batch."""
 
-_PREFIXES = {
+_VERDICT_PREFIXES = {
     "verified": "resume verified",
     "differs": "warning: resume differs",
     "nondeterministic": "resume is nondeterministic",
@@ -53,8 +53,8 @@ class ResumeCheck:
 
     * Idle: ``last_step`` is None.
     * Comparing an ordinary resume: :meth:`start` has set ``last_step``, and ``_test`` is None.
-    * Recording a test: :meth:`start_test` has set ``_test``, and ``_original`` is empty.
-    * Replaying a test: :meth:`start` has received ``_test`` and ``_original`` from the agent.
+    * Recording a test: :meth:`start_test` has set ``_test``, and ``_original_trace`` is empty.
+    * Replaying a test: :meth:`start` has received ``_test`` and ``_original_trace`` from the agent.
 
     Attributes:
         is_data_order_checked: Whether the samples that this rank has skipped are known to be those
@@ -78,18 +78,18 @@ class ResumeCheck:
         self._agent = agent
         self._attached = attached
         self._run = context.run
-        self._command = conditions.of_command(context.job) if group.rank == 0 else {}
+        self._command_conditions = conditions.of_command(context.job) if group.rank == 0 else {}
         self._saved_conditions: dict[str, str] = {}
         self._resumed_step = 0
         self._is_resized = False
         # Whether any rank has recorded a step after the resumed state.
         self._has_record = False
         # The digests from the first execution of the repeated steps.
-        self._original: Trace = {}
+        self._original_trace: Trace = {}
         # The digests of this attempt.
-        self._replay: dict[int, StepDigests] = {}
+        self._replay_trace: dict[int, StepDigests] = {}
         # The digests of a test's first replay, which exist only during its second replay.
-        self._first_replay: Trace | None = None
+        self._first_replay_trace: Trace | None = None
         # The digest of the current step's batch.
         self._batch_digest = _NO_BATCH
         self._batch_seconds = 0.0
@@ -125,7 +125,7 @@ class ResumeCheck:
 
     def conditions(self) -> dict[str, str]:
         """Return the value of ``Description.conditions`` for this rank."""
-        return self._command | conditions.of_platform(self._items.accelerator())
+        return self._command_conditions | conditions.of_platform(self._items.accelerator())
 
     def use(self, items: Items) -> None:
         """Continue with the items of another training. This is not collective."""
@@ -142,8 +142,8 @@ class ResumeCheck:
             self._resumed_step = saved.step
             self._is_resized = saved.resized
             self._saved_conditions = saved.description.conditions
-            self._original = {} if saved.resized else original
-            (last_recorded,) = self._group.maximum([max(self._original, default=saved.step)])
+            self._original_trace = {} if saved.resized else original
+            (last_recorded,) = self._group.maximum([max(self._original_trace, default=saved.step)])
             self._has_record = last_recorded > saved.step
             # Without a record, the verdict follows the first step, when the loops have run their
             # checks.
@@ -176,9 +176,9 @@ class ResumeCheck:
         self._plan = plan
         self._test = test
         self._restarted_for = test
-        self._original = traces[0]
-        self._first_replay = traces[1] if len(traces) > 1 else None
-        self.last_step = max(self._original)
+        self._original_trace = traces[0]
+        self._first_replay_trace = traces[1] if len(traces) > 1 else None
+        self.last_step = max(self._original_trace)
 
     def _running_test(self) -> agent_channel.ResumeTest | None:
         """Return the test that all ranks can continue from the resumed state, if there is one."""
@@ -214,7 +214,7 @@ class ResumeCheck:
 
     def needs(self, step: int) -> bool:
         """Return whether the comparison needs the digests of a step."""
-        return self.is_testing or step in self._original
+        return self.is_testing or step in self._original_trace
 
     def record_batch(self, batch: object) -> None:
         """Compute the digest of a step's batch, before the script can modify it."""
@@ -230,7 +230,7 @@ class ResumeCheck:
         self._batch_digest = _NO_BATCH
         self.digest_seconds = time.monotonic() - start_time + self._batch_seconds
         if self.needs(step):
-            self._replay[step] = digests
+            self._replay_trace[step] = digests
         return digests
 
     def report_difference(self, reason: str) -> None:
@@ -245,7 +245,7 @@ class ResumeCheck:
         """Return whether this rank already knows that the resume differs."""
         if self._reported_difference is not None:
             return True
-        if self.is_testing or not self._replay:
+        if self.is_testing or not self._replay_trace:
             return False
         return verification.is_conclusive(
             self._compare(), deterministic_kernels=self._has_deterministic_kernels()
@@ -271,10 +271,10 @@ class ResumeCheck:
         has_report = any(comparison.reported_difference is not None for comparison in comparisons)
         if test is not None and not has_report:
             # The loop has ended after the snapshot, so the next loop starts the test again.
-            if not self._replay:
+            if not self._replay_trace:
                 self._end_comparison()
                 return False
-            if verdict.outcome != "verified" and self._first_replay is None:
+            if verdict.outcome != "verified" and self._first_replay_trace is None:
                 return True
             self._store_plan(self._plan.after_test(test.step))
 
@@ -288,7 +288,7 @@ class ResumeCheck:
     def restart(self) -> NoReturn:
         """Pass the records of a test to the agent, which kills this rank as a failure would."""
         assert self._test is not None
-        traces = [dict(trace) for trace in (self._original, self._replay) if trace]
+        traces = [dict(trace) for trace in (self._original_trace, self._replay_trace) if trace]
         test = msgspec.structs.replace(self._test, traces=traces)
         self._group.report(
             f"resume test: restarting the ranks to repeat the steps after step {test.step}"
@@ -299,10 +299,12 @@ class ResumeCheck:
             agent_channel.receive(self._agent)
 
     def _compare(self) -> Comparison:
-        if self._first_replay is None:
-            comparison = verification.compare(self._original, self._replay)
+        if self._first_replay_trace is None:
+            comparison = verification.compare(self._original_trace, self._replay_trace)
         else:
-            comparison = verification.compare(self._original, self._first_replay, self._replay)
+            comparison = verification.compare(
+                self._original_trace, self._first_replay_trace, self._replay_trace
+            )
         changed = verification.changed_conditions(self._saved_conditions, self.conditions())
         return msgspec.structs.replace(
             comparison,
@@ -312,9 +314,9 @@ class ResumeCheck:
         )
 
     def _end_comparison(self) -> None:
-        self._original = {}
-        self._replay = {}
-        self._first_replay = None
+        self._original_trace = {}
+        self._replay_trace = {}
+        self._first_replay_trace = None
         self._test = None
         self.last_step = None
 
@@ -326,7 +328,7 @@ class ResumeCheck:
     def _publish(self, verdict: verification.ExplainedVerdict, compared_steps: int) -> None:
         """Announce a verdict, and raise ``StateError`` if it must stop the job."""
         test = self._restarted_for
-        self._group.report(f"{_PREFIXES[verdict.outcome]}: {verdict.detail}")
+        self._group.report(f"{_VERDICT_PREFIXES[verdict.outcome]}: {verdict.detail}")
         if self._group.rank == 0:
             event = ResumeChecked(
                 run=self._run,

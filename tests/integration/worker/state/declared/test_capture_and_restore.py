@@ -206,7 +206,7 @@ def as_on_accelerator(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Provide a process group, and restore CPU tensors in the same way as those of an
     accelerator.
     """
-    monkeypatch.setattr(Restorer, "_on_accelerator", lambda _, coded: tensor_indices(coded))
+    monkeypatch.setattr(Restorer, "_accelerator_indices", lambda _, coded: tensor_indices(coded))
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     yield
     dist.destroy_process_group()

@@ -24,12 +24,12 @@ def test_replica_is_half_of_the_nodes_away_without_labels(count: int) -> None:
     assert placement.holders == {
         str(number): str((number + count // 2) % count) for number in range(count)
     }
-    assert set(placement.needed.values()) == {6}
+    assert set(placement.needed_bytes.values()) == {6}
 
 
 def test_single_node_has_no_replica() -> None:
     placement = place_replicas(in_racks("a"), own_copies=4)
-    assert (placement.holders, placement.needed) == ({}, {"a0": 4})
+    assert (placement.holders, placement.needed_bytes) == ({}, {"a0": 4})
 
 
 @pytest.mark.parametrize("count", range(2, 7))
@@ -42,7 +42,7 @@ def test_replicas_leave_their_rack_with_the_least_possible_load(count: int) -> N
         load = collections.Counter(placement.holders.values())
         assert sum(node[0] != holder[0] for node, holder in placement.holders.items()) == count
         assert max(load.values()) == -(-largest // (count - largest))
-        assert all(needed == 3 + 3 * load[node] for node, needed in placement.needed.items())
+        assert all(needed == 3 + 3 * load[node] for node, needed in placement.needed_bytes.items())
 
 
 def test_zones_take_precedence_over_racks() -> None:
@@ -51,7 +51,7 @@ def test_zones_take_precedence_over_racks() -> None:
 
 
 def test_placement_is_balanced_when_the_small_rack_lacks_memory() -> None:
-    assert set(place_replicas(in_racks("aaab", budget=6)).needed.values()) == {6}
+    assert set(place_replicas(in_racks("aaab", budget=6)).needed_bytes.values()) == {6}
 
 
 @pytest.mark.parametrize(("budget", "replicas"), [(6, 3), (7, 4)])
@@ -60,4 +60,4 @@ def test_leaving_node_has_a_replica_but_holds_none(budget: int, replicas: int) -
     placement = place_replicas([dataclasses.replace(first, leaving=True), *others])
     assert first.name in placement.holders.keys() - placement.holders.values()
     assert len(placement.holders) == replicas
-    assert max(placement.needed.values()) <= budget
+    assert max(placement.needed_bytes.values()) <= budget

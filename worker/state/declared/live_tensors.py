@@ -1,0 +1,187 @@
+"""Finds the tensors of a script that a restore may overwrite or reuse."""
+
+from __future__ import annotations
+
+import collections
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import torch
+
+from reknit.checkpoint.formats.non_tensor_codec import Encoder, has_plain_data, leaves
+from reknit.worker.process.failure import is_communication_error
+from reknit.worker.state.tensors import dtensors
+
+from . import optimizers, random_state
+from .capture import identity
+from .items import Items, accessors
+from .tensor_reader import (
+    RestoreSource,
+    TensorReader,
+    kept_indices,
+    shard_identity,
+    tensor_indices,
+)
+
+
+class LiveTensors:
+    """Matches the current tensors of a ``State`` with the saved ones.
+
+    A saved tensor is identified by its index in the description. A *target* is a live tensor into
+    which a saved tensor is read directly.
+    """
+
+    def __init__(self, items: Items, saved: RestoreSource, reader: TensorReader) -> None:
+        self._items = items
+        self._saved = saved
+        self._reader = reader
+        self._encoded_items = saved.description.items
+        self._stored_tensors = saved.description.tensors
+        self._accelerator = items.accelerator()
+        # The index of the saved tensor, by the `identity` of its target.
+        self._index_by_target: dict[Any, int] = {}
+
+    def by_path(self, read: Callable[[], Any]) -> dict[str, torch.Tensor]:
+        """Return the tensors in an object's state by path, or none if it has no state yet."""
+        tensors: list[torch.Tensor] = []
+
+        def take(tensor: torch.Tensor, _path: str) -> int:
+            tensors.append(tensor)
+            return len(tensors) - 1
+
+        try:
+            with random_state.preserved(self._accelerator):
+                coded = Encoder(take).encode(read(), "")
+        except Exception as error:
+            if is_transient(error):
+                raise
+            return {}  # An object may raise any error before its first update.
+        return {path: tensors[index] for path, index in tensor_indices(coded).items()}
+
+    def module_targets(self, coded: Any, module: torch.nn.Module) -> dict[int, torch.Tensor]:
+        """Return the parameters and buffers that ``load_state_dict()`` overwrites, by index.
+
+        As in ``torch.distributed.checkpoint``, the module then receives its own tensors, so that
+        its hooks still run.
+        """
+        current = self.by_path(module.state_dict)
+        buffers = collections.Counter(
+            shard_identity(buffer) for _, buffer in module.named_buffers(remove_duplicate=False)
+        )
+        # A tied buffer may have separated from a non-persistent one, whose values would overwrite
+        # it.
+        untied_buffers = {key for key, count in buffers.items() if count == 1}
+        registered = untied_buffers.union(map(shard_identity, module.parameters()))
+        candidates = {
+            path: tensor for path, tensor in current.items() if shard_identity(tensor) in registered
+        }
+
+        # The readers put these tensors elsewhere, so a target would not receive the saved values.
+        kept = kept_indices(coded)
+        targets = {}
+        for index, tensor in self._reader.match(coded, candidates).items():
+            destination = self._reader.container_tensors.get(index, tensor)
+            if index not in kept and shard_identity(destination) == shard_identity(tensor):
+                targets[index] = tensor
+        return targets
+
+    def claim_sharded_targets(
+        self, item: Any, coded: Any, indices: Mapping[str, int]
+    ) -> dict[int, torch.Tensor]:
+        """Return an object's parameters and optimizer state, if any of them is sharded."""
+        parameters = set(self._saved.description.parameters)
+        prefixes = optimizers.state_prefixes(path for path, _ in leaves(coded, ""))
+        owned = {
+            path: index
+            for path, index in indices.items()
+            if index in parameters or path.startswith(prefixes)
+        }
+        if not any(self._stored_tensors[index].sharded_like for index in owned.values()):
+            return {}
+        return self.claim_targets(item, owned)
+
+    def claim_targets(self, item: Any, indices: Mapping[str, int]) -> dict[int, torch.Tensor]:
+        """Return an object's tensors that the saved tensors with the same paths may overwrite.
+
+        Each target is reserved, so that no later call returns it for a different saved tensor.
+        """
+        current = self.by_path(accessors(item).read)
+        if not current:
+            return {}
+
+        weights = self._weight_indices()
+        weight_indices = set(weights.values())
+        declared = self._declared_storages()
+        targets = {}
+        for path, index in indices.items():
+            if path not in current or not self._reader.can_hold(current[path], index):
+                continue
+            # Tensors that share memory at the start of a run, such as a weight and its average, may
+            # have separated.
+            shard = dtensors.local(current[path])
+            key = identity(shard)
+            is_weight = key in weights or index in weight_indices
+            if is_weight or shard.untyped_storage() in declared:
+                owner = weights.get(key)
+            else:
+                owner = self._index_by_target.setdefault(key, index)
+            if owner == index:
+                targets[index] = current[path]
+        return targets
+
+    def unshared_indices(self, tensors: Mapping[int, torch.Tensor]) -> set[int]:
+        """Return the indices of the tensors that share no memory with each other or any item."""
+        if not tensors:
+            return set()
+        storages = {
+            index: dtensors.local(tensor).untyped_storage() for index, tensor in tensors.items()
+        }
+        users = collections.Counter([*storages.values(), *self._declared_storages()])
+        return {index for index, storage in storages.items() if users[storage] == 1}
+
+    def moved_parameters(self, optimizer: torch.optim.Optimizer) -> set[torch.Tensor]:
+        """Return an optimizer's parameters that were saved on the CPU but are no longer there."""
+        parameters = optimizers.parameters_of(optimizer)
+        candidates = {parameter for parameter in parameters if not parameter.is_cpu}
+        # The states of ring mode do not list their parameters.
+        saved = self._saved.description.parameters or range(len(self._stored_tensors))
+        on_host = {index for index in saved if self._stored_tensors[index].device == "cpu"}
+        if not candidates or len(on_host) == len(saved):
+            return candidates
+        indices = self._weight_indices() if on_host else {}
+        return {
+            parameter
+            for parameter in candidates
+            if indices.get(shard_identity(parameter)) in on_host
+        }
+
+    def _weight_indices(self) -> dict[Any, int]:
+        """Return the saved index of each declared weight, by its current identity."""
+        readers: dict[str, Callable[[], Any]] = {
+            name: item.state_dict for name, item in self._items.modules().items()
+        }
+        readers |= {
+            name: item.detach
+            for name, item in self._items.values.items()
+            if isinstance(item, torch.nn.Parameter)
+        }
+
+        indices = {}
+        for name in sorted(readers.keys() & self._encoded_items.keys()):
+            _, coded_state, *_ = self._encoded_items[name]
+            saved = tensor_indices(coded_state)
+            for path, tensor in self.by_path(readers[name]).items():
+                key = shard_identity(tensor)
+                if path in saved and key is not None:
+                    indices[key] = saved[path]
+        return indices
+
+    def _declared_storages(self) -> set[torch.UntypedStorage]:
+        shards = filter(has_plain_data, map(dtensors.local, self._items.tensors()))
+        return {shard.untyped_storage() for shard in shards}
+
+
+def is_transient(error: Exception) -> bool:
+    """Return whether an error is due to a device or a peer, and not to a mismatched state."""
+    is_device_error = isinstance(error, torch.OutOfMemoryError | torch.AcceleratorError)
+    return is_device_error or is_communication_error(error)

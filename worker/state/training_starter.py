@@ -1,0 +1,120 @@
+"""Starts a training from a snapshot, from a checkpoint, or from the beginning."""
+
+from __future__ import annotations
+
+import dataclasses
+
+from reknit._utils.formatting import format_count
+from reknit.config.child_process_env import WorkerContext
+
+from . import restorable_sizes
+from .declared.items import Items
+from .declared.optimizer_steps import OptimizerSteps
+from .group import Group
+from .initial_state import initialize
+from .loss_watcher import LossWatcher
+from .milestones import Milestones
+from .numerics.guard import NumericalGuard
+from .saved import SavedState
+from .snapshots.parts import PartCopy
+from .snapshots.replicated import ReplicatedSnapshots
+from .snapshotter import RankSnapshotter
+from .state_search import FromCheckpoint, FromFinishedTraining, FromSnapshot, StateSearch
+from .step_tracker import StepTracker
+from .trainings import Trainings
+from .verification.checkpoint_record import read_trace
+from .verification.resume_check import ResumeCheck
+from .verification.step_recorder import StepRecorder
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class TrainingStarter:
+    """Finds the saved state of a training, and moves this rank's counters and checks to its step.
+
+    It does not load the saved items. The loops do that when they reach the saved position.
+    """
+
+    context: WorkerContext
+    group: Group
+    steps: StepTracker
+    trainings: Trainings
+    search: StateSearch
+    memory: ReplicatedSnapshots
+    snapshotter: RankSnapshotter
+    losses: LossWatcher
+    resume_check: ResumeCheck
+    step_recorder: StepRecorder
+    guard: NumericalGuard
+    milestones: Milestones
+    optimizer_steps: OptimizerSteps
+
+    def start(self, items: Items) -> SavedState | None:
+        """Return the state to resume from, or ``None`` if the run starts from the beginning.
+
+        This is collective.
+        """
+        result = self.search.find(
+            items,
+            fixed_interval=self.snapshotter.intervals.snapshot_steps is not None,
+            is_rollback=self.guard.replay is not None,
+        )
+        if result is None:
+            self._start_from_beginning(items)
+            return None
+
+        restorable_sizes.report_saved(result.saved, items, self.group)
+        match result:
+            case FromFinishedTraining(saved):
+                self.losses.restore(saved.losses)
+                self.steps.skip_to(saved.step)
+            case FromSnapshot(saved, copies):
+                self._resume_from_snapshot(saved, copies)
+            case FromCheckpoint(saved, directory):
+                self._resume(saved)
+                trace = {} if saved.resized else read_trace(self.context, directory, self.group)
+                self.resume_check.start(saved, trace)
+                self.group.report(f"resuming after step {saved.step} from checkpoint {directory}")
+        return result.saved
+
+    def _start_from_beginning(self, items: Items) -> None:
+        self.resume_check.start(None, {})
+        if self.memory.copies:
+            self.group.report(
+                "warning: no complete snapshot or checkpoint exists, so training starts again"
+            )
+        path = self.context.init_from
+        if path and self.trainings.number == 1:
+            digest = self.context.init_digest
+            summary = initialize(items, path, digest, self.group.is_true_on_all)
+            self.group.report(summary)
+        self.group.report(
+            "State is saved to memory, so a failure costs only the steps since the latest snapshot"
+        )
+        self._start_at(self.steps.launched)
+
+    def _resume_from_snapshot(self, saved: SavedState, copies: list[PartCopy]) -> None:
+        part = copies[0].part
+        self.memory.latest = part.snapshot
+        self.steps.counter.store_snapshot(saved.step)
+        self._resume(saved)
+        self.snapshotter.continue_checkpoint_schedule()
+
+        reached = self.memory.last_step_since(part.snapshot)
+        self.milestones.reached = max(self.milestones.reached, reached)
+        repeated = format_count(self.milestones.reached - saved.step, "completed step")
+        self.group.report(f"resuming after step {saved.step} from memory, repeating {repeated}")
+
+        trace = {} if saved.resized else self.memory.read_digests(copies[self.group.rank])
+        self.resume_check.start(saved, trace)
+
+    def _resume(self, saved: SavedState) -> None:
+        self.losses.restore(saved.losses)
+        self._start_at(saved.step)
+        self.guard.resume(saved.description)
+
+    def _start_at(self, step: int) -> None:
+        self.steps.start_at(step)
+        self.snapshotter.start_at(step)
+        self.step_recorder.snapshot_step = step
+        self.guard.good_step = step
+        self.optimizer_steps.update_step = step
