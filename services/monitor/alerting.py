@@ -134,7 +134,9 @@ def reconcile(
             is_replaced = _is_replaced(alert, status, observed_at)
             if status.finished is not None or is_replaced or now - absent_since[key] >= release:
                 events.append(_cleared(alert, "resolved"))
-    events += [_raised(finding, status.numbers.get(key, 0) + 1) for key, finding in due.items()]
+    events += [
+        _raised(finding, status.alert_numbers.get(key, 0) + 1) for key, finding in due.items()
+    ]
 
     publications = (Publication(event, alert_id(status.job, event)) for event in events)
     new, in_flight = not_yet_requested(publications, pending.in_flight, now)
@@ -165,7 +167,7 @@ def _is_replaced(alert: Alert, status: Status, observed_at: float) -> bool:
     """
     if alert.remedy != "replace" or status.mode != "restart":
         return False
-    return status.changed >= observed_at
+    return status.world_changed_at >= observed_at
 
 
 def clear_delay(raised_at: tuple[float, ...]) -> float:

@@ -41,12 +41,12 @@ MEMORY_HEADROOM = 1.25
 def is_steady(view: View, now: float) -> bool:
     """Return whether no worker has joined or left recently, so that step times are comparable."""
     status = view.status
-    if not status.has_running_world or now - status.changed < SETTLE_SECONDS:
+    if not status.has_running_world or now - status.world_changed_at < SETTLE_SECONDS:
         return False
     members = status.members
     if status.mode == "restart":
         return _workload(view) is not None and all(worker.state == "active" for worker in members)
-    if any(worker.state == "leaving" or not worker.current for worker in members):
+    if any(worker.state == "leaving" or not worker.has_current_state for worker in members):
         return False
     member_names = {worker.worker for worker in members}
     non_members = (worker for name, worker in status.workers.items() if name not in member_names)
@@ -227,7 +227,7 @@ def nodes_for(workers: int, bounds: Bounds, view: View) -> int:
     capacities = node_capacities(view)
     left = workers
     nodes = 0
-    for name in sorted(capacities, key=lambda name: (view.status.nodes[name].arrival, name)):
+    for name in sorted(capacities, key=lambda name: (view.status.nodes[name].join_seq, name)):
         if left > 0:
             left -= capacities[name]
             nodes += 1

@@ -150,7 +150,7 @@ def _cause(event: WorkerExited) -> str:
 
 
 def _is_new_incident(alert: Alert, before: Status) -> bool:
-    return alert.number > before.numbers.get((alert.alert, alert.subject), 0)
+    return alert.number > before.alert_numbers.get((alert.alert, alert.subject), 0)
 
 
 def _is_first_exit(event: WorkerExited, before: Status) -> bool:

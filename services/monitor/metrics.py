@@ -248,7 +248,10 @@ def _add_workers_and_alerts(
     for state, count in sorted(states.items()):
         metrics.gauge("workers", count, "Workers by state.", job_name=job, state=state)
     metrics.gauge(
-        "workers_wanted", view.status.wanted, "Requested number of active workers.", job_name=job
+        "workers_wanted",
+        view.status.requested_workers,
+        "Requested number of active workers.",
+        job_name=job,
     )
     metrics.gauge(
         "nodes",

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from reknit.bus.service_runner.service import Service, run_process, run_service
-from reknit.job.leases.state import AREAS as LEASE_AREAS
+from reknit.job.leases.state import LEASE_AREAS
 
 from .decide import decide, is_quiet
 from .state import ShardsState

@@ -14,7 +14,8 @@ from collections.abc import Iterator
 from reknit.bus.service_runner.reducer_types import Publication
 from reknit.events import Grant, LeaseGranted, RunEndRequested, Spans
 from reknit.job.leases import ranges
-from reknit.job.leases.state import Leases, WorkQueue, failed_shards
+from reknit.job.leases.lease import LeaseState, list_failed_shards
+from reknit.job.leases.state import Leases
 
 # Number of failed work items after which the run fails, if no item has succeeded or is still in
 # progress.
@@ -43,13 +44,13 @@ def grant_leases(leases: Leases, job: str, granted_seq: int) -> list[Publication
     if not grants:
         return []
 
-    event = LeaseGranted(run=leases.run, token=leases.token + 1, grants=tuple(grants))
+    event = LeaseGranted(run=leases.run, token=leases.latest_token + 1, grants=tuple(grants))
     return [Publication(event, id=f"lease/{job}/{event.token}", expect_last=granted_seq)]
 
 
-def _reason_to_fail(name: str, lease: WorkQueue) -> str | None:
+def _reason_to_fail(name: str, lease: LeaseState) -> str | None:
     """Return why the run must fail if shards only fail, or ``None`` if any may still succeed."""
-    if lease.moved or lease.held:
+    if lease.has_succeeded or lease.assignments:
         return None
     failures = list(itertools.chain.from_iterable(lease.failures.values()))
     if len(failures) < MAX_INITIAL_FAILURES:
@@ -60,24 +61,27 @@ def _reason_to_fail(name: str, lease: WorkQueue) -> str | None:
     )
 
 
-def _grants(name: str, lease: WorkQueue) -> Iterator[Grant]:
+def _grants(name: str, lease: LeaseState) -> Iterator[Grant]:
     """Reply to each request with a refusal, the end of the queue, or some of the free shards.
 
     If no shard is free but the queue has not ended, the request remains pending.
     """
-    free = lease.free
-    holding = {held.holder for held in lease.held}
+    free = lease.grantable_shards
+    holding = {assignment.holder for assignment in lease.assignments}
     workers = len(holding | lease.requests.keys())
 
     # Serve idle workers first. Workers that hold shards are only prefetching.
     for holder in sorted(lease.requests, key=lambda holder: holder in holding):
         worker, incarnation = holder
-        if holder in lease.refused:
+        if holder in lease.refusal_reasons:
             yield Grant(
-                lease=name, worker=worker, incarnation=incarnation, refused=lease.refused[holder]
+                lease=name,
+                worker=worker,
+                incarnation=incarnation,
+                refused=lease.refusal_reasons[holder],
             )
-        elif lease.over:
-            failed = failed_shards(lease, _MAX_NAMES)
+        elif lease.is_finished:
+            failed = list_failed_shards(lease, _MAX_NAMES)
             count = ranges.size(lease.failed_shards)
             yield Grant(
                 lease=name,
@@ -97,9 +101,9 @@ def _grants(name: str, lease: WorkQueue) -> Iterator[Grant]:
     yield from _grant_returned(name, lease, returned=free[0])
 
 
-def _grant_returned(name: str, lease: WorkQueue, returned: Spans) -> Iterator[Grant]:
+def _grant_returned(name: str, lease: LeaseState, returned: Spans) -> Iterator[Grant]:
     """Divide returned shards among the prefetching workers, without waiting for their requests."""
-    recipients = sorted(lease.ahead - lease.requests.keys())
+    recipients = sorted(lease.prefetching_workers - lease.requests.keys())
     for index, (worker, incarnation) in enumerate(recipients):
         if not returned:
             return

@@ -22,7 +22,7 @@ from reknit.events import (
     WorkerLeasing,
 )
 from reknit.events.subjects import valid_name
-from reknit.job.leases.state import READ, results_of
+from reknit.job.leases.state import RESULT_AREAS, results_of
 from reknit.worker.process import current_session, script_snapshot, sigterm
 from reknit.worker.process.preloading import recorder
 
@@ -105,18 +105,21 @@ class Lease:
             )
 
         self._source = source
-        self._size = size
+        self._shard_size = size
         self._epochs = epochs
         self._tries = tries
         self._shards_per_epoch = math.ceil(len(source) / size)
-        # The positions of the shards in the source, by priority.
-        self._order: Sequence[int] = range(self._shards_per_epoch)
+        self._positions_by_priority: Sequence[int] = range(self._shards_per_epoch)
         if priority is not None:
-            priorities = [priority(self._items(position)) for position in self._order]
-            self._order = sorted(self._order, key=lambda position: -priorities[position])
+            priorities = [
+                priority(self._items(position)) for position in self._positions_by_priority
+            ]
+            self._positions_by_priority = sorted(
+                self._positions_by_priority, key=lambda position: -priorities[position]
+            )
         # Results and finished shards are stored here only without a launcher.
         self._local_results: dict[int, bytes] = {}
-        self._settled: set[int] = set()
+        self._local_finished_shards: set[int] = set()
 
     def __len__(self) -> int:
         """Return the number of shards in all epochs."""
@@ -150,27 +153,31 @@ class Lease:
         """
         if not os.environ.get(WORKER):
             results = self._local_results
-            settled = len(self._settled)
+            finished_count = len(self._local_finished_shards)
         else:
             context = from_env(WORKER, WorkerContext)
             bus = _get_or_start_session(context).bus
             assert bus is not None
             log = bus.call(
-                lambda bus: bus.backlog(job=context.job, areas=READ, deadline=_RESULTS_TIMEOUT),
+                lambda bus: bus.backlog(
+                    job=context.job, areas=RESULT_AREAS, deadline=_RESULTS_TIMEOUT
+                ),
                 _RESULTS_TIMEOUT,
             )
-            results, settled = results_of(log, self.name)
-        if settled < len(self):
-            message = f"{len(self) - settled} shards of lease {self.name!r} are not done yet"
+            results, finished_count = results_of(log, self.name)
+        if finished_count < len(self):
+            message = f"{len(self) - finished_count} shards of lease {self.name!r} are not done yet"
             raise UsageError(message, hint="read the results after the loop over the shards")
 
         values = {number: _codec().from_bytes(data) for number, data in results.items()}
         # For each position in the source, the place of its shard in the order of distribution.
-        ranks = sorted(range(self._shards_per_epoch), key=self._order.__getitem__)
+        numbers_in_epoch = sorted(
+            range(self._shards_per_epoch), key=self._positions_by_priority.__getitem__
+        )
         return [
-            values.get(epoch * self._shards_per_epoch + rank)
+            values.get(epoch * self._shards_per_epoch + number_in_epoch)
             for epoch in range(self._epochs)
-            for rank in ranks
+            for number_in_epoch in numbers_in_epoch
         ]
 
     def _leased_shards(self, context: WorkerContext) -> Iterator[Shard]:
@@ -203,29 +210,29 @@ class Lease:
             lease=self.name,
             shards=self._shards_per_epoch,
             epochs=self._epochs,
-            size=self._size,
+            size=self._shard_size,
             items=len(self._source),
-            source=_digest(self._source, self._order),
+            source=_digest(self._source, self._positions_by_priority),
             tries=self._tries,
         )
         _open_leases.add(self.name)
-        shards = LeaseClient(session, context, opened)
+        client = LeaseClient(session, context, opened)
         try:
-            while (number := shards.take()) is not None:
+            while (number := client.take()) is not None:
                 shard = self._shard(number)
                 yield shard
                 shard.closed = True
                 result = None if shard.failure else _serialize_result(shard)
-                shards.finish(result, shard.failure)
+                client.finish(result, shard.failure)
             _finished_leases.add(key)
         finally:
             _open_leases.discard(self.name)
-            shards.close()
+            client.close()
 
     def _local_shards(self) -> Iterator[Shard]:
         """Yield all shards in this process, which runs without a launcher."""
         waiting = collections.deque(
-            number for number in range(len(self)) if number not in self._settled
+            number for number in range(len(self)) if number not in self._local_finished_shards
         )
         failures: dict[int, list[str]] = {}
         while waiting:
@@ -240,7 +247,7 @@ class Lease:
                     continue
             elif (result := _serialize_result(shard)) is not None:
                 self._local_results[shard.number] = result
-            self._settled.add(shard.number)
+            self._local_finished_shards.add(shard.number)
 
         failed = {
             number: reasons[-1]
@@ -258,11 +265,13 @@ class Lease:
         return [self._source[index] for index in self._indices(position)]
 
     def _indices(self, position: int) -> range:
-        return range(position * self._size, min((position + 1) * self._size, len(self._source)))
+        return range(
+            position * self._shard_size, min((position + 1) * self._shard_size, len(self._source))
+        )
 
     def _shard(self, number: int) -> Shard:
-        epoch, rank = divmod(number, self._shards_per_epoch)
-        position = self._order[rank]
+        epoch, number_in_epoch = divmod(number, self._shards_per_epoch)
+        position = self._positions_by_priority[number_in_epoch]
         return Shard(self._items(position), number, epoch, self._indices(position))
 
 

@@ -48,30 +48,30 @@ class LeaseClient:
     Args:
         session: The session, which has the connection to the broker.
         context: This worker's identity.
-        opened: The event that describes the lease.
+        open_event: The event that describes the lease.
     """
 
     def __init__(
-        self, session: ActiveSession, context: WorkerContext, opened: WorkerLeasing
+        self, session: ActiveSession, context: WorkerContext, open_event: WorkerLeasing
     ) -> None:
         assert session.bus is not None
         self._session = session
         self._bus = session.bus
         self._context = context
-        self._opened = opened
+        self._open_event = open_event
         self._condition = threading.Condition()
         self._queue = ShardQueue()
         self._results: list[ShardResult] = []
         self._final_grant: Grant | None = None  # The grant without shards that ends the lease.
         self._closed_at: float | None = None
-        self._left = False
+        self._has_left = False
         # The previous lease loop may still hold shards, because it releases them with a delay.
         if session.return_shards is not None:
             session.return_shards()
 
         session.open_leases += 1
         self._subscription = self._subscribe()
-        self._bus.post(context.job, opened)
+        self._bus.post(context.job, open_event)
         self._stop_timer = self._bus.every(REPORT_INTERVAL, self._tick)
 
     def _subscribe(self) -> LogSubscription:
@@ -111,7 +111,7 @@ class LeaseClient:
                 if time.monotonic() - requested_at > _REQUEST_TIMEOUT:
                     requested_at = time.monotonic()
                     self._queue.request_again()
-                    self._bus.post(self._context.job, self._opened)
+                    self._bus.post(self._context.job, self._open_event)
         raise Left(self._session.leave_reason)
 
     def finish(self, value: bytes | None, failure: str) -> None:
@@ -134,7 +134,9 @@ class LeaseClient:
             self._closed_at = time.monotonic()
             # Later failures of the script must not be attributed to a shard.
             if self._final_grant is not None:
-                self._bus.post(self._context.job, msgspec.structs.replace(self._opened, over=True))
+                self._bus.post(
+                    self._context.job, msgspec.structs.replace(self._open_event, over=True)
+                )
             self._publish(self._queue.report(time.monotonic(), flush=True))
 
         # Other workers repeat the shards whose reports are not stored in time.
@@ -148,8 +150,8 @@ class LeaseClient:
         This is idempotent.
         """
         with self._condition:
-            if not self._left:
-                self._left = True
+            if not self._has_left:
+                self._has_left = True
                 self._stop_timer()
                 self._publish(ShardProgress(), left=True)
 
@@ -159,7 +161,7 @@ class LeaseClient:
             return
 
         context = self._context
-        lease = self._opened.lease
+        lease = self._open_event.lease
         sender: dict[str, Any] = {
             "run": context.run,
             "lease": lease,
@@ -192,7 +194,7 @@ class LeaseClient:
         if not isinstance(event, LeaseGranted) or event.run != context.run:
             return
 
-        recipient = (self._opened.lease, context.worker, context.incarnation)
+        recipient = (self._open_event.lease, context.worker, context.incarnation)
         for grant in event.grants:
             if (grant.lease, grant.worker, grant.incarnation) == recipient:
                 with self._condition:

@@ -20,7 +20,13 @@ from reknit._utils.errors import CheckpointError, StateError, UsageError
 from reknit._utils.formatting import format_names
 from reknit.checkpoint.formats.read_weights import find_groups, read_weights
 from reknit.checkpoint.formats.weight_files import WeightFiles, weight_files
-from reknit.checkpoint.formats.weight_names import COUNT, Match, choose, match, strip_wrappers
+from reknit.checkpoint.formats.weight_names import (
+    AVERAGED_MODEL_BUFFER,
+    Match,
+    choose,
+    match,
+    strip_wrappers,
+)
 from reknit.worker.process.object_walker import walk
 
 from .checkpoints.lazy import LazyCheckpoint
@@ -221,7 +227,9 @@ def _match_groups(tensors: Tensors, groups: Mapping[str, Tensors]) -> dict[str, 
     matches = {group: match(saved, tensor_ids) for group, saved in groups.items()}
 
     # Prefer the model's own weights to a moving average in the same file.
-    without_averages = {group: matches[group] for group in groups if COUNT not in groups[group]}
+    without_averages = {
+        group: matches[group] for group in groups if AVERAGED_MODEL_BUFFER not in groups[group]
+    }
     if any(candidate.whole for candidate in without_averages.values()):
         return without_averages
     return matches

@@ -167,8 +167,8 @@ def _worker_row(worker: JsonObject) -> JsonObject:
 def _node(status: Status, details: JsonObject, now: float | None) -> JsonObject:
     node = status.nodes[details["node"]]
     fields = {"host": node.host, "up": node.up, "restarts": details["restarts"]}
-    if node.left:
-        fields["left"] = node.left
+    if node.leave_reason:
+        fields["left"] = node.leave_reason
     if node.labels:
         fields["labels"] = dict(node.labels)
     if node.heartbeat is not None:

@@ -111,7 +111,7 @@ def _lost_servers(view: View, now: float) -> Iterable[Finding]:
     """Report the reduction servers that have stopped sending heartbeats without being drained."""
     for name, server in view.status.servers.items():
         last = max(server.last_heartbeat or 0.0, server.since)
-        if not server.left and now - last > TIMEOUT:
+        if not server.is_draining and now - last > TIMEOUT:
             reason = (
                 f"no heartbeat from reduction server {name} at {server.address} for more than "
                 f"{TIMEOUT:.0f} s"

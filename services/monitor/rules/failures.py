@@ -34,9 +34,10 @@ def _failed_rank(view: View, now: float) -> Iterable[Finding]:
     world = status.world
     if failure is None or world is None or status.state in ("completed", "stopped"):
         return
-    if status.restarted_in is not None:
+    if status.restart_generation is not None:
         is_recent = (
-            world.generation == status.restarted_in and now - status.running_since < RECOVERED_AFTER
+            world.generation == status.restart_generation
+            and now - status.running_since < RECOVERED_AFTER
         )
         if not is_recent or failure.worker not in world.removed:
             return

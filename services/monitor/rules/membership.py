@@ -139,7 +139,7 @@ def _check_quarantined(view: View, now: float) -> Iterable[Finding]:
     for name, node in view.status.nodes.items():
         active = [
             quarantine
-            for quarantine in node.held.values()
+            for quarantine in node.quarantines.values()
             if quarantine.until > view.broker_time(now)
         ]
         if node.up and active:
@@ -169,7 +169,7 @@ def _is_recovering(view: View) -> bool:
     world = status.world
     if world is None or not status.is_running or status.progressed_at is None:
         return False
-    return len(status.worlds) > 1 and status.committed_in < world.generation
+    return len(status.worlds) > 1 and status.commit_generation < world.generation
 
 
 # ----------------------------------------------------------------------------------- Flapping nodes
@@ -184,7 +184,7 @@ FLAPPING_RELEASE = 60.0
 def _check_flapping(view: View, now: float) -> Iterable[Finding]:
     """Report nodes that keep leaving and rejoining the job, even after being quarantined for it."""
     for name, node in view.status.nodes.items():
-        quarantine = node.held.get("flapping")
+        quarantine = node.quarantines.get("flapping")
         if quarantine is None or not node.up:
             continue
         if quarantine.seconds < FLAPPING_QUARANTINE or quarantine.until <= view.broker_time(now):

@@ -54,7 +54,7 @@ from .storage import StoragePath, is_address
 NOT_UPLOADED = "not-uploaded"
 HIGHEST_NUMBER_FILE = "newest"
 # The same permissions as a job's directory in the state directory.
-PRIVATE = 0o700
+CACHE_PERMISSIONS = 0o700
 # Maximum number of concurrent uploads or downloads.
 CONCURRENT_TRANSFERS = 4
 # The size of a request. A chunk of the minimum size needs only one.
@@ -148,7 +148,7 @@ def _downloading(path: StoragePath) -> Iterator[Path]:
     """Yield a checkpoint's directory in the cache, and convert `OSError` to `StoreUnreachable`."""
     local = cached_directory(path)
     try:
-        make_directory(local, PRIVATE)
+        make_directory(local, CACHE_PERMISSIONS)
         yield local
     except OSError as error:
         raise StoreUnreachable(
@@ -205,7 +205,7 @@ def _record_highest_number(job: Path, number: int) -> None:
     """Save the store's highest checkpoint number, for use while the store is unreachable."""
     if number > _recorded_number(job):
         with contextlib.suppress(OSError):
-            make_directory(job, PRIVATE)
+            make_directory(job, CACHE_PERMISSIONS)
             with DurableFile(job / HIGHEST_NUMBER_FILE) as file:
                 file.write(str(number).encode())
 

@@ -21,7 +21,7 @@ import errno
 from collections.abc import Iterable, Iterator
 from typing import Protocol
 
-NUMBERS = "numbers"
+CLAIMS_DIRECTORY = "numbers"
 # Number of reserved checkpoint numbers to keep. This is more than a stale listing is expected to
 # omit.
 KEPT_CLAIMS = 64
@@ -158,10 +158,10 @@ def find_unlisted(job: StoragePath, latest: int) -> Iterator[str]:
     while True:
         latest += 1
         try:
-            yield (job / NUMBERS / f"{latest:08d}").read_bytes().decode()
+            yield (job / CLAIMS_DIRECTORY / f"{latest:08d}").read_bytes().decode()
         except FileNotFoundError:
             return
 
 
 def _entry(job: Objects, number: int) -> Objects:
-    return job / NUMBERS / f"{number:08d}"
+    return job / CLAIMS_DIRECTORY / f"{number:08d}"

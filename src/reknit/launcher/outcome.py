@@ -297,7 +297,7 @@ async def verify_ledger(bus: Bus, job: str, notify: Notify) -> Proof | None:
 
     try:
         async with asyncio.timeout(_LEDGER_TIMEOUT):
-            log = functools.partial(bus.read, job=job, areas=exactly_once.AREAS)
+            log = functools.partial(bus.read, job=job, areas=exactly_once.LEDGER_AREAS)
             ledger = await exactly_once.read(log)
             return await asyncio.to_thread(exactly_once.prove, ledger.history())
     except TimeoutError:

@@ -24,7 +24,7 @@ from reknit._utils.errors import CheckpointError, StoreUnreachable, UsageError
 from reknit._utils.formatting import format_count
 from reknit._utils.state_files import is_out_of_space
 from reknit.checkpoint.deadline import call_with_retries, call_within
-from reknit.checkpoint.local_cache import PRIVATE, local_directory
+from reknit.checkpoint.local_cache import CACHE_PERMISSIONS, local_directory
 from reknit.checkpoint.object_store import ObjectPath
 from reknit.checkpoint.storage import is_address, is_outage
 
@@ -140,7 +140,7 @@ def _find_fault(location: Path | str, job: str) -> StorageFault | None:
                 list(probe.parent.iterdir())
         except StoreUnreachable as error:
             return StorageFault(str(error), error.hint)
-        problem = checkpoint_dir_fault(local_directory(location), job, PRIVATE)
+        problem = checkpoint_dir_fault(local_directory(location), job, CACHE_PERMISSIONS)
         hint = "set REKNIT_HOME to a writable directory"
     else:
         problem = _directory_fault(Path(location), job)

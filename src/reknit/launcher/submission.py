@@ -156,7 +156,7 @@ class Submission:
             await subscription.stop()
 
     def _on_event(self, received: Received) -> None:
-        self._run_state = lifecycle.read(self._run_state, received.event, received.seq)
+        self._run_state = lifecycle.apply_event(self._run_state, received.event, received.seq)
         if isinstance(received.event, JobSubmitted):
             self._invalidate()
 
@@ -216,7 +216,7 @@ class Submission:
             return JoinDecision(run_state.spec, launch.node, interrupted=False)
 
         # A ring that any node has joined can be rejoined even if none of its launchers is left.
-        can_be_resumed = run_state.mode == "ring" and bool(run_state.parts)
+        can_be_resumed = run_state.mode == "ring" and bool(run_state.participants)
         has_launcher = True
         alive: set[str] = set()
         if run_state.open:
@@ -272,8 +272,8 @@ class Submission:
                 await self._bus.publish(launch.job, JobScaled(workers=decision.scale))
                 workers = format_worker_counts(decision.scale)
                 notice += f"; using {workers}, as this command requests"
-            elif run_state.scaled:
-                workers = format_worker_counts(run_state.scaled)
+            elif run_state.requested_workers:
+                workers = format_worker_counts(run_state.requested_workers)
                 notice += f"; using {workers}, as set by `reknit scale`"
             self._screen.note(notice, "yellow")
         else:
@@ -349,7 +349,7 @@ async def _decide_with_record(
     same_directory = (
         run_state.spec is not None and run_state.spec.checkpoint_dir == launch.spec.checkpoint_dir
     )
-    interrupted = run_state.open and bool(run_state.parts) and not alive
+    interrupted = run_state.open and bool(run_state.participants) and not alive
     if interrupted and same_directory and await _is_obsolete(launch, run_state):
         return StartDecision(launch.spec, run_state.seq, canceled_run=run_state.run)
     return lifecycle.decide_join(launch.job, run_state, joining, alive, has_launcher=has_launcher)
@@ -371,7 +371,7 @@ async def has_live_launcher(bus: Bus, job: str, node: str, run_state: lifecycle.
     shows that all other nodes have left. Another node may replace the run in the meantime, so
     launchers of other runs do not count.
     """
-    have_peers_left = bool(run_state.parts) and set(run_state.nodes) <= {node}
+    have_peers_left = bool(run_state.participants) and set(run_state.nodes) <= {node}
     timeout = 0.0 if have_peers_left else _LIVENESS_TIMEOUT
     deadline = time.monotonic() + timeout
     while not await _has_active_run(bus, job, run_state.run):

@@ -358,7 +358,7 @@ def _reached_step(status: Status) -> int | None:
     world = status.world
     if world is not None and world.members:
         # A rank reports its last step when it exits.
-        has_reported = status.last_step_in == world.generation
+        has_reported = status.last_step_generation == world.generation
         if status.finished is None and not has_reported:
             return None
     return status.reported.step or 0

@@ -27,7 +27,7 @@ from support.runs.step_notes import wait_until_training_together
 async def expire(sandbox: Sandbox) -> None:
     endpoint = msgspec.json.decode((sandbox.home / "up/endpoint.json").read_text(), type=Endpoint)
     async with joined(endpoint) as bus:
-        await expire_jobs(bus, time.time() + expiry.PERIOD)
+        await expire_jobs(bus, time.time() + expiry.RETENTION_SECONDS)
         assert {type(received.event) for received in await bus.backlog(areas=("job", "world"))} == {
             JobExpired
         }

@@ -176,13 +176,13 @@ async def test_only_finished_jobs_expire(broker: Broker) -> None:
     async with joined(broker.endpoint) as bus, recording_service(bus) as runner:
         for job, events in {"j": finished, **kept}.items():
             await publish(bus, job, *events)
-        due = time.time() + expiry.PERIOD
+        due = time.time() + expiry.RETENTION_SECONDS
         await expire_jobs(bus, due - 3600)
         assert events_of(await bus.backlog()) == finished
         await expire_jobs(bus, due)
         assert events_of(await bus.backlog()) == [ev.JobExpired("r")]
         await until(lambda: runner.states.keys() == kept.keys())
-        await expire_jobs(bus, due + expiry.PERIOD)
+        await expire_jobs(bus, due + expiry.RETENTION_SECONDS)
         remaining = await bus.backlog()
         assert {one.job: events_of(remaining, one.job) for one in remaining} == kept
 

@@ -98,6 +98,6 @@ async def test_run_has_no_live_launcher_when_only_a_launcher_of_another_run_repl
         await bus.serve(run_service("job"), ACTIVE_RUN, reply)
         for run, is_live in (("old", False), ("new", True)):
             run_state = RunState(
-                JobSubmitted(run=run, script="train.py"), parts={"a": Participation(1)}
+                JobSubmitted(run=run, script="train.py"), participants={"a": Participation(1)}
             )
             assert await has_live_launcher(bus, "job", "a", run_state) == is_live

@@ -77,7 +77,7 @@ def plain_loop(device: str, block_size: int, dtype: torch.dtype = torch.float32)
     torch.set_num_threads(1)
     for step in range(SCHEDULE.steps):
         batches = [
-            SCHEDULE.slot_samples(step, slot).tolist() for slot in range(SCHEDULE.used(step))
+            SCHEDULE.slot_samples(step, slot).tolist() for slot in range(SCHEDULE.used_slots(step))
         ]
         slots = []
         for ids in batches:

@@ -253,7 +253,7 @@ def decide(
 ) -> StartDecision | JoinDecision | ExitDecision:
     run_state = lifecycle.RunState()
     for seq, event in enumerate((spec, JOINED, *events), 1):
-        run_state = lifecycle.read(run_state, event, seq)
+        run_state = lifecycle.apply_event(run_state, event, seq)
     return lifecycle.decide_join(
         "j", run_state, joining_node, alive.split(), has_launcher=bool(alive)
     )

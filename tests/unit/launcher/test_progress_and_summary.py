@@ -264,7 +264,7 @@ def test_live_line_shows_job_state() -> None:
         "the heartbeat of a worker that has not restored yet must be ignored"
     )
     left = msgspec.structs.replace(world("w1", removed=("w2",)), generation=4)
-    gone = apply_event(dataclasses.replace(running, wanted=2), left, 1.0)
+    gone = apply_event(dataclasses.replace(running, requested_workers=2), left, 1.0)
     assert live_line(gone).endswith("  1 worker  degraded: w2 is missing")
     heartbeat = WorkerHeartbeat(
         worker="w1",

@@ -60,7 +60,7 @@ class CacheFullError(OSError):
     """Raised if the file cache directory is not writable or its disk is full."""
 
 
-def name_of(run: str, address: str) -> str:
+def cache_key(run: str, address: str) -> str:
     """Return the cache key of a file's URL within a run."""
     return digest_of_text(run)[:_RUN_DIGITS] + digest_of_text(address)[:_ADDRESS_DIGITS]
 
@@ -90,31 +90,31 @@ class DiskCache:
         self._directory = directory
         self._max_bytes = max_bytes
         # (digest, inode, size) of each file that this process has verified.
-        self._checked: set[tuple[str, int, int]] = set()
+        self._verified_files: set[tuple[str, int, int]] = set()
 
-    def find(self, name: str) -> CachedFile | None:
+    def find(self, key: str) -> CachedFile | None:
         """Open a cached file, or return None if it is missing or corrupted."""
         try:
-            digest = self._link_path(name).readlink().name
+            digest = self._link_path(key).readlink().name
             file = self._content_path(digest).open("rb")
         except OSError:
             return None
 
         stat_result = os.fstat(file.fileno())
-        key = digest, stat_result.st_ino, stat_result.st_size
-        if key not in self._checked and digest_of(file) != digest:
+        identity = digest, stat_result.st_ino, stat_result.st_size
+        if identity not in self._verified_files and digest_of(file) != digest:
             file.close()
             _remove(self._content_path(digest))
             return None
 
-        self._checked.add(key)
+        self._verified_files.add(identity)
         # The modification time records the last use, by which `_sweep` evicts files.
         if time.time() - stat_result.st_mtime > _LAST_USE_RESOLUTION_SECONDS:
             with contextlib.suppress(OSError):
                 os.utime(file.fileno())
         return CachedFile(file, digest)
 
-    def link(self, names: Sequence[str], digest: str) -> bool:
+    def link(self, keys: Sequence[str], digest: str) -> bool:
         """Add cache keys for a file that is already cached under ``digest``.
 
         Return False if it is not cached.
@@ -122,21 +122,21 @@ class DiskCache:
         if not self._content_path(digest).exists():
             return False
 
-        for name in names:
-            path = self._link_path(name)
-            staging = self._directory / "new" / f"{name}-{os.getpid()}-{time.time_ns()}"
+        for key in keys:
+            path = self._link_path(key)
+            staging = self._directory / "new" / f"{key}-{os.getpid()}-{time.time_ns()}"
             with contextlib.suppress(OSError):
                 path.parent.mkdir(parents=True, exist_ok=True)
                 staging.parent.mkdir(exist_ok=True)
                 staging.symlink_to(f"../../../data/{digest[:2]}/{digest}")
                 staging.replace(path)
-                self._delete_old_links(name[:_RUN_DIGITS])
+                self._delete_old_links(key[:_RUN_DIGITS])
         return True
 
     def add(
-        self, names: Sequence[str], write: Callable[[BinaryIO], object], digest: str | None = None
+        self, keys: Sequence[str], write: Callable[[BinaryIO], object], digest: str | None = None
     ) -> CachedFile:
-        """Call ``write`` to fill a new file, cache it under ``names``, and open it for reading.
+        """Call ``write`` to fill a new file, cache it under ``keys``, and open it for reading.
 
         Raises:
             CorruptedFileError: If ``digest`` is given and the content does not match it.
@@ -145,11 +145,11 @@ class DiskCache:
         try:
             staging = self._directory / "new"
             staging.mkdir(parents=True, exist_ok=True)
-            descriptor, name = tempfile.mkstemp(dir=staging)
+            descriptor, staging_file = tempfile.mkstemp(dir=staging)
         except OSError as error:
             raise CacheFullError(*error.args) from error
 
-        path = Path(name)
+        path = Path(staging_file)
         try:
             file, actual = write_and_hash(descriptor, write)
             if digest and actual != digest:
@@ -160,7 +160,7 @@ class DiskCache:
                 destination = self._content_path(actual)
                 destination.parent.mkdir(parents=True, exist_ok=True)
                 path.replace(destination)
-                self.link(names, actual)
+                self.link(keys, actual)
                 self._add_size_and_evict(os.fstat(file.fileno()).st_size)
             return CachedFile(file, actual)
         except OSError as error:
@@ -171,7 +171,7 @@ class DiskCache:
             _remove(path)
 
     @contextlib.contextmanager
-    def once(self, name: str) -> Iterator[None]:
+    def fetch_lock(self, key: str) -> Iterator[None]:
         """Hold a lock so that only one process of this node fetches a file.
 
         The lock is released if the process dies.
@@ -184,15 +184,15 @@ class DiskCache:
             return
 
         with file:
-            # Each name locks one byte of the lock file. An offset of 15 digits fits into `off_t`.
-            _lock(file, start=int(name[:15], 16), length=1)
+            # Each key locks one byte of the lock file. An offset of 15 digits fits into `off_t`.
+            _lock(file, start=int(key[:15], 16), length=1)
             yield
 
-    def _link_path(self, name: str) -> Path:
-        _validate_key(name)
-        run = name[:_RUN_DIGITS]
-        address = name[_RUN_DIGITS:]
-        return self._directory / "names" / run / address[:2] / name
+    def _link_path(self, key: str) -> Path:
+        _validate_key(key)
+        run = key[:_RUN_DIGITS]
+        address = key[_RUN_DIGITS:]
+        return self._directory / "names" / run / address[:2] / key
 
     def _content_path(self, digest: str) -> Path:
         return self._directory / "data" / _validate_key(digest)[:2] / digest
@@ -211,10 +211,10 @@ class DiskCache:
         oldest = min(runs, key=lambda run: run.stat().st_mtime)
         stat_result = oldest.stat()
         for part in os.scandir(oldest):
-            names = list(itertools.islice(os.scandir(part), 2))
-            for name in names:
-                Path(name).unlink()
-            if names:
+            links = list(itertools.islice(os.scandir(part), 2))
+            for link in links:
+                Path(link).unlink()
+            if links:
                 return
             Path(part).rmdir()
             # Preserve the time, so that this run remains the oldest.
@@ -227,7 +227,7 @@ class DiskCache:
             _lock(file)
             file.seek(0)
             recorded = file.read()
-            total = int(recorded) + size if recorded.isdigit() else self._sweep(goal=None)
+            total = int(recorded) + size if recorded.isdigit() else self._sweep(target_bytes=None)
 
             max_bytes = self._max_bytes
             if not max_bytes:
@@ -239,12 +239,12 @@ class DiskCache:
             file.truncate(0)
             file.write(b"%d" % total)
 
-    def _sweep(self, goal: int | None) -> int:
-        """Evict files until at most ``goal`` bytes remain, and return the cache size.
+    def _sweep(self, target_bytes: int | None) -> int:
+        """Evict files until at most ``target_bytes`` remain, and return the cache size.
 
         This also deletes dangling links and abandoned files.
 
-        A ``goal`` of ``None`` evicts nothing.
+        A ``target_bytes`` of ``None`` evicts nothing.
         """
         files = []
         for path in self._directory.glob("data/*/*"):
@@ -254,7 +254,7 @@ class DiskCache:
 
         total = sum(size for _, size, _ in files)
         for _, size, path in sorted(files):
-            if goal is None or total <= goal:
+            if target_bytes is None or total <= target_bytes:
                 break
             _remove(path)
             total -= size
@@ -295,10 +295,10 @@ def _lock(file: BinaryIO, start: int = 0, length: int = 0) -> None:
             return
 
 
-def _validate_key(name: str) -> str:
-    if not _KEY_PATTERN.fullmatch(name):
-        raise ValueError(f"invalid cache key {name!r}")
-    return name
+def _validate_key(key: str) -> str:
+    if not _KEY_PATTERN.fullmatch(key):
+        raise ValueError(f"invalid cache key {key!r}")
+    return key
 
 
 def _remove(path: Path) -> None:

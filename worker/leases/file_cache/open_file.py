@@ -16,7 +16,7 @@ from reknit._utils.errors import UsageError
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.events import Member
 
-from .disk_cache import ANY_RUN, CachedFile, CacheFullError, name_of, write_and_hash
+from .disk_cache import ANY_RUN, CachedFile, CacheFullError, cache_key, write_and_hash
 from .peer_files import FileClient, disk_of, rank_nodes
 
 _NOT_VERSION_KEYS = {"name", "size", "type", "mimetype", "url", "partial", "islink"}
@@ -92,12 +92,12 @@ class Files:
         if store.storage_options:
             address += f" {sorted(store.storage_options.items())}"
         # All workers of a run read the same version of a file.
-        name = name_of(self._context.run, address)
+        name = cache_key(self._context.run, address)
         cached = self._disk.find(name)
         if cached is not None:
             return cached.file
 
-        with self._disk.once(name):
+        with self._disk.fetch_lock(name):
             cached = self._disk.find(name)  # Another process may have fetched the file by now.
             if cached is not None:
                 return cached.file
@@ -123,7 +123,7 @@ class Files:
             metadata = _file_metadata(store, path)
             version = {key: metadata[key] for key in metadata.keys() - _NOT_VERSION_KEYS}
             if version:
-                version_name = name_of(ANY_RUN, f"{address} {sorted(version.items())}")
+                version_name = cache_key(ANY_RUN, f"{address} {sorted(version.items())}")
                 names.append(version_name)
                 cached = self._disk.find(version_name)
                 if cached is None:

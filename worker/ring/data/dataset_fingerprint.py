@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from reknit.events import Content
-from reknit.job.sampling.dataset_content import FEW, TIERS, combine
+from reknit.job.sampling.dataset_content import CHECKSUM_SAMPLE_COUNTS, INDIVIDUAL_DIGESTS, combine
 from reknit.job.sampling.permutation import shuffled
 from reknit.job.sampling.sample_order import slot_seed
 from reknit.worker.state.tensors import content_digest
@@ -59,12 +59,14 @@ def compute(
     wall_deadline = time.monotonic() + WALL_TIME_FACTOR * seconds
     # Workers hash different numbers of samples in their time. Sums at fixed counts (tiers) make
     # their fingerprints comparable nevertheless.
-    tier_sizes = {*TIERS, samples}
+    tier_sizes = {*CHECKSUM_SAMPLE_COUNTS, samples}
     digests: list[tuple[int, int]] = []
     sums: dict[str, tuple[int, ...]] = {}
     for position, sample in enumerate(_shuffled_indices(samples)):
         # Seeding for every sample would take longer than fetching it.
-        digest = fetch_digest(sample, reseed=position < FEW or position % _CHUNK == 0)
+        digest = fetch_digest(
+            sample, reseed=position < INDIVIDUAL_DIGESTS or position % _CHUNK == 0
+        )
         if digest == 0:
             return Content()  # The sample cannot be hashed.
         if position == 0 and fetch_digest(sample, reseed=True) != digest:
@@ -76,7 +78,9 @@ def compute(
         if time.thread_time() > cpu_deadline or time.monotonic() > wall_deadline:
             break
 
-    return Content(samples={str(sample): digest for sample, digest in digests[:FEW]}, sums=sums)
+    return Content(
+        samples={str(sample): digest for sample, digest in digests[:INDIVIDUAL_DIGESTS]}, sums=sums
+    )
 
 
 def _shuffled_indices(samples: int) -> Iterator[int]:

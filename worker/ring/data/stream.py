@@ -335,7 +335,7 @@ class StreamBatches(Batches):
         """Return whether a peer's micro-batch in ``step`` can be read cheaply to verify it."""
         offset = self._layout.begin(step - self._position.first, 0)
         can_resume_all_lanes = len(self._position.states) == self._layout.lanes
-        return offset <= stream_position.CHEAP or can_resume_all_lanes
+        return offset <= stream_position.MAX_REREAD_SAMPLES or can_resume_all_lanes
 
     def needs_long_seek(self, step: int, slot: int, /) -> bool:
         """Return whether reading a micro-batch requires skipping many samples."""
@@ -347,7 +347,7 @@ class StreamBatches(Batches):
         distance = self._layout.begin(position.step_in_epoch, 0) - self._layout.begin(
             nearest_step, 0
         )
-        return distance > stream_position.CHEAP
+        return distance > stream_position.MAX_REREAD_SAMPLES
 
     def samples(self, step: int, slot: int) -> tuple[int, ...]:
         """Return IDs for the samples of a micro-batch, derived from their positions in the dataset.

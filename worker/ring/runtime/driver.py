@@ -112,7 +112,7 @@ class RingDriver:
         shared: SharedBuffers | None = None,
     ) -> None:
         if data is None:
-            data = DataQueries(schedule.used)
+            data = DataQueries(schedule.used_slots)
         # Both threads query the same step many times.
         data = data._replace(used_slots=functools.lru_cache(maxsize=8)(data.used_slots))
 

@@ -167,7 +167,9 @@ class LoopBuilder:
             self._sink,
             schedule,
             self._transport.buffer_shape(self._flat.shape),
-            data=DataQueries(schedule.used, batches.samples, batches.order_of, batches.auditable),
+            data=DataQueries(
+                schedule.used_slots, batches.samples, batches.order_of, batches.auditable
+            ),
             evaluate_loss=_loss_of,
             block_size=block_size,
             deterministic_kernels=has_deterministic_kernels(parameters),

@@ -195,7 +195,7 @@ class ReplicaManager:
             result.on_device,
             samples=self._batches.count(step),
             micro_batch=schedule.micro_batch,
-            used_slots=schedule.used(step),
+            used_slots=schedule.used_slots(step),
             rounds=rounds,
         )
 

@@ -346,7 +346,7 @@ class ReplicaRestorer:
                 earlier = dataclasses.replace(schedule, seed=manifest.seed)
             else:
                 earlier = schedule_of(terms)
-            step = schedule.after(earlier, manifest.step)
+            step = schedule.resume_step(earlier, manifest.step)
         except UsageError as error:
             raise CheckpointError(
                 f"cannot resume from checkpoint {manifest.checkpoint} (step {manifest.step}): "

@@ -421,7 +421,7 @@ class SlotRunner:
 
         index = step.index
         flat = self._flat
-        used = self.batches.schedule.used(step.index)
+        used = self.batches.schedule.used_slots(step.index)
         step.broken = False
         previous = [(parameter, parameter.grad) for parameter in flat.parameters]
         flat.commit_buffers()

@@ -22,7 +22,7 @@ import xxhash
 
 from reknit._utils.atomic_file import PAGE, DurableFile, make_directory
 from reknit.checkpoint.chunks import SYNC_BYTES, file_size, write_chunk
-from reknit.checkpoint.local_cache import PRIVATE, local_directory, prune_cache
+from reknit.checkpoint.local_cache import CACHE_PERMISSIONS, local_directory, prune_cache
 from reknit.checkpoint.manifest import INDEX_NUMBER, StoredFile, chunk_file
 from reknit.checkpoint.object_store import ObjectPath
 from reknit.checkpoint.storage import is_address
@@ -112,10 +112,9 @@ class Writer:
         if self.uploads is None:
             make_directory(directory)
         else:
-            make_directory(directory, PRIVATE)
-            prune_cache(
-                self.root, self._local_copies_to_keep + 1
-            )  # The count includes the directory just created.
+            make_directory(directory, CACHE_PERMISSIONS)
+            # The count includes the directory just created.
+            prune_cache(self.root, self._local_copies_to_keep + 1)
 
         def write_file(number: int) -> StoredFile:
             path = directory / chunk_file(number, self._worker)

@@ -12,7 +12,7 @@ import torch
 
 from reknit._utils.errors import UsageError
 
-from .state_dicts import ABOUT, MODEL, find_model
+from .state_dicts import METADATA_KEY, MODEL, find_model
 from .weight_names import COMMON_KEYS, join_path, unwrap_names
 
 _MISSING = object()
@@ -45,14 +45,14 @@ def select_comparable(
     Two reknit checkpoints are compared in full. If either file is a plain weights file, only the
     model weights are returned.
     """
-    if ABOUT in a and ABOUT in b:
+    if METADATA_KEY in a and METADATA_KEY in b:
         return a, b
     return _weights(a), _weights(b)
 
 
 def _weights(state: Mapping[str, Any]) -> dict[str, torch.Tensor]:
     """Return the weights of the only model in a loaded file, without wrapper prefixes."""
-    if ABOUT in state:
+    if METADATA_KEY in state:
         group = state[find_model(state, MODEL)]
     else:
         groups = [path for path in state if path.rpartition(".")[2] in COMMON_KEYS]
@@ -87,7 +87,7 @@ def compare(a: Mapping[str, Any], b: Mapping[str, Any]) -> tuple[list[StateDiffe
 def _leaves(value: Any, path: str = "") -> Iterator[tuple[str, Any]]:
     """Yield the dotted path and the value of each leaf, except for reknit's own metadata."""
     if isinstance(value, Mapping):
-        parts = [(key, item) for key, item in value.items() if path or key != ABOUT]
+        parts = [(key, item) for key, item in value.items() if path or key != METADATA_KEY]
     elif isinstance(value, list | tuple):
         parts = list(enumerate(value))
     else:

@@ -54,30 +54,31 @@ class Exported:
     left_out: tuple[str, ...]
 
 
-def infer_format(to: Path, form: str | None, what: str) -> Form:
-    """Return the format in which to export a checkpoint to the path `to`.
+def infer_format(destination: Path, form: str | None, what: str) -> Form:
+    """Return the format in which to export a checkpoint to the path `destination`.
 
     Unless `form` specifies the format, it is inferred from the file extension. Any other path is
     treated as a Hugging Face directory.
 
     Raises:
         UsageError: If the format is unknown or cannot store the objects that `what` selects, or if
-            `to` already exists.
+            `destination` already exists.
     """
-    selected = form or _SUFFIXES.get(to.suffix, "hf")
-    has_unsupported_suffix = form is None and to.suffix in _UNSUPPORTED_SUFFIXES
+    selected = form or _SUFFIXES.get(destination.suffix, "hf")
+    has_unsupported_suffix = form is None and destination.suffix in _UNSUPPORTED_SUFFIXES
     if selected not in FORMS or has_unsupported_suffix:
         raise UsageError(
-            f"unsupported export format: {form or to.name}", hint=f"use --format {'|'.join(FORMS)}"
+            f"unsupported export format: {form or destination.name}",
+            hint=f"use --format {'|'.join(FORMS)}",
         )
     if what == ALL and selected in ("safetensors", "hf"):
         raise UsageError(
             "this format can store only the weights of one model",
             hint="to export everything, use a .pt file or --format dcp",
         )
-    is_empty_directory = to.is_dir() and not any(to.iterdir())
-    if to.exists() and not is_empty_directory:
-        raise UsageError(f"{to} already exists", hint="remove it, or choose another name")
+    is_empty_directory = destination.is_dir() and not any(destination.iterdir())
+    if destination.exists() and not is_empty_directory:
+        raise UsageError(f"{destination} already exists", hint="remove it, or choose another name")
     return selected
 
 
@@ -92,12 +93,12 @@ def read(path: Path, what: str) -> Restored:
     return read_checkpoint(path, module_entries)
 
 
-def export(restored: Restored, to: Path, form: Form, what: str = MODEL) -> Exported:
+def export(restored: Restored, destination: Path, form: Form, what: str = MODEL) -> Exported:
     """Atomically write a checkpoint's contents to a new file or directory.
 
     Args:
         restored: The checkpoint, as returned by `read`.
-        to: The output file or directory.
+        destination: The output file or directory.
         form: The output format, as returned by `infer_format`.
         what: Name of the tracked model to export. `model` also selects the only model, whatever its
             name. `all` exports every tracked object, including optimizers.
@@ -113,7 +114,7 @@ def export(restored: Restored, to: Path, form: Form, what: str = MODEL) -> Expor
         weights = state[what]
         state = {name: weights[original] for original, name in unwrap_names(weights).items()}
 
-    with _atomic_output(to) as temp:
+    with _atomic_output(destination) as temp:
         if form == "dcp":
             contents = state if what == ALL else {MODEL: state}
             _write_dcp(temp, contents)
@@ -129,7 +130,7 @@ def export(restored: Restored, to: Path, form: Form, what: str = MODEL) -> Expor
     return Exported(
         checkpoint=manifest.checkpoint,
         step=manifest.step,
-        path=to,
+        path=destination,
         form=form,
         what=what,
         finite=manifest.finite,
@@ -138,19 +139,19 @@ def export(restored: Restored, to: Path, form: Form, what: str = MODEL) -> Expor
 
 
 @contextlib.contextmanager
-def _atomic_output(to: Path) -> Iterator[Path]:
-    """Yield a temporary path, then fsync it and rename it to `to`.
+def _atomic_output(destination: Path) -> Iterator[Path]:
+    """Yield a temporary path, then fsync it and rename it to `destination`.
 
     On failure, the temporary path is removed.
     """
-    make_directory(to.absolute().parent)
-    temp = temporary_path(to)
+    make_directory(destination.absolute().parent)
+    temp = temporary_path(destination)
     try:
         yield temp
         for part in (*temp.rglob("*"), temp):
             _sync(part)
-        temp.rename(to)
-        _sync(to.absolute().parent)
+        temp.rename(destination)
+        _sync(destination.absolute().parent)
     finally:
         if temp.is_dir():
             shutil.rmtree(temp)

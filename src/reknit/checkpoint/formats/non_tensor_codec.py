@@ -1,9 +1,9 @@
 """Serializes state dicts without pickle, using a fixed table of supported types.
 
 `Encoder.encode(value, path)` converts a nested value into a structure that msgpack can pack. Each
-tensor or NumPy array is passed to the `take` callback and replaced by an index. `decode` reverses
-the conversion. A container is encoded as a list that starts with a type tag, and values that
-msgpack supports natively are left unchanged:
+tensor or NumPy array is passed to the `store_tensor` callback and replaced by an index. `decode`
+reverses the conversion. A container is encoded as a list that starts with a type tag, and values
+that msgpack supports natively are left unchanged:
 
     {"lr": 0.1, 3: (t, None)}   ->   ["d", "lr", 0.1, 3, ["t", ["T", 0], None]]
 
@@ -33,7 +33,7 @@ from reknit.checkpoint.tensor_layout import ITEM_BYTES
 
 # Each level uses five Python frames, and the caller's frames also count toward the recursion limit.
 _MAX_DEPTH = 60
-_FACTORIES: dict[str, Any] = {
+_DEFAULTDICT_FACTORIES: dict[str, Any] = {
     "None": None,
     "int": int,
     "float": float,
@@ -51,7 +51,7 @@ _UNSUPPORTED_KINDS = "OV"
 _NATIVE_TYPES = (type(None), bool, float, bytes)
 _SEQUENCE_TAGS: dict[type, str] = {list: "l", tuple: "t"}
 _SET_TAGS: dict[type, str] = {set: "s", frozenset: "f"}
-_PLAIN = (torch.Tensor, torch.nn.Parameter, torch.nn.Buffer)
+_PLAIN_TENSOR_TYPES = (torch.Tensor, torch.nn.Parameter, torch.nn.Buffer)
 _HINT = (
     "state_dict() may contain only tensors, NumPy arrays, None, bool, int, float, str, bytes, "
     "dates and Enum members, nested in dicts, lists, tuples and sets"
@@ -78,7 +78,7 @@ def parse_dtype(name: str) -> torch.dtype:
 def check_tensor(tensor: torch.Tensor, path: str) -> None:
     """Raise `StateError` if a tensor cannot be serialized as raw bytes."""
     # Fast path, because torch's isinstance checks for parameters are slow.
-    if type(tensor) not in _PLAIN:
+    if type(tensor) not in _PLAIN_TENSOR_TYPES:
         if isinstance(tensor, (torch.nn.UninitializedParameter, torch.nn.UninitializedBuffer)):
             raise StateError(
                 f"{path} is an uninitialized parameter or buffer of a lazy module",
@@ -121,13 +121,13 @@ def _behaves_like_plain_tensor(tensor: torch.Tensor) -> bool:
 class Encoder:
     """Converts the values of a state dict to structures that msgpack can serialize.
 
-    Each tensor is passed to `take(tensor, path)`, which stores it and returns the index that
-    replaces it.
+    Each tensor is passed to `store_tensor(tensor, path)`, which stores it and returns the index
+    that replaces it.
     """
 
-    def __init__(self, take: Callable[[torch.Tensor, str], int]) -> None:
-        self._take = take
-        self._open: set[int] = set()  # The IDs of the containers that are being encoded.
+    def __init__(self, store_tensor: Callable[[torch.Tensor, str], int]) -> None:
+        self._store_tensor = store_tensor
+        self._enclosing_ids: set[int] = set()  # The IDs of the containers that are being encoded.
 
     def encode(self, value: Any, path: str) -> Any:  # noqa: PLR0911 - one return per type
         """Convert a state dict value to a structure that msgpack can serialize.
@@ -142,7 +142,7 @@ class Encoder:
         if kind is str:
             return value if _is_utf8(value) else ["u", value.encode("utf-8", "surrogatepass")]
         if isinstance(value, torch.Tensor):
-            return ["T", self._take(value, path)]
+            return ["T", self._store_tensor(value, path)]
         if isinstance(value, np.ndarray):
             return self._array(value, path)
         if isinstance(value, np.generic) and value.dtype.kind not in _UNSUPPORTED_KINDS:
@@ -160,19 +160,24 @@ class Encoder:
         if not value.flags.c_contiguous or not value.flags.writeable:
             value = value.copy(order="C")
         raw = value.reshape(-1).view(np.uint8) if value.nbytes else np.empty(0, np.uint8)
-        return ["N", value.dtype.str, list(value.shape), self._take(torch.from_numpy(raw), path)]
+        return [
+            "N",
+            value.dtype.str,
+            list(value.shape),
+            self._store_tensor(torch.from_numpy(raw), path),
+        ]
 
     def _encode_container(self, value: Any, path: str) -> Any:
         """Encode a container, and reject cycles and excessive nesting."""
-        if id(value) in self._open:
+        if id(value) in self._enclosing_ids:
             raise StateError(f"{path} contains itself", hint=_HINT)
-        if len(self._open) >= _MAX_DEPTH:
+        if len(self._enclosing_ids) >= _MAX_DEPTH:
             raise StateError(f"{path} is nested more than {_MAX_DEPTH} levels deep")
-        self._open.add(id(value))
+        self._enclosing_ids.add(id(value))
         try:
             return self._encode_contents(value, path)
         finally:
-            self._open.discard(id(value))
+            self._enclosing_ids.discard(id(value))
 
     def _encode_contents(self, value: Any, path: str) -> Any:  # noqa: PLR0911 - one return per type
         kind = type(value)
@@ -192,7 +197,7 @@ class Encoder:
         if kind is collections.deque:
             return ["q", value.maxlen, *self._items(value, path)]
         if kind is collections.defaultdict:
-            for name, factory in _FACTORIES.items():
+            for name, factory in _DEFAULTDICT_FACTORIES.items():
                 if value.default_factory is factory:
                     return ["dd", name, *self._pairs(value, path)]
             raise StateError(
@@ -249,8 +254,10 @@ def tensor_index(leaf: Any) -> int | None:
     return leaf[-1] if is_tensor else None
 
 
-def _decode_array(rest: list[Any], tensor: Callable[[int], torch.Tensor]) -> np.ndarray[Any, Any]:
-    name, shape, number = rest
+def _decode_array(
+    payload: list[Any], tensor: Callable[[int], torch.Tensor]
+) -> np.ndarray[Any, Any]:
+    name, shape, number = payload
     dtype = np.dtype(name)
     if dtype.kind in _UNSUPPORTED_KINDS:
         raise WireError(f"arrays of dtype {name} cannot be deserialized")
@@ -266,56 +273,63 @@ def _decode_array(rest: list[Any], tensor: Callable[[int], torch.Tensor]) -> np.
     return array
 
 
-def _decode_scalar(rest: list[Any], _: Callable[[int], torch.Tensor]) -> Any:
-    dtype = np.dtype(rest[0])
+def _decode_scalar(payload: list[Any], _: Callable[[int], torch.Tensor]) -> Any:
+    dtype = np.dtype(payload[0])
     if dtype.kind in _UNSUPPORTED_KINDS:
         raise WireError(f"scalars of dtype {dtype} cannot be deserialized")
     if dtype.itemsize == 0:
         return dtype.type()
-    return np.frombuffer(rest[1], dtype=dtype, count=1)[0]
+    return np.frombuffer(payload[1], dtype=dtype, count=1)[0]
 
 
-def _decode_pairs(rest: list[Any], tensor: Callable[[int], torch.Tensor]) -> list[tuple[Any, Any]]:
-    if len(rest) % 2:
+def _decode_pairs(
+    payload: list[Any], tensor: Callable[[int], torch.Tensor]
+) -> list[tuple[Any, Any]]:
+    if len(payload) % 2:
         raise WireError("a dict in the serialized state has a key without a value")
-    return [(decode(rest[i], tensor), decode(rest[i + 1], tensor)) for i in range(0, len(rest), 2)]
+    return [
+        (decode(payload[i], tensor), decode(payload[i + 1], tensor))
+        for i in range(0, len(payload), 2)
+    ]
 
 
-def _decode_ordered(rest: list[Any], tensor: Callable[[int], torch.Tensor]) -> Any:
-    ordered: Any = collections.OrderedDict(_decode_pairs(rest[1:], tensor))
-    if rest[0] is not None:
-        torch_internals.set_state_dict_metadata(ordered, decode(rest[0], tensor))
+def _decode_ordered(payload: list[Any], tensor: Callable[[int], torch.Tensor]) -> Any:
+    ordered: Any = collections.OrderedDict(_decode_pairs(payload[1:], tensor))
+    if payload[0] is not None:
+        torch_internals.set_state_dict_metadata(ordered, decode(payload[0], tensor))
     return ordered
 
 
 _DECODERS: dict[str, Callable[[list[Any], Callable[[int], torch.Tensor]], Any]] = {
-    "i": lambda rest, _: int(rest[0]),
-    "u": lambda rest, _: rest[0].decode("utf-8", "surrogatepass"),
-    "x": lambda rest, _: complex(rest[0], rest[1]),
-    "b": lambda rest, _: bytearray(memoryview(rest[0])),
-    "T": lambda rest, tensor: tensor(rest[0]),
+    "i": lambda payload, _: int(payload[0]),
+    "u": lambda payload, _: payload[0].decode("utf-8", "surrogatepass"),
+    "x": lambda payload, _: complex(payload[0], payload[1]),
+    "b": lambda payload, _: bytearray(memoryview(payload[0])),
+    "T": lambda payload, tensor: tensor(payload[0]),
     "N": _decode_array,
     "n": _decode_scalar,
-    "dtype": lambda rest, _: parse_dtype(rest[0]),
-    "device": lambda rest, _: torch.device(rest[0]),
-    "size": lambda rest, _: torch.Size(rest),
-    "datetime": lambda rest, _: datetime.datetime.fromisoformat(rest[0]).replace(fold=rest[1]),
-    "date": lambda rest, _: datetime.date.fromisoformat(rest[0]),
-    "timedelta": lambda rest, _: datetime.timedelta(*rest),
-    "path": lambda rest, _: pathlib.Path(*rest),
-    "enum": lambda rest, _: _decode_member(*rest),
-    "l": lambda rest, tensor: [decode(item, tensor) for item in rest],
-    "t": lambda rest, tensor: tuple(decode(item, tensor) for item in rest),
-    "s": lambda rest, tensor: {decode(item, tensor) for item in rest},
-    "f": lambda rest, tensor: frozenset(decode(item, tensor) for item in rest),
-    "q": lambda rest, tensor: collections.deque(
-        (decode(item, tensor) for item in rest[1:]), maxlen=rest[0]
+    "dtype": lambda payload, _: parse_dtype(payload[0]),
+    "device": lambda payload, _: torch.device(payload[0]),
+    "size": lambda payload, _: torch.Size(payload),
+    "datetime": lambda payload, _: datetime.datetime.fromisoformat(payload[0]).replace(
+        fold=payload[1]
     ),
-    "d": lambda rest, tensor: dict(_decode_pairs(rest, tensor)),
+    "date": lambda payload, _: datetime.date.fromisoformat(payload[0]),
+    "timedelta": lambda payload, _: datetime.timedelta(*payload),
+    "path": lambda payload, _: pathlib.Path(*payload),
+    "enum": lambda payload, _: _decode_member(*payload),
+    "l": lambda payload, tensor: [decode(item, tensor) for item in payload],
+    "t": lambda payload, tensor: tuple(decode(item, tensor) for item in payload),
+    "s": lambda payload, tensor: {decode(item, tensor) for item in payload},
+    "f": lambda payload, tensor: frozenset(decode(item, tensor) for item in payload),
+    "q": lambda payload, tensor: collections.deque(
+        (decode(item, tensor) for item in payload[1:]), maxlen=payload[0]
+    ),
+    "d": lambda payload, tensor: dict(_decode_pairs(payload, tensor)),
     "o": _decode_ordered,
-    "c": lambda rest, tensor: collections.Counter(dict(_decode_pairs(rest, tensor))),
-    "dd": lambda rest, tensor: collections.defaultdict(
-        _FACTORIES[rest[0]], _decode_pairs(rest[1:], tensor)
+    "c": lambda payload, tensor: collections.Counter(dict(_decode_pairs(payload, tensor))),
+    "dd": lambda payload, tensor: collections.defaultdict(
+        _DEFAULTDICT_FACTORIES[payload[0]], _decode_pairs(payload[1:], tensor)
     ),
 }
 

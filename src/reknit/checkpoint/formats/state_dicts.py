@@ -17,10 +17,10 @@ from reknit.checkpoint.skeleton import FORMAT, SavedTensor, Skeleton
 from reknit.checkpoint.tensor_layout import Entry, Layout
 
 from .non_tensor_codec import decode, leaves, parse_dtype, tensor_index
-from .weight_names import COUNT, strip_wrappers
+from .weight_names import AVERAGED_MODEL_BUFFER, strip_wrappers
 
 MODEL = "model"
-ABOUT = "reknit"
+METADATA_KEY = "reknit"
 """The key under which a loaded state stores its metadata."""
 
 
@@ -107,7 +107,7 @@ def state_dicts(
         "step": manifest.step,
         "epoch": manifest.epoch,
     }
-    return {**state, ABOUT: {**metadata, "models": models}}, left_out
+    return {**state, METADATA_KEY: {**metadata, "models": models}}, left_out
 
 
 def find_model(state: Mapping[str, Any], what: str) -> str:
@@ -118,11 +118,11 @@ def find_model(state: Mapping[str, Any], what: str) -> str:
     Raises:
         UsageError: If no model has that name, or if the choice is ambiguous.
     """
-    models: list[str] = state[ABOUT]["models"]
+    models: list[str] = state[METADATA_KEY]["models"]
     if what in models:
         return what
     # Exclude averaged (EMA or SWA) copies.
-    trained = [name for name in models if COUNT not in state[name]]
+    trained = [name for name in models if AVERAGED_MODEL_BUFFER not in state[name]]
     if what == MODEL and len(trained) == 1:
         return trained[0]
 

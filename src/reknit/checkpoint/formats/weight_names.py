@@ -14,7 +14,7 @@ from reknit._compat.torch_internals import WRAPPER_PREFIXES
 # Added by DistributedDataParallel, DataParallel and AveragedModel.
 _MODULE_PREFIX = "module."
 # The buffer that identifies a `torch.optim.swa_utils.AveragedModel`.
-COUNT = "n_averaged"
+AVERAGED_MODEL_BUFFER = "n_averaged"
 # Common keys for the model in a training checkpoint.
 COMMON_KEYS = ("model", "state_dict", "model_state_dict")
 
@@ -56,11 +56,13 @@ def unwrap_names(names: Collection[str]) -> dict[str, str]:
     """
     stripped = {name: strip_wrappers(name) for name in names}
     outside_module = {key for key in stripped.values() if not key.startswith(_MODULE_PREFIX)}
-    is_averaged_model = outside_module == {COUNT}
+    is_averaged_model = outside_module == {AVERAGED_MODEL_BUFFER}
     if not is_averaged_model:
         return stripped
     return {
-        name: key.removeprefix(_MODULE_PREFIX) for name, key in stripped.items() if key != COUNT
+        name: key.removeprefix(_MODULE_PREFIX)
+        for name, key in stripped.items()
+        if key != AVERAGED_MODEL_BUFFER
     }
 
 

@@ -104,13 +104,13 @@ def _read_ledger(settings: Settings) -> StepHistory | None:
     async def read(reader: JobReader) -> StepHistory | None:
         # Reading a long event log takes minutes, so the deadline allows for reconnects.
         log = functools.partial(
-            reader.bus.read, job=reader.job, areas=exactly_once.AREAS, deadline=600.0
+            reader.bus.read, job=reader.job, areas=exactly_once.LEDGER_AREAS, deadline=600.0
         )
         ledger = await exactly_once.read(log)
         return ledger.history()
 
     history = read_job(settings, read)
-    if history is not None and history.restart:
+    if history is not None and history.is_restart_mode:
         raise UsageError(
             "this run has no ledger, because restart mode does not track samples",
             hint="run the script in ring mode to record which samples each step uses",
@@ -120,10 +120,10 @@ def _read_ledger(settings: Settings) -> StepHistory | None:
 
 def _assigned_steps(history: StepHistory) -> list[AssignedSteps]:
     """Merge adjacent step ranges of `history` with equal assignments, and return a row for each."""
-    history.join(0)
+    history.merge_old_spans(unmerged_spans=0)
     steps = []
     for span in history.spans:
-        owners = history.known_owners[span.owner]
+        owners = history.known_owners[span.owners_index]
         ranges = [Range(worker=worker, first=first, end=end) for worker, first, end in owners]
         steps.append(AssignedSteps(span.first, span.end - 1, span.generation, ranges))
     return steps

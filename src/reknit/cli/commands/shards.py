@@ -16,8 +16,9 @@ from reknit.config.settings import Settings
 from reknit.deploy.job_reader import JobReader, open_active_job, read_job
 from reknit.events import ShardsRequeued
 from reknit.job.leases import ranges
+from reknit.job.leases.lease import LeaseState
 from reknit.job.leases.progress import progress_of
-from reknit.job.leases.state import AREAS, Leases, WorkQueue, apply_event
+from reknit.job.leases.state import LEASE_AREAS, Leases, apply_event
 
 group = typer.Typer(
     no_args_is_help=True,
@@ -117,12 +118,12 @@ async def _requeue(settings: Settings, lease: str, numbers: tuple[int, ...]) -> 
 
 async def _read_leases(reader: JobReader) -> tuple[str, Leases]:
     leases = Leases()
-    for received in await reader.log(AREAS):
+    for received in await reader.log(LEASE_AREAS):
         leases = apply_event(leases, received.event)
     return reader.job, leases
 
 
-def _find_lease(leases: Leases, name: str, job: str) -> WorkQueue:
+def _find_lease(leases: Leases, name: str, job: str) -> LeaseState:
     if name not in leases.leases:
         hint = "the job has no leases"
         if leases.leases:
@@ -131,11 +132,11 @@ def _find_lease(leases: Leases, name: str, job: str) -> WorkQueue:
     return leases.leases[name]
 
 
-def _rows(lease: WorkQueue) -> list[dict[str, Any]]:
+def _rows(lease: LeaseState) -> list[dict[str, Any]]:
     """Return the table rows for the work items that are in progress or have failed."""
     rows = []
-    for assignment in lease.held:
-        state = "lapsed" if assignment.lapsed else "held"
+    for assignment in lease.assignments:
+        state = "lapsed" if assignment.is_reassignable else "held"
         worker, _ = assignment.holder
         for first, end in assignment.shards:
             shards = f"{first}..{end - 1}"

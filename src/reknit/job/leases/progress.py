@@ -10,17 +10,22 @@ from .state import Leases
 
 
 def progress_of(leases: Leases) -> list[dict[str, Any]]:
-    """Return how many items of each work queue are completed, in progress, unassigned or failed."""
+    """Return how many shards of each lease are completed, in progress, unassigned or failed."""
     return [
         {
             "lease": name,
-            "shards": lease.total,
-            "done": ranges.size(lease.done),
-            "held": sum(ranges.size(held.shards) for held in lease.held),
-            "free": sum(ranges.size(part) for part in (lease.again, lease.todo, lease.later)),
+            "shards": lease.total_shards,
+            "done": ranges.size(lease.completed_shards),
+            "held": sum(ranges.size(assignment.shards) for assignment in lease.assignments),
+            "free": sum(
+                ranges.size(part)
+                for part in (lease.returned_shards, lease.new_shards, lease.shards_to_retry)
+            ),
             "failed_shards": ranges.size(lease.failed_shards),
-            "workers": len({held.holder for held in lease.held} | lease.requests.keys()),
-            "late": lease.late,
+            "workers": len(
+                {assignment.holder for assignment in lease.assignments} | lease.requests.keys()
+            ),
+            "late": lease.ignored_completions,
         }
         for name, lease in leases.current_leases.items()
     ]
@@ -40,7 +45,7 @@ def describe_resumed(before: Leases, now: Leases) -> str:
 
 
 def short_summaries(progress: Sequence[dict[str, Any]]) -> list[str]:
-    """Return a short string such as ``name 3/10`` for each work queue that has unfinished items."""
+    """Return a short string such as ``name 3/10`` for each lease that has unfinished shards."""
     return [
         f"{entry['lease']} {entry['done']}/{entry['shards']}"
         for entry in progress

@@ -48,18 +48,19 @@ def coverage_fault(ranges: tuple[Range, ...], slots: int) -> str | None:
     Returns None if the ranges cover `[0, slots)` exactly once.
     """
     covered = 0
-    before = ""
+    previous_worker = ""
     for worker, first, end in owners_of(ranges):
         if end < first:
             return f"{worker}'s range {first}..{end} ends before it starts"
         if first < covered:
             return (
-                f"slots {first}..{min(covered, end) - 1} are assigned to both {before} and {worker}"
+                f"slots {first}..{min(covered, end) - 1} are assigned to both {previous_worker} "
+                f"and {worker}"
             )
         if first > covered:
             return f"slots {covered}..{first - 1} are not assigned to any worker"
         covered = end
-        before = worker
+        previous_worker = worker
     if covered < slots:
         return f"slots {covered}..{slots - 1} are not assigned to any worker"
     if covered > slots:
@@ -127,15 +128,20 @@ class StepSpan:
     end: int
     generation: int
     # Index of the assignment in `StepHistory.known_owners`.
-    owner: int
+    owners_index: int
     # Sequence number of the record with the first step.
-    record: int
+    first_seq: int
     # Sequence number of the record with the last step.
-    last_record: int
+    last_seq: int
     # Rolling hashes of the last steps. Earlier ones were discarded or never reported.
     chains: array[int]
     # Number of failed members that the ring bypassed. Higher means later within a generation.
-    dead: int = 0
+    bypassed_members: int = 0
+
+    @property
+    def ring_version(self) -> tuple[int, int]:
+        """A key that orders spans by how recently their ring was formed."""
+        return self.generation, self.bypassed_members
 
     def part(self, first: int, end: int) -> StepSpan:
         """Return a copy of this span that is restricted to the steps `[first, end)`."""
@@ -157,12 +163,12 @@ class StepHistory:
 
     The steps are stored as ordered, non-overlapping ranges (`StepSpan`). Each step has a rolling
     hash, which summarizes the results of all steps so far. To limit memory use, only the latest
-    `recent` ranges keep all their hashes. Older ranges are merged, and each merged range keeps only
-    its last hash.
+    `unmerged_spans` ranges keep all their hashes. Older ranges are merged, and each merged range
+    keeps only its last hash.
 
     A discarded hash may be needed later, for example when a run resumes from an old checkpoint. The
-    affected steps are then added to `missed`, and the caller must rebuild the history from the
-    event log, passing those steps as `keep`.
+    affected steps are then added to `missing_hash_ranges`, and the caller must rebuild the history
+    from the event log, passing those steps as `protected_ranges`.
 
     `exactly_once.Ledger` builds the history in log order. It sets `schedule` when a worker
     registers, calls `inherit` if the run resumes an earlier one, and then calls `commit` for each
@@ -171,19 +177,22 @@ class StepHistory:
     """
 
     def __init__(
-        self, run: str, recent: int = sys.maxsize, keep: Iterable[tuple[int, int]] = ()
+        self,
+        run: str,
+        unmerged_spans: int = sys.maxsize,
+        protected_ranges: Iterable[tuple[int, int]] = (),
     ) -> None:
         self.run = run
         self.schedule: SampleSchedule | None = None
         self.finished: JobFinished | None = None
         self.spans: list[StepSpan] = []
-        self.missed: set[tuple[int, int]] = set()
+        self.missing_hash_ranges: set[tuple[int, int]] = set()
         self.known_owners: list[tuple[SlotOwner, ...]] = []
         self._owner_numbers: dict[tuple[SlotOwner, ...], int] = {}
-        self._recent = recent
-        self._keep = tuple(keep)
+        self._unmerged_spans = unmerged_spans
+        self._protected_ranges = tuple(protected_ranges)
         # Number of spans at which old spans are merged.
-        self._merge_threshold = 2 * recent
+        self._merge_threshold = 2 * unmerged_spans
         self.restores: list[LedgerRollback] = []
         # The order that the script's sampler drew, by epoch.
         self.orders: dict[int, OrderDrawn] = {}
@@ -194,14 +203,14 @@ class StepHistory:
         self.duplicates = 0
         self.compared = 0
         # Number of steps in a state that the script loaded itself.
-        self.before = 0
+        self.script_loaded_steps = 0
         # Number of steps, from step 0 on, that a restored checkpoint records as verified.
-        self.verified = 0
+        self.verified_steps = 0
         self.inherited: Inherited | None = None
         # True in restart mode, which does not track samples.
-        self.restart = False
+        self.is_restart_mode = False
         # Whether the history has ever contained a step, including inherited ones.
-        self.begun = False
+        self.has_had_steps = False
         # Whether this run has committed a step itself.
         self._has_own_steps = False
         self.problems: list[str] = []
@@ -234,9 +243,11 @@ class StepHistory:
         end = end_after_restores(record, self.restores)
         if end <= record.first:
             return  # A rollback has discarded these steps.
-        owner = self._register_owners(owners_of(record.ranges))
+        owners_index = self._register_owners(owners_of(record.ranges))
         chains = array("Q", record.chains[: end - record.first])
-        span = StepSpan(record.first, end, record.generation, owner, seq, seq, chains, record.dead)
+        span = StepSpan(
+            record.first, end, record.generation, owners_index, seq, seq, chains, record.dead
+        )
         if self._insert_span(span):
             self._has_own_steps = True
             self.computed_again += record.computed_again
@@ -253,11 +264,11 @@ class StepHistory:
 
     def _insert_span(self, new: StepSpan) -> bool:
         """Insert a range of committed steps, and return whether the history changed."""
-        self.begun = True
+        self.has_had_steps = True
         if new.first >= self.end:
             self.spans.append(new)
             if len(self.spans) >= self._merge_threshold:
-                self.join(self._recent)
+                self.merge_old_spans(self._unmerged_spans)
             return True
 
         # Cut the overlap wherever a span starts, ends or starts to differ. Each piece then has
@@ -297,8 +308,8 @@ class StepHistory:
         new_hashes = new.part(first, end).chains
         comparable = min(len(old_hashes), len(new_hashes))
         # A merged span lacks the hashes and record numbers of its steps, so request a rebuild.
-        if comparable < end - first or old.record != old.last_record:
-            self.missed.add((first, end))
+        if comparable < end - first or old.first_seq != old.last_seq:
+            self.missing_hash_ranges.add((first, end))
 
         # A span keeps the hashes of its last steps, so they are aligned at the end.
         for offset in range(-comparable, 0):
@@ -312,14 +323,14 @@ class StepHistory:
         Returns the chosen report and whether it changes the history.
         """
         same = self._first_difference(old, new) == old.end
-        if same and old.owner == new.owner:
+        if same and old.owners_index == new.owners_index:
             self.duplicates += old.end - old.first
             return dataclasses.replace(old, generation=min(old.generation, new.generation)), False
 
-        is_newer = (new.generation, new.dead) > (old.generation, old.dead)
+        is_newer = new.ring_version > old.ring_version
         latest = new if is_newer else old
         has_equal_hashes = same and bool(old.chains) and bool(new.chains)
-        is_same_ring = (old.generation, old.dead) == (new.generation, new.dead)
+        is_same_ring = old.ring_version == new.ring_version
         if has_equal_hashes and not is_same_ring:
             return latest, is_newer
 
@@ -329,7 +340,7 @@ class StepHistory:
 
     def _record_contradiction(self, old: StepSpan, new: StepSpan) -> None:
         difference = "different workers"
-        if new.owner == old.owner:
+        if new.owners_index == old.owners_index:
             difference = "the same workers but different results"
         steps = f"step {new.first} is"
         if new.end - new.first > 1:
@@ -339,38 +350,41 @@ class StepHistory:
         generation = min(new.generation, old.generation)
         self.contradictions.append(Contradiction(new.first, generation, text))
 
-    def join(self, recent: int) -> None:
+    def merge_old_spans(self, unmerged_spans: int) -> None:
         """Save memory by merging old step ranges and discarding their hashes.
 
-        Only adjacent ranges with the same micro-batch assignment are merged. The latest `recent`
-        ranges are kept.
+        Only adjacent ranges with the same micro-batch assignment are merged. The latest
+        `unmerged_spans` ranges are kept.
         """
-        cut = max(len(self.spans) - recent, 0)
+        cut = max(len(self.spans) - unmerged_spans, 0)
         old = self.spans[:cut]
         self.spans = self.spans[cut:]
-        joined: list[StepSpan] = []
-        after_kept = True
+        merged: list[StepSpan] = []
+        follows_protected = True
         for span in old:
-            kept = any(first < span.end and span.first < end for first, end in self._keep)
-            may_merge = not kept and not after_kept
-            last = joined[-1] if may_merge else span  # A span never merges with itself.
-            if (last.end, last.generation, last.owner) == (span.first, span.generation, span.owner):
-                joined[-1] = dataclasses.replace(
-                    last, end=span.end, last_record=span.last_record, chains=span.chains[-1:]
+            is_protected = any(
+                first < span.end and span.first < end for first, end in self._protected_ranges
+            )
+            may_merge = not is_protected and not follows_protected
+            last = merged[-1] if may_merge else span  # A span never merges with itself.
+            is_contiguous = last.end == span.first and last.generation == span.generation
+            if is_contiguous and last.owners_index == span.owners_index:
+                merged[-1] = dataclasses.replace(
+                    last, end=span.end, last_seq=span.last_seq, chains=span.chains[-1:]
                 )
-            elif kept:
-                joined.append(span)
+            elif is_protected:
+                merged.append(span)
             else:
-                joined.append(dataclasses.replace(span, chains=span.chains[-1:]))
-            after_kept = kept
-        self.spans = joined + self.spans
-        self._merge_threshold = len(self.spans) + self._recent
+                merged.append(dataclasses.replace(span, chains=span.chains[-1:]))
+            follows_protected = is_protected
+        self.spans = merged + self.spans
+        self._merge_threshold = len(self.spans) + self._unmerged_spans
 
     def restore(self, event: CheckpointRestored, seq: int) -> None:
         """Record that training resumed from a checkpoint, and discard the steps after it."""
         restore = LedgerRollback(event.generation, event.step)
         self.restores.append(restore)
-        self.verified = max(min(self.verified, event.step), event.verified_steps)
+        self.verified_steps = max(min(self.verified_steps, event.step), event.verified_steps)
         kept: list[StepSpan] = []
         for span in self.spans:
             cut = span.end
@@ -389,16 +403,16 @@ class StepHistory:
             for conflict in self.contradictions
             if not restore.fences(conflict.generation, conflict.step)
         ]
-        before = self.chain_before(event.step) if event.chain else 0
-        last = self.at(event.step - 1)
-        if last is not None and before and before != event.chain:
+        recorded_chain = self.chain_before(event.step) if event.chain else 0
+        last = self.span_at(event.step - 1)
+        if last is not None and recorded_chain and recorded_chain != event.chain:
             self.problems.append(
                 f"restore {seq} loaded checkpoint {event.checkpoint} at step {event.step} with "
-                f"rolling hash {event.chain:016x}, but record {last.last_record} has "
-                f"{before:016x} for that step"
+                f"rolling hash {event.chain:016x}, but record {last.last_seq} has "
+                f"{recorded_chain:016x} for that step"
             )
 
-    def at(self, step: int) -> StepSpan | None:
+    def span_at(self, step: int) -> StepSpan | None:
         """Return the span that contains a step, or None if the step is not committed."""
         place = bisect.bisect_right(self.spans, step, key=lambda span: span.end)
         if place < len(self.spans) and self.spans[place].first <= step:
@@ -406,43 +420,46 @@ class StepHistory:
         return None
 
     def chain_before(self, step: int) -> int:
-        """Return the rolling hash of all steps before `step`, or 0 if it is unknown."""
-        span = self.at(step - 1)
+        """Return the rolling hash of all steps before `step`, or 0 if it is unknown.
+
+        If the hash was discarded, its step is added to `missing_hash_ranges`.
+        """
+        span = self.span_at(step - 1)
         if span is None:
             return 0
         chains = span.part(step - 1, step).chains
         if not chains:
-            self.missed.add((step - 1, step))
+            self.missing_hash_ranges.add((step - 1, step))
             return 0
         return chains[0]
 
-    def inherit(self, earlier: StepHistory, step: int, counted: int) -> None:
+    def inherit(self, earlier: StepHistory, step: int, original_step: int) -> None:
         """Copy the steps of the earlier run from whose checkpoint this run resumed.
 
-        `counted` is the checkpoint's step number in the earlier run, and `step` is the
+        `original_step` is the checkpoint's step number in the earlier run, and `step` is the
         corresponding step number in this run. The two can differ if the global batch size has
         changed.
         """
-        self.begun = True
+        self.has_had_steps = True
         self.inherited = Inherited(earlier, step)
         self.orders = earlier.orders | self.orders
         self.known_owners = list(earlier.known_owners)
         self._owner_numbers = dict(earlier._owner_numbers)
 
         inherited_spans = [
-            span.part(span.first, min(span.end, counted))
+            span.part(span.first, min(span.end, original_step))
             for span in earlier.spans
-            if span.first < counted
+            if span.first < original_step
         ]
         schedules = (self.schedule, earlier.schedule)
         batches = {schedule.batch for schedule in schedules if schedule is not None}
-        if step == counted and len(batches) == 1:
+        if step == original_step and len(batches) == 1:
             self.spans = inherited_spans
-        elif 0 < counted == sum(span.end - span.first for span in inherited_spans):
+        elif 0 < original_step == sum(span.end - span.first for span in inherited_spans):
             # The batch size changed, so the step numbers differ, but the same samples were used.
             self.spans = [
                 dataclasses.replace(
-                    inherited_spans[-1], first=0, end=step, record=inherited_spans[0].record
+                    inherited_spans[-1], first=0, end=step, first_seq=inherited_spans[0].first_seq
                 )
             ]
 
@@ -455,9 +472,11 @@ class StepHistory:
 
     def _describe_span(self, span: StepSpan) -> str:
         assignment = ", ".join(
-            f"{worker} {first}..{end - 1}" for worker, first, end in self.known_owners[span.owner]
+            f"{worker} {first}..{end - 1}"
+            for worker, first, end in self.known_owners[span.owners_index]
         )
         chain = span.chains[0] if span.chains else 0
         return (
-            f"record {span.record} (generation {span.generation}, {assignment}, hash {chain:016x})"
+            f"record {span.first_seq} (generation {span.generation}, {assignment}, hash "
+            f"{chain:016x})"
         )

@@ -54,34 +54,38 @@ MAX_PROBLEMS = 20
 # one byte each.
 MAX_COUNTED = 1 << 25
 # Indices per batch, chosen to fit in a CPU core's cache.
-_CHUNK = 1 << 15
+_INDICES_PER_BATCH = 1 << 15
 # Number of recent `StepsCommitted` events that `read` keeps in full, to compare them with late
 # duplicates.
-RECENT = 2048
+UNMERGED_SPANS = 2048
 # The event categories that `Ledger.add` uses.
-AREAS = ("checkpoint", "job", "shards", "worker", "world")
+LEDGER_AREAS = ("checkpoint", "job", "shards", "worker", "world")
 
 
 class Ledger:
     """Builds the history of committed steps for each run in an event log.
 
-    With a finite `recent`, memory use does not grow with the length of a run. See `StepHistory` for
-    details.
+    With a finite `unmerged_spans`, memory use does not grow with the length of a run. See
+    `StepHistory` for details.
     """
 
-    def __init__(self, recent: int = sys.maxsize, keep: Iterable[tuple[int, int]] = ()) -> None:
+    def __init__(
+        self, unmerged_spans: int = sys.maxsize, protected_ranges: Iterable[tuple[int, int]] = ()
+    ) -> None:
         self.histories: dict[str, StepHistory] = {}
         self._terms: dict[tuple[str, int], Terms] = {}
-        self._recent = recent
-        self._keep = tuple(keep)
+        self._unmerged_spans = unmerged_spans
+        self._protected_ranges = tuple(protected_ranges)
 
     @property
-    def missed(self) -> set[tuple[int, int]]:
+    def missing_hash_ranges(self) -> set[tuple[int, int]]:
         """The step ranges whose hashes were needed, but had been discarded to save memory.
 
-        If there are any, read the event log again and pass them as `keep`.
+        If there are any, read the event log again and pass them as `protected_ranges`.
         """
-        return {steps for history in self.histories.values() for steps in history.missed}
+        return {
+            steps for history in self.histories.values() for steps in history.missing_hash_ranges
+        }
 
     def history(self, run: str = "") -> StepHistory | None:
         """Return the history of a run, by default the latest, or None if the event log has no runs.
@@ -102,7 +106,7 @@ class Ledger:
         """Apply the next event of the log. Unrelated events are ignored."""
         match event:
             case JobSubmitted(run=run):
-                self._history_for(run).restart = event.mode != "ring"
+                self._history_for(run).is_restart_mode = event.mode != "ring"
             case WorkerRegistered():
                 self._terms[event.worker, event.incarnation] = event.terms
                 self._set_schedule_if_missing(self._history_for(event.run), event.terms)
@@ -122,7 +126,7 @@ class Ledger:
 
     def _history_for(self, run: str) -> StepHistory:
         if run not in self.histories:
-            self.histories[run] = StepHistory(run, self._recent, self._keep)
+            self.histories[run] = StepHistory(run, self._unmerged_spans, self._protected_ranges)
         return self.histories[run]
 
     def _set_schedule_if_missing(self, history: StepHistory, terms: Terms) -> None:
@@ -137,7 +141,7 @@ class Ledger:
     ) -> None:
         # The first worker to register may have been rejected, so use the configuration of an
         # admitted worker.
-        if history.begun:
+        if history.has_had_steps:
             return
         for member in members:
             if member in self._terms:
@@ -148,12 +152,12 @@ class Ledger:
     def _restore(self, event: CheckpointRestored, seq: int) -> None:
         """Apply a restore. A run's first restore also determines the origin of earlier steps."""
         history = self._history_for(event.run)
-        if event.step > 0 and not event.memory and not history.begun:
+        if event.step > 0 and not event.memory and not history.has_had_steps:
             resumed = self._find_resumed_run(history, event)
             if resumed is not None:
                 history.inherit(resumed, event.step, _original_step(event))
             elif not event.checkpoint:
-                history.before = event.step
+                history.script_loaded_steps = event.step
         history.restore(event, seq)
 
     def _find_resumed_run(
@@ -193,29 +197,30 @@ def _is_continuation(
     if schedule is None or earlier is None:
         return False
     try:
-        return schedule.after(earlier, _original_step(event)) == event.step
+        return schedule.resume_step(earlier, _original_step(event)) == event.step
     except UsageError:
         return False
 
 
 async def read(
-    log: Callable[[Callable[[Logged], None]], Awaitable[object]], recent: int = RECENT
+    log: Callable[[Callable[[Logged], None]], Awaitable[object]],
+    unmerged_spans: int = UNMERGED_SPANS,
 ) -> Ledger:
     """Build the ledger from an event log of any length, in bounded memory.
 
     `log(sink)` must pass all events to `sink` in order. In rare cases it is called more than once.
     """
-    keep: set[tuple[int, int]] = set()
+    protected_ranges: set[tuple[int, int]] = set()
     while True:
-        ledger = Ledger(recent, keep)
+        ledger = Ledger(unmerged_spans, protected_ranges)
 
-        def take(logged: Logged, ledger: Ledger = ledger) -> None:
+        def add_logged(logged: Logged, ledger: Ledger = ledger) -> None:
             ledger.add(logged.event, logged.seq)
 
-        await log(take)
-        if ledger.missed <= keep:
+        await log(add_logged)
+        if ledger.missing_hash_ranges <= protected_ranges:
             return ledger
-        keep |= ledger.missed
+        protected_ranges |= ledger.missing_hash_ranges
 
 
 def verify(
@@ -265,10 +270,13 @@ def prove(history: StepHistory | None, max_counted: int = MAX_COUNTED) -> Proof:
                 proof.epoch for proof in epochs if proof.steps == proof.of and not proof.once
             ]
             problems += [f"epoch {epoch + 1}: the order repeats a sample" for epoch in repeats]
-        ended, missing = _check_completion(history, schedule)
-        problems += ended
-    if history.before:
-        loaded = f"the first {history.before} steps come from a state that the script loaded itself"
+        completion_problems, missing = _check_completion(history, schedule)
+        problems += completion_problems
+    if history.script_loaded_steps:
+        loaded = (
+            f"the first {history.script_loaded_steps} steps come from a state that the script "
+            "loaded itself"
+        )
         missing = f"{missing}; {loaded}" if missing else loaded
     if len(problems) > MAX_PROBLEMS:
         problems = [*problems[:MAX_PROBLEMS], f"and {len(problems) - MAX_PROBLEMS} more"]
@@ -296,15 +304,15 @@ def prove(history: StepHistory | None, max_counted: int = MAX_COUNTED) -> Proof:
 
 def _proven_spans(history: StepHistory) -> list[StepSpan]:
     """Return the committed steps, including those that only a checkpoint records as verified."""
-    if not history.verified:
+    if not history.verified_steps:
         return history.spans
     stored = StepSpan(
         first=0,
-        end=history.verified,
+        end=history.verified_steps,
         generation=0,
-        owner=0,
-        record=0,
-        last_record=0,
+        owners_index=0,
+        first_seq=0,
+        last_seq=0,
         chains=array("Q"),
     )
     later = [
@@ -340,7 +348,7 @@ def _claim(
 
 
 def _find_gaps(history: StepHistory) -> Iterator[str]:
-    next_step = history.before
+    next_step = history.script_loaded_steps
     for span in _proven_spans(history):
         if next_step < span.first:
             if next_step + 1 == span.first:
@@ -361,18 +369,24 @@ def _find_stale_records(history: StepHistory) -> Iterator[str]:
     for before, span in itertools.pairwise(history.spans):
         if span.generation < before.generation:
             yield (
-                f"record {span.record} commits step {span.first} in generation {span.generation}, "
-                f"although record {before.last_record} committed step {before.end - 1} in "
-                f"generation {before.generation}"
+                f"record {span.first_seq} commits step {span.first} in generation "
+                f"{span.generation}, although record {before.last_seq} committed step "
+                f"{before.end - 1} in generation {before.generation}"
             )
 
 
-def _by_epoch(spans: Sequence[StepSpan], size: int) -> Iterator[tuple[int, list[tuple[int, int]]]]:
+def _by_epoch(
+    spans: Sequence[StepSpan], steps_per_epoch: int
+) -> Iterator[tuple[int, list[tuple[int, int]]]]:
     """Yield each epoch with its committed steps `[first, end)`, relative to the epoch's start."""
     segments = (
-        (epoch, max(span.first - epoch * size, 0), min(span.end - epoch * size, size))
+        (
+            epoch,
+            max(span.first - epoch * steps_per_epoch, 0),
+            min(span.end - epoch * steps_per_epoch, steps_per_epoch),
+        )
         for span in spans
-        for epoch in range(span.first // size, (span.end - 1) // size + 1)
+        for epoch in range(span.first // steps_per_epoch, (span.end - 1) // steps_per_epoch + 1)
     )
     for epoch, group in itertools.groupby(segments, lambda segment: segment[0]):
         yield epoch, [(first, end) for _, first, end in group]
@@ -386,43 +400,45 @@ def _verify_epochs(
     The indices of complete epochs are regenerated and counted until `max_counted` is used up. Later
     epochs rely on the order being a permutation.
     """
-    size = schedule.steps_per_epoch
+    steps_per_epoch = schedule.steps_per_epoch
     proofs = []
     budget = max_counted
-    for epoch, segments in _by_epoch(spans, size):
+    for epoch, segments in _by_epoch(spans, steps_per_epoch):
         steps = sum(end - first for first, end in segments)
         samples = sum(
-            min(end * schedule.batch, schedule.taken) - first * schedule.batch
+            min(end * schedule.batch, schedule.samples_per_epoch) - first * schedule.batch
             for first, end in segments
         )
-        complete = steps == size and samples == schedule.taken
+        complete = steps == steps_per_epoch and samples == schedule.samples_per_epoch
         counted = schedule.samples <= budget
         once = complete
         if complete and counted:
             budget -= schedule.samples
             once = _all_distinct(schedule, epoch)
         method = "counted" if counted else "order"
-        proofs.append(EpochProof(epoch, steps, size, samples, once, method))
+        proofs.append(EpochProof(epoch, steps, steps_per_epoch, samples, once, method))
     return tuple(proofs)
 
 
 def _verify_drawn_epochs(history: StepHistory, schedule: SampleSchedule) -> tuple[EpochProof, ...]:
     """Verify the epochs of a custom sampler, using the sample counts that workers reported."""
-    size = schedule.steps_per_epoch
+    steps_per_epoch = schedule.steps_per_epoch
     proofs = []
-    for epoch, segments in _by_epoch(_proven_spans(history), size):
+    for epoch, segments in _by_epoch(_proven_spans(history), steps_per_epoch):
         steps = sum(end - first for first, end in segments)
         drawn = history.orders.get(epoch)
         if drawn is None:
-            proofs.append(EpochProof(epoch, steps, size, samples=0, once=False, how="unreported"))
+            proofs.append(
+                EpochProof(epoch, steps, steps_per_epoch, samples=0, once=False, how="unreported")
+            )
             continue
 
-        is_complete = steps == size
+        is_complete = steps == steps_per_epoch
         is_distinct = drawn.samples == drawn.distinct
         once = is_complete and is_distinct
         samples = drawn.samples if is_complete else 0
         method = "drawn" if is_distinct else "repeated"
-        proofs.append(EpochProof(epoch, steps, size, samples, once, method))
+        proofs.append(EpochProof(epoch, steps, steps_per_epoch, samples, once, method))
     return tuple(proofs)
 
 
@@ -431,13 +447,15 @@ def _all_distinct(schedule: SampleSchedule, epoch: int) -> bool:
     if schedule.order != "shuffled":
         return True
     seen = np.zeros(schedule.samples, dtype=np.bool_)
-    for begin in range(0, schedule.taken, _CHUNK):
-        positions = np.arange(begin, min(begin + _CHUNK, schedule.taken), dtype=np.uint64)
+    for begin in range(0, schedule.samples_per_epoch, _INDICES_PER_BATCH):
+        positions = np.arange(
+            begin, min(begin + _INDICES_PER_BATCH, schedule.samples_per_epoch), dtype=np.uint64
+        )
         ids = permute(positions, schedule.samples, schedule.seed, epoch)
         if ids.min() < 0 or ids.max() >= schedule.samples:
             return False
         seen[ids] = True
-    return int(seen.sum()) == schedule.taken
+    return int(seen.sum()) == schedule.samples_per_epoch
 
 
 def _check_completion(history: StepHistory, schedule: SampleSchedule) -> tuple[list[str], str]:
@@ -446,7 +464,7 @@ def _check_completion(history: StepHistory, schedule: SampleSchedule) -> tuple[l
     Returns a list of problems, which is non-empty if a completed run lacks steps, and a description
     of the steps that have not run.
     """
-    count = max(history.end, history.verified)
+    count = max(history.end, history.verified_steps)
     if count >= schedule.steps:
         return [], ""
     finished = history.finished

@@ -85,10 +85,12 @@ def _find_use(history: StepHistory, epoch: int, position: int) -> SampleUse:
     step, slot = location
     if history.inherited is not None and step < history.inherited.step:
         return _find_use(history.inherited.history, epoch, position)  # Its batch size may differ.
-    span = history.at(step)
+    span = history.span_at(step)
     if span is None:
         return SampleUse(epoch, step, slot, missing="no record of this step")
     worker = next(
-        worker for worker, first, end in history.known_owners[span.owner] if first <= slot < end
+        worker
+        for worker, first, end in history.known_owners[span.owners_index]
+        if first <= slot < end
     )
     return SampleUse(epoch, step, slot, worker, span.generation, history.run)

@@ -11,7 +11,7 @@ from reknit.events import Event, JobExpired
 
 from . import lifecycle
 
-PERIOD = 14 * 24 * 3600.0  # Seconds for which the broker keeps a finished job.
+RETENTION_SECONDS = 14 * 24 * 3600.0  # Seconds for which the broker keeps a finished job.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -31,12 +31,12 @@ def apply(age: JobAge, event: Event, seq: int, stored_at: float, now: float) -> 
     if isinstance(event, JobExpired) and not age.run_state.open:
         # The announcement stays for another period, because a disconnected service has yet to
         # receive it.
-        obsolete_through = seq if now - stored_at >= PERIOD else seq - 1
-    return JobAge(lifecycle.read(age.run_state, event, seq), stored_at, obsolete_through)
+        obsolete_through = seq if now - stored_at >= RETENTION_SECONDS else seq - 1
+    return JobAge(lifecycle.apply_event(age.run_state, event, seq), stored_at, obsolete_through)
 
 
 def is_due(age: JobAge, now: float) -> bool:
     """Return whether the latest run has ended, and no run was requested for a whole period."""
     if age.run_state.end is None or age.changed_at is None:
         return False
-    return now - age.changed_at >= PERIOD
+    return now - age.changed_at >= RETENTION_SECONDS

@@ -34,7 +34,11 @@ from reknit.events import (
 from .history import has_same_options
 
 Phase = Literal["new", "started", "interrupted", "resumed", "completed", "failed", "stopped"]
-_ENDS: Mapping[str, Phase] = {"completed": "completed", "failed": "failed", "stopped": "stopped"}
+_PHASE_BY_OUTCOME: Mapping[str, Phase] = {
+    "completed": "completed",
+    "failed": "failed",
+    "stopped": "stopped",
+}
 
 
 def is_open(run: str, *, over: bool) -> bool:
@@ -123,13 +127,13 @@ class RunState:
     # The event that ended the run, if any.
     end: JobFinished | None = None
     # Participation by node name.
-    parts: Mapping[str, Participation] = dataclasses.field(default_factory=dict)
+    participants: Mapping[str, Participation] = dataclasses.field(default_factory=dict)
     # The scheduler-assigned run IDs of the participating nodes.
-    identities: frozenset[str] = frozenset()
+    scheduler_run_ids: frozenset[str] = frozenset()
     # Number of times that the run resumed after all nodes were gone.
-    pauses: int = 0
+    resume_count: int = 0
     # Number of workers last requested with `reknit scale`.
-    scaled: int | None = None
+    requested_workers: int | None = None
     mode: Mode = "ring"
 
     @property
@@ -145,7 +149,7 @@ class RunState:
     @property
     def nodes(self) -> tuple[str, ...]:
         """The nodes that have joined and have not left."""
-        return tuple(name for name, part in self.parts.items() if part.present)
+        return tuple(name for name, participant in self.participants.items() if participant.present)
 
     @property
     def phase(self) -> Phase:
@@ -156,13 +160,14 @@ class RunState:
         if self.spec is None:
             return "new"
         if self.end is not None:
-            return _ENDS[self.end.outcome]
-        if is_interrupted(self.run, [part.present for part in self.parts.values()], over=False):
+            return _PHASE_BY_OUTCOME[self.end.outcome]
+        present = [participant.present for participant in self.participants.values()]
+        if is_interrupted(self.run, present, over=False):
             return "interrupted"
-        return "resumed" if self.pauses else "started"
+        return "resumed" if self.resume_count else "started"
 
 
-def read(run_state: RunState, event: Event, seq: int) -> RunState:
+def apply_event(run_state: RunState, event: Event, seq: int) -> RunState:
     """Return the run's state after one event. Events of other runs have no effect."""
     match event:
         case JobSubmitted():
@@ -178,37 +183,48 @@ def read(run_state: RunState, event: Event, seq: int) -> RunState:
         case JobExpired() if not run_state.open:
             run_state = RunState()
         case JobScaled() if run_state.open:
-            return dataclasses.replace(run_state, scaled=event.workers)
+            return dataclasses.replace(run_state, requested_workers=event.workers)
         case AgentLeft():
             run_state = _with_departed_node(run_state, event)
     return run_state
 
 
 def _with_joined_node(run_state: RunState, event: AgentJoined, seq: int) -> RunState:
-    parts = {name: part for name, part in run_state.parts.items() if name != event.node}
-    parts[event.node] = Participation(seq)
-    identities = run_state.identities
+    participants = {
+        name: participant
+        for name, participant in run_state.participants.items()
+        if name != event.node
+    }
+    participants[event.node] = Participation(seq)
+    scheduler_run_ids = run_state.scheduler_run_ids
     if event.identity:
-        identities |= {event.identity}
-    pauses = run_state.pauses
+        scheduler_run_ids |= {event.identity}
+    resume_count = run_state.resume_count
     if run_state.phase == "interrupted":
-        pauses += 1
-    return dataclasses.replace(run_state, parts=parts, identities=identities, pauses=pauses)
+        resume_count += 1
+    return dataclasses.replace(
+        run_state,
+        participants=participants,
+        scheduler_run_ids=scheduler_run_ids,
+        resume_count=resume_count,
+    )
 
 
 def _with_departed_node(run_state: RunState, event: AgentLeft) -> RunState:
-    part = run_state.parts.get(event.node)
-    if part is None or is_stale_leave(event, part.seq):
+    participant = run_state.participants.get(event.node)
+    if participant is None or is_stale_leave(event, participant.seq):
         return run_state
-    part = dataclasses.replace(part, present=False, done=event.done)
-    return dataclasses.replace(run_state, parts={**run_state.parts, event.node: part})
+    participant = dataclasses.replace(participant, present=False, done=event.done)
+    return dataclasses.replace(
+        run_state, participants={**run_state.participants, event.node: participant}
+    )
 
 
 def run_state_of(log: Iterable[Logged]) -> RunState:
     """Return the state of a job's latest run from its `job` and `node` events, in log order."""
     run_state = RunState()
     for stored in log:
-        run_state = read(run_state, stored.event, stored.seq)
+        run_state = apply_event(run_state, stored.event, stored.seq)
     return run_state
 
 
@@ -221,7 +237,7 @@ class JoiningNode:
     # The node's name.
     node: str
     # Whether the user chose the name. Otherwise a suffix is added if the name is taken.
-    node_asked: bool = False
+    is_name_explicit: bool = False
     # The scheduler-assigned run ID, or empty. If it equals a run's own ID, the node never starts a
     # later run.
     identity: str = ""
@@ -271,14 +287,14 @@ def decide_join(
     job: str,
     run_state: RunState,
     joining: JoiningNode,
-    alive: Collection[str],
+    live_nodes: Collection[str],
     *,
     has_launcher: bool = True,
 ) -> StartDecision | JoinDecision | ExitDecision:
     """Decide whether a node starts a run, joins the open run, or exits because its run ended.
 
-    ``alive`` holds the node names that are in use. ``has_launcher`` is False if all launchers have
-    abandoned the run.
+    ``live_nodes`` holds the node names that are in use. ``has_launcher`` is False if all launchers
+    have abandoned the run.
 
     Raises:
         Unauthorized: If the node's secret does not match the job's.
@@ -293,12 +309,12 @@ def decide_join(
         return _decide_after_end(run_state, run_state.end, joining)
 
     has_other_secret = bool(spec.secret_check) and spec.secret_check != submitted.secret_check
-    can_be_rejoined = run_state.mode == "ring" and bool(run_state.parts)
+    can_be_rejoined = run_state.mode == "ring" and bool(run_state.participants)
     is_abandoned = not has_launcher
     if can_be_rejoined:
         # A batch script may generate a new secret each time that it is requeued. Such a node
         # cannot rejoin the interrupted run, so it replaces that run.
-        is_abandoned = has_other_secret and not alive
+        is_abandoned = has_other_secret and not live_nodes
     if is_abandoned:
         has_started_fresh = submitted.fresh and _is_repeated(run_state, joining)
         return StartDecision(
@@ -312,16 +328,16 @@ def decide_join(
                 "the file `secret` in the job's directory"
             ),
         )
-    if can_be_rejoined and not alive and _has_new_resume_option(run_state, joining):
+    if can_be_rejoined and not live_nodes and _has_new_resume_option(run_state, joining):
         return StartDecision(submitted, run_state.seq, canceled_run=spec.run)
-    return _join_open_run(job, run_state, joining, alive)
+    return _join_open_run(job, run_state, joining, live_nodes)
 
 
 def _is_repeated(run_state: RunState, joining: JoiningNode) -> bool:
     """Return whether the scheduler repeats the command that started the run."""
     spec = run_state.spec
     assert spec is not None
-    if joining.identity not in run_state.identities:
+    if joining.identity not in run_state.scheduler_run_ids:
         return False
     if _command_difference(spec, joining.spec) or joining.spec.fresh != spec.fresh:
         return False
@@ -356,7 +372,7 @@ def _decide_after_end(
 
 
 def _join_open_run(
-    job: str, run_state: RunState, joining: JoiningNode, alive: Collection[str]
+    job: str, run_state: RunState, joining: JoiningNode, live_nodes: Collection[str]
 ) -> JoinDecision:
     """Check that a node may join the open run, and choose its name.
 
@@ -369,16 +385,16 @@ def _join_open_run(
     submitted = joining.spec
     like_torchrun = joining.rendezvous and "ring" not in (run_state.mode, submitted.mode)
     if _replaces_host_of_other_job(spec, joining):
-        raise _conflict_error(job, run_state, submitted, alive or ("other nodes",))
+        raise _conflict_error(job, run_state, submitted, live_nodes or ("other nodes",))
     if _command_difference(spec, submitted) and not like_torchrun:
-        raise _conflict_error(job, run_state, submitted, alive)
+        raise _conflict_error(job, run_state, submitted, live_nodes)
 
-    node = _unique_node_name(job, joining, alive)
+    node = _unique_node_name(job, joining, live_nodes)
     can_wait_as_spare = run_state.mode == "restart" and spec.max_nodes > 1
     if not like_torchrun and not can_wait_as_spare:
-        _check_capacity(job, spec, alive)
+        _check_capacity(job, spec, live_nodes)
 
-    has_lost_all_nodes = bool(run_state.parts) and not alive
+    has_lost_all_nodes = bool(run_state.participants) and not live_nodes
     is_deserted = run_state.phase == "interrupted" or has_lost_all_nodes
     if run_state.mode != "ring" or not is_deserted:
         return JoinDecision(spec, node, interrupted=False)
@@ -386,7 +402,7 @@ def _join_open_run(
     # In a multi-node job, each command only specifies its own node's workers, so it cannot rescale
     # the job.
     may_rescale = spec.max_nodes == 1 and not _is_repeated(run_state, joining)
-    current_size = run_state.scaled or spec.nproc_per_node
+    current_size = run_state.requested_workers or spec.nproc_per_node
     if may_rescale and submitted.nproc_per_node != current_size:
         return JoinDecision(spec, node, interrupted=True, scale=submitted.nproc_per_node)
     return JoinDecision(spec, node, interrupted=True)
@@ -405,20 +421,20 @@ def _was_cut_off(run_state: RunState, joining: JoiningNode) -> bool:
         return False
     if _has_new_resume_option(run_state, joining):
         return False
-    part = run_state.parts.get(joining.node)
-    if part is not None and part.done:
+    participant = run_state.participants.get(joining.node)
+    if participant is not None and participant.done:
         return False
-    return not all(part.done for part in run_state.parts.values())
+    return not all(participant.done for participant in run_state.participants.values())
 
 
 def _conflict_error(
-    job: str, run_state: RunState, submitted: JobSubmitted, alive: Collection[str]
+    job: str, run_state: RunState, submitted: JobSubmitted, live_nodes: Collection[str]
 ) -> UsageError:
     assert run_state.spec is not None
     different = _command_difference(run_state.spec, submitted)
-    if alive:
+    if live_nodes:
         return UsageError(
-            f"job {job!r} is already running on {', '.join(sorted(alive))} with a different "
+            f"job {job!r} is already running on {', '.join(sorted(live_nodes))} with a different "
             f"{different}",
             hint=f"choose another name with --job, or stop the job first: reknit stop --job {job}",
         )
@@ -431,30 +447,30 @@ def _conflict_error(
     )
 
 
-def _unique_node_name(job: str, joining: JoiningNode, alive: Collection[str]) -> str:
+def _unique_node_name(job: str, joining: JoiningNode, live_nodes: Collection[str]) -> str:
     """Return the name of a joining node, with a numeric suffix if its default name is taken."""
     node = joining.node
-    if node in alive:
-        if joining.node_asked:
+    if node in live_nodes:
+        if joining.is_name_explicit:
             raise UsageError(
                 f"job {job!r} already has a node named {node!r}",
                 hint="choose another name with --node",
             )
         number = 2
-        while f"{node}-{number}" in alive:
+        while f"{node}-{number}" in live_nodes:
             number += 1
         node = f"{node}-{number}"
     return node
 
 
-def _check_capacity(job: str, spec: JobSubmitted, alive: Collection[str]) -> None:
+def _check_capacity(job: str, spec: JobSubmitted, live_nodes: Collection[str]) -> None:
     limit = spec.max_nodes
     if spec.max_nodes > 1:  # A single-node job runs its spares on that node.
         limit += math.ceil(spec.spares / max(1, spec.nproc_per_node))
-    if len(alive) >= limit:
+    if len(live_nodes) >= limit:
         raise UsageError(
-            f"job {job!r} is full: {len(alive)} of {limit} nodes have joined "
-            f"({', '.join(sorted(alive))})",
+            f"job {job!r} is full: {len(live_nodes)} of {limit} nodes have joined "
+            f"({', '.join(sorted(live_nodes))})",
             hint="to allow more nodes, start the job with a larger MAX in --nnodes MIN:MAX",
         )
 

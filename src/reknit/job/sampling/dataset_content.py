@@ -15,10 +15,10 @@ import xxhash
 from reknit.events import Content
 
 # Number of samples whose digests are reported individually.
-FEW = 8
+INDIVIDUAL_DIGESTS = 8
 # The numbers of samples after which a worker reports dataset checksums, as far as its time budget
 # allows.
-TIERS = (64, 1024, 16_384, 262_144, 4_194_304)
+CHECKSUM_SAMPLE_COUNTS = (64, 1024, 16_384, 262_144, 4_194_304)
 
 
 def combine(digests: Iterable[tuple[int, int]], samples: int) -> tuple[int, ...]:

@@ -35,7 +35,10 @@ UNBOUNDED_EPOCHS = 1_000_000
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class SampleSchedule:
-    """Maps the steps and micro-batches of a run to positions in its dataset."""
+    """Maps the steps and micro-batches of a run to positions in its dataset.
+
+    Each field has the name of the serialized field of `Terms` from which `schedule_of` copies it.
+    """
 
     # Length of the dataset, at least 1.
     samples: int
@@ -104,10 +107,10 @@ class SampleSchedule:
         """Number of steps per epoch, including a partial last step."""
         if self.batches:
             return -(-self.batches // self.slots)
-        return -(-self.taken // self.batch)
+        return -(-self.samples_per_epoch // self.batch)
 
     @property
-    def taken(self) -> int:
+    def samples_per_epoch(self) -> int:
         """Number of samples used per epoch, after `drop_last`.
 
         Not valid if the script uses a custom sampler.
@@ -132,7 +135,7 @@ class SampleSchedule:
         """Return the zero-based epoch that a step belongs to."""
         return step // self.steps_per_epoch
 
-    def after(self, earlier: SampleSchedule, step: int) -> int:
+    def resume_step(self, earlier: SampleSchedule, step: int) -> int:
         """Return the step at which this schedule continues after `step` steps of `earlier`.
 
         The sample order depends only on the dataset size and the seed, so a run can resume with a
@@ -161,25 +164,25 @@ class SampleSchedule:
             )
         if self.batches or earlier.batches:
             return epoch * self.steps_per_epoch + steps
-        used = steps * earlier.batch
+        consumed = steps * earlier.batch
         # Whether a single last sample borrows one from the previous step depends on the batch size.
-        is_boundary = used % self.batch == 0
+        is_boundary = consumed % self.batch == 0
         if is_boundary and steps and not draws:
-            first, _ = self.span(used // self.batch)
+            first, _ = self.span(consumed // self.batch)
             earlier_first, _ = earlier.span(steps)
             is_boundary = first == earlier_first
         if not is_boundary:
             raise UsageError(
                 f"the global batch size is {self.batch} ({self.slots} × {self.micro_batch}), but "
                 f"was {earlier.batch} ({earlier.slots} × {earlier.micro_batch}) in the earlier "
-                f"run. The run cannot resume after sample {used} of epoch {epoch + 1}, which is "
-                "no longer a step boundary",
+                f"run. The run cannot resume after sample {consumed} of epoch {epoch + 1}, which "
+                "is no longer a step boundary",
                 hint=(
                     f"use slots × micro_batch = {earlier.batch}, or another number that divides "
-                    f"{used}"
+                    f"{consumed}"
                 ),
             )
-        return epoch * self.steps_per_epoch + used // self.batch
+        return epoch * self.steps_per_epoch + consumed // self.batch
 
     def _check_same_order(self, earlier: SampleSchedule, *, may_change_length: bool) -> None:
         if self.samples != earlier.samples and not may_change_length:
@@ -214,20 +217,20 @@ class SampleSchedule:
             return first, min(first + self.slots, self.batches)
         steps = self.steps_per_epoch
         batch = self.batch
-        taken = self.taken
-        left = steps - 1 - step % steps
+        samples_per_epoch = self.samples_per_epoch
+        steps_left = steps - 1 - step % steps
         first = (step % steps) * batch
-        end = min(first + batch, taken)
-        has_single_last_sample = taken % batch == 1 and taken > batch > 2
+        end = min(first + batch, samples_per_epoch)
+        has_single_last_sample = samples_per_epoch % batch == 1 and samples_per_epoch > batch > 2
         if has_single_last_sample and self.micro_batch > 1:
             # The last step borrows a sample from the previous step.
-            if left == 0:
+            if steps_left == 0:
                 first -= 1
-            elif left == 1:
+            elif steps_left == 1:
                 end -= 1
         return first, end
 
-    def used(self, step: int) -> int:
+    def used_slots(self, step: int) -> int:
         """Return the number of micro-batches in a step. An epoch's last step may have fewer."""
         first, end = self.span(step)
         if self.batches:
@@ -244,7 +247,7 @@ class SampleSchedule:
         """
         first, end = self.span(step)
         count = end - first
-        used = self.used(step)
+        used = self.used_slots(step)
         if slot >= used:
             return end, end
         size, extra = divmod(count, used)
@@ -258,19 +261,20 @@ class SampleSchedule:
 
         Returns None if `drop_last` drops that sample.
         """
-        if position >= self.taken:
+        if position >= self.samples_per_epoch:
             return None
         step = epoch * self.steps_per_epoch + position // self.batch
         first, end = self.span(step)
         if position >= end:  # The last step borrowed this sample to avoid a single-sample batch.
             step += 1
             first, end = self.span(step)
-        size, extra = divmod(end - first, self.used(step))
-        large = extra * (size + 1)  # Number of positions in the slots that have an extra sample.
+        size, extra = divmod(end - first, self.used_slots(step))
+        # Number of positions in the slots that have an extra sample.
+        large_slot_samples = extra * (size + 1)
         offset = position - first
-        if offset < large:
+        if offset < large_slot_samples:
             return step, offset // (size + 1)
-        return step, extra + (offset - large) // size
+        return step, extra + (offset - large_slot_samples) // size
 
     def slot_samples(self, step: int, slot: int) -> npt.NDArray[np.int64]:
         """Return the dataset indices of the samples in one micro-batch, with shape `(n,)`.

@@ -529,7 +529,9 @@ def alerts_of(status: Status) -> dict[str, Any]:
 
     These fields are preserved when a new run starts.
     """
-    return {name: getattr(status, name) for name in ("alerts", "numbers", "raised_at", "silences")}
+    return {
+        name: getattr(status, name) for name in ("alerts", "alert_numbers", "raised_at", "silences")
+    }
 
 
 def with_alert(status: Status, event: Alert, wall: float) -> Status:
@@ -538,15 +540,15 @@ def with_alert(status: Status, event: Alert, wall: float) -> Status:
     Late events of earlier incidents are ignored.
     """
     key = (event.alert, event.subject)
-    if event.number < status.numbers.get(key, 0):
+    if event.number < status.alert_numbers.get(key, 0):
         return status
     alerts = {other: alert for other, alert in status.alerts.items() if other != key}
     raised_at = {other: at for other, at in status.raised_at.items() if other != key}
     if event.state == "raised":
         alerts[key] = event
         raised_at[key] = wall
-    numbers = {**status.numbers, key: event.number}
-    return frozen.replace(status, alerts=alerts, raised_at=raised_at, numbers=numbers)
+    alert_numbers = {**status.alert_numbers, key: event.number}
+    return frozen.replace(status, alerts=alerts, raised_at=raised_at, alert_numbers=alert_numbers)
 
 
 def with_silence(status: Status, event: AlertSilenced) -> Status:

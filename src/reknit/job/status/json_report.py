@@ -16,7 +16,7 @@ from .nodes import deferred_growth
 from .progress import metrics_of
 from .resume_checks import decisive_test, summarize_checks
 from .status import (
-    SILENT,
+    UNRESPONSIVE_SECONDS,
     MembershipRecord,
     NodeStatus,
     ServerStatus,
@@ -150,7 +150,7 @@ def _membership(record: MembershipRecord) -> dict[str, Any]:
         "added": list(record.added),
         "removed": list(record.removed),
         "time": record.wall,
-        "recovered_seconds": record.recovered,
+        "recovered_seconds": record.recovery_seconds,
     }
 
 
@@ -317,13 +317,13 @@ def _servers(status: Status, now: float | None) -> list[dict[str, Any]]:
 def _is_overdue(last_heartbeat: float | None, now: float | None) -> bool:
     if now is None:
         return False
-    return last_heartbeat is None or now - last_heartbeat > SILENT
+    return last_heartbeat is None or now - last_heartbeat > UNRESPONSIVE_SECONDS
 
 
 def _server_state(server: ServerStatus, now: float | None) -> str:
     """Return a server's state. Missing heartbeats are expected only after a drain."""
     reports_draining = server.heartbeat is not None and server.heartbeat.draining
-    draining = server.left or reports_draining
+    draining = server.is_draining or reports_draining
     if server.last_heartbeat is None or _is_overdue(server.last_heartbeat, now):
         return "drained" if draining else "silent"
     return "draining" if draining else "up"
@@ -386,7 +386,7 @@ def _ring_progress(status: Status, now: float | None) -> dict[str, Any]:
     heartbeats = []
     if now is not None:
         heartbeats = [worker.heartbeat for worker in status.members if worker.heartbeat is not None]
-    ahead = max(
+    most_advanced = max(
         heartbeats, key=lambda heartbeat: (heartbeat.generation, heartbeat.committed), default=None
     )
     committed = status.committed
@@ -397,9 +397,9 @@ def _ring_progress(status: Status, now: float | None) -> dict[str, Any]:
         "loss": finite_or_none(status.loss),
         "loss_finite": status.non_finite_since is None,
     }
-    if ahead is not None:
-        committed = max(committed, ahead.committed)
-        progress |= _live_progress(ahead, committed, status.steps)
+    if most_advanced is not None:
+        committed = max(committed, most_advanced.committed)
+        progress |= _live_progress(most_advanced, committed, status.steps)
     progress["committed"] = committed
 
     rate = max((heartbeat.rate for heartbeat in heartbeats), default=0.0)

@@ -60,7 +60,9 @@ def with_exited_launchers(status: Status, exited: Collection[str]) -> Status:
     A killed launcher cannot log that it has left.
     """
     gone = {
-        name: dataclasses.replace(node, up=False, left="its launcher has exited", left_at=node.seen)
+        name: dataclasses.replace(
+            node, up=False, leave_reason="its launcher has exited", left_at=node.last_event_at
+        )
         for name, node in status.nodes.items()
         if node.up and name in exited
     }

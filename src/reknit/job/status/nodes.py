@@ -16,7 +16,7 @@ from reknit.events import (
 )
 from reknit.job.run import lifecycle
 
-from .status import GONE, SILENT, NodeStatus, Status, WorkerStatus, finite_or_none
+from .status import GONE, UNRESPONSIVE_SECONDS, NodeStatus, Status, WorkerStatus, finite_or_none
 
 
 def with_node(
@@ -41,10 +41,10 @@ def with_node(
                 capacity=event.capacity,
                 liveness=event.liveness or None,
                 up=True,
-                left="",
+                leave_reason="",
                 left_at=0.0,
                 lost=False,
-                arrival=seq,
+                join_seq=seq,
                 heartbeat=None,
                 last_heartbeat=None,
                 unhealthy=unhealthy,
@@ -57,12 +57,12 @@ def with_node(
             live = _live_workers(status, event.node)
             if event.lost:
                 live = [worker for worker in live if _has_joined(status, worker)]
-            if lifecycle.is_stale_leave(event, node.arrival, has_live_process=bool(live)):
+            if lifecycle.is_stale_leave(event, node.join_seq, has_live_process=bool(live)):
                 return status
             node = frozen.replace(
                 node,
                 up=False,
-                left=event.reason,
+                leave_reason=event.reason,
                 left_at=wall,
                 lost=event.lost,
                 heartbeat=None,
@@ -70,7 +70,7 @@ def with_node(
             )
             status = _mark_workers_dead(status, event.node, f"its node left: {event.reason}")
         case NodeQuarantined():
-            node = frozen.replace(node, held={**node.held, event.cause: event})
+            node = frozen.replace(node, quarantines={**node.quarantines, event.cause: event})
     return _with_node_status(status, node)
 
 
@@ -83,7 +83,7 @@ def with_dead_agent(status: Status, address: str, wall: float) -> Status:
         return status
     reason = "its agent has died"
     lost = {
-        worker.worker: frozen.replace(worker, state="lost", note=reason, current=False)
+        worker.worker: frozen.replace(worker, state="lost", note=reason, has_current_state=False)
         for worker in _live_workers(status, node.node)
     }
     status = frozen.replace(status, workers={**status.workers, **lost})
@@ -118,7 +118,7 @@ def mark_node_found(status: Status, name: str) -> Status:
     if node is None or not node.lost:
         return status
     return _with_node_status(
-        status, frozen.replace(node, up=True, lost=False, left="", left_at=0.0)
+        status, frozen.replace(node, up=True, lost=False, leave_reason="", left_at=0.0)
     )
 
 
@@ -129,7 +129,7 @@ def _mark_workers_dead(status: Status, node: str, reason: str) -> Status:
     for worker in _live_workers(status, node):
         if worker.worker not in members:
             workers[worker.worker] = frozen.replace(
-                worker, state="dead", note=reason, current=False, heartbeat=None
+                worker, state="dead", note=reason, has_current_state=False, heartbeat=None
             )
     return frozen.replace(status, workers=workers)
 
@@ -144,7 +144,9 @@ def record_last_seen(status: Status, event: Event, wall: float) -> Status:
     from_other_process = is_reported_loss or isinstance(event, NodeQuarantined)
     if node is None or from_other_process:
         return status
-    return _with_node_status(status, frozen.replace(node, seen=max(node.seen, wall)))
+    return _with_node_status(
+        status, frozen.replace(node, last_event_at=max(node.last_event_at, wall))
+    )
 
 
 def count_exit(status: Status, worker: WorkerStatus, event: WorkerExited) -> Status:
@@ -232,15 +234,15 @@ def _condition_without_heartbeats(
     reason = "the job is not running, and the node did not report leaving"
     if status.finished is not None:
         reason = "the run has finished"
-    return _NodeCondition("gone", reason, node.seen)
+    return _NodeCondition("gone", reason, node.last_event_at)
 
 
 def _condition_while_up(status: Status, node: NodeStatus, wall: float | None) -> _NodeCondition:
     """Return whether a responsive node is quarantined, waits for a resize, or is simply up."""
     if node.unhealthy is not None:
         return _NodeCondition("quarantined", f"its health check {node.unhealthy.error}")
-    if node.held and wall is not None:
-        longest = max(node.held.values(), key=lambda quarantine: quarantine.until)
+    if node.quarantines and wall is not None:
+        longest = max(node.quarantines.values(), key=lambda quarantine: quarantine.until)
         if longest.until > wall:
             return _NodeCondition("quarantined", longest.reason)
     deferred = deferred_growth(status)
@@ -256,9 +258,9 @@ def _describe_node(
     silent = None
     if now is not None and node.last_heartbeat is not None:
         silent = max(now - node.last_heartbeat, 0.0)
-    has_recent_heartbeat = silent is not None and silent <= SILENT
+    has_recent_heartbeat = silent is not None and silent <= UNRESPONSIVE_SECONDS
     if not node.up:
-        condition = _NodeCondition("gone", node.left, node.left_at)
+        condition = _NodeCondition("gone", node.leave_reason, node.left_at)
     elif now is None or has_recent_heartbeat:
         condition = _condition_while_up(status, node, wall)
     else:
@@ -271,7 +273,7 @@ def _describe_node(
     if status.finished is None:
         member_count = sum(worker.node == node.node for worker in status.members)
 
-    until = {cause: quarantine.until for cause, quarantine in node.held.items()}
+    until = {cause: quarantine.until for cause, quarantine in node.quarantines.items()}
     load = finite_or_none(node.heartbeat.load) if node.heartbeat else None
     standbys = node.heartbeat.standbys if node.heartbeat else None
     return {
@@ -289,7 +291,7 @@ def _describe_node(
         "held_until": until.get("flapping", 0.0),
         "quarantined_until": until.get("failing", 0.0),
         "reason": condition.reason,
-        "seen": node.seen,
+        "seen": node.last_event_at,
         "silent": silent,
         "gone_at": condition.gone_at,
     }

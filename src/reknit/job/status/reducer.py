@@ -68,7 +68,7 @@ from reknit.events import (
     WorkerUnreachable,
     WorldChanged,
 )
-from reknit.job.leases import state
+from reknit.job.leases import state as lease_state
 from reknit.job.run import history, lifecycle, sizes
 
 from . import progress
@@ -123,7 +123,7 @@ def apply_event(
             cannot be ignored.
     """
     # The leases can outlast a run, so they are derived before a submission resets the status.
-    leases = state.apply_event(status.leases, event)
+    leases = lease_state.apply_event(status.leases, event)
     status = record_last_seen(_dispatch(status, event, now, wall, seq), event, wall)
     status = progress.with_event(status, event)
     status = _with_history(status, event, now)
@@ -176,10 +176,10 @@ def _dispatch(  # noqa: C901, PLR0911, PLR0912 - One case per event type.
         case NodeReady() | WorldChanged(mode="restart"):
             return _apply_restart_mode_event(status, event, now, wall)
         case WorkerFailed(unattributed=True):
-            return frozen.replace(status, failure=event, restarted_in=None)
+            return frozen.replace(status, failure=event, restart_generation=None)
         case WorkerFailed() if event.rank >= 0:  # Only restart mode reports a rank.
             return frozen.replace(
-                _apply_worker_event(status, event, now), failure=event, restarted_in=None
+                _apply_worker_event(status, event, now), failure=event, restart_generation=None
             )
         case ResumeChecked() if event.run == status.run:
             return _apply_resume_check(status, event)
@@ -188,7 +188,9 @@ def _dispatch(  # noqa: C901, PLR0911, PLR0912 - One case per event type.
         case JobSubmitted() if lifecycle.is_run_start(event, status.run, over=over):
             return _start_run(status, event, now)
         case JobScaled():
-            return frozen.replace(status, wanted=event.workers, lost={}, partitioned=frozenset())
+            return frozen.replace(
+                status, requested_workers=event.workers, lost={}, partitioned=frozenset()
+            )
         case GrowthDeferred() if event.run == status.run:
             return frozen.replace(status, deferred_growth=event)
         case JobStopRequested():
@@ -226,7 +228,7 @@ def _dispatch(  # noqa: C901, PLR0911, PLR0912 - One case per event type.
             )
         case LastStepReported() if event.run == status.run:
             return frozen.replace(
-                status, last_step_in=max(event.generation, status.last_step_in or 0)
+                status, last_step_generation=max(event.generation, status.last_step_generation or 0)
             )
         case LossSpikesChanged() if event.run == status.run:
             return frozen.replace(status, loss_spikes=event.spikes)
@@ -272,7 +274,7 @@ def apply_heartbeats(status: Status, heartbeats: Iterable[tuple[AnyHeartbeat, fl
         if worker is None or worker.incarnation != heartbeat.incarnation:
             continue
         workers[heartbeat.worker] = frozen.replace(worker, heartbeat=heartbeat, last_heartbeat=now)
-        if (heartbeat.generation, heartbeat.committed) > status.ahead:
+        if (heartbeat.generation, heartbeat.committed) > status.heartbeat_progress:
             status = _apply_progress(status, heartbeat, now)
     return progress.with_heartbeats(
         frozen.replace(status, nodes=nodes, workers=workers, servers=servers)
@@ -293,10 +295,12 @@ def _apply_progress(status: Status, heartbeat: WorkerHeartbeat, now: float) -> S
     """Update the run's progress from the heartbeat of the most advanced worker."""
     progressed_at = now if heartbeat.committed > 0 else status.progressed_at
     status = frozen.replace(
-        status, ahead=(heartbeat.generation, heartbeat.committed), progressed_at=progressed_at
+        status,
+        heartbeat_progress=(heartbeat.generation, heartbeat.committed),
+        progressed_at=progressed_at,
     )
     if heartbeat.loss_finite and finite_or_none(heartbeat.loss) is not None:
-        return frozen.replace(status, non_finite_since=None, finite_at=heartbeat.committed)
+        return frozen.replace(status, non_finite_since=None, finite_loss_steps=heartbeat.committed)
     if not heartbeat.loss_finite and status.non_finite_since is None:
         return frozen.replace(status, non_finite_since=max(heartbeat.committed - 1, 0))
     return status
@@ -313,20 +317,20 @@ def _start_run(status: Status, event: JobSubmitted, now: float) -> Status:
         run=event.run,
         spec=event,
         mode=event.mode,
-        changed=now,
+        world_changed_at=now,
         nodes={
             name: NodeStatus(
                 name,
                 node.host,
                 labels=node.labels,
                 capacity=node.capacity,
-                seen=node.seen,
-                arrival=node.arrival,
+                last_event_at=node.last_event_at,
+                join_seq=node.join_seq,
             )
             for name, node in status.nodes.items()
             if node.up
         },
-        wanted=event.max_nodes * event.nproc_per_node,
+        requested_workers=event.max_nodes * event.nproc_per_node,
         **alerts_of(status),
     )
 
@@ -338,8 +342,8 @@ def _apply_resume_check(status: Status, event: ResumeChecked) -> Status:
     if event.test:
         # The loops can find a difference after the repeated steps, which replaces the verdict of
         # that test.
-        others = (test for test in status.resume_tests if test.step != event.step)
-        return frozen.replace(status, resume_tests=(*others, event))
+        other_tests = (test for test in status.resume_tests if test.step != event.step)
+        return frozen.replace(status, resume_tests=(*other_tests, event))
     if event.verdict in {"verified", "differs"}:
         return status
     return frozen.replace(status, unverified_resume=event)
@@ -349,9 +353,9 @@ def _apply_recovery(status: Status, event: RingRecovered) -> Status:
     records = list(status.worlds)
     for index, record in enumerate(records):
         if record.generation == event.generation:
-            records[index] = frozen.replace(record, recovered=event.seconds)
-    committed_in = max(event.generation, status.committed_in)
-    return frozen.replace(status, worlds=tuple(records), committed_in=committed_in)
+            records[index] = frozen.replace(record, recovery_seconds=event.seconds)
+    commit_generation = max(event.generation, status.commit_generation)
+    return frozen.replace(status, worlds=tuple(records), commit_generation=commit_generation)
 
 
 def _apply_server_event(
@@ -365,7 +369,7 @@ def _apply_server_event(
     if isinstance(event, ReductionServerJoined):
         server = ServerStatus(event.server, event.address, event.pid, since=now)
     elif previous is not None and previous.address == event.address:
-        server = frozen.replace(previous, left=True)
+        server = frozen.replace(previous, is_draining=True)
     else:
         return status
     return frozen.replace(status, servers={**status.servers, event.server: server})
@@ -377,7 +381,7 @@ def _apply_restore(status: Status, event: CheckpointRestored) -> Status:
     member = status.find_member(event.worker)
     workers = dict(status.workers)
     if worker is not None and member is not None and worker.state == "syncing":
-        workers[event.worker] = frozen.replace(worker, state=member.role, current=True)
+        workers[event.worker] = frozen.replace(worker, state=member.role, has_current_state=True)
 
     losses = tuple(point for point in status.losses if point[0] < event.step)
     loss = losses[-1][1] if losses else None
@@ -387,12 +391,12 @@ def _apply_restore(status: Status, event: CheckpointRestored) -> Status:
     return frozen.replace(
         status,
         committed=event.step,
-        committed_in=event.generation,
+        commit_generation=event.generation,
         losses=losses,
         loss=loss,
         saving=saving,
         non_finite_since=None,
-        finite_at=0,
+        finite_loss_steps=0,
         workers=workers,
     )
 
@@ -400,19 +404,19 @@ def _apply_restore(status: Status, event: CheckpointRestored) -> Status:
 def _apply_committed_steps(status: Status, event: StepsCommitted, now: float) -> Status:
     """Advance the step count and the loss curve, unless the record is stale."""
     count = event.last + 1
-    if event.generation < status.committed_in or count <= status.committed:
+    if event.generation < status.commit_generation or count <= status.committed:
         return status
     status = frozen.replace(
         status,
         committed=count,
-        committed_in=event.generation,
+        commit_generation=event.generation,
         progressed_at=now,
         computed_again=status.computed_again + event.computed_again,
     )
     if event.loss is None:
         return status
     if finite_or_none(event.loss) is None:
-        is_stale = count < status.finite_at  # A later loss was finite.
+        is_stale = count < status.finite_loss_steps  # A later loss was finite.
         if status.non_finite_since is None and not is_stale:
             status = frozen.replace(status, non_finite_since=event.last)
         return frozen.replace(status, loss=event.loss)
@@ -494,14 +498,19 @@ def _update_worker(worker: WorkerStatus, event: WorkerEvent) -> WorkerStatus:  #
             return frozen.replace(worker, node=event.node, pid=event.pid)
         case WorkerRegistered():
             return frozen.replace(
-                worker, node=event.node, pid=event.pid, state="ready", note="", current=False
+                worker,
+                node=event.node,
+                pid=event.pid,
+                state="ready",
+                note="",
+                has_current_state=False,
             )
         case WorkerCaughtUp():
             if worker.state == "syncing":
                 worker = frozen.replace(
                     worker, state="ready", note=f"caught up at step {event.step}"
                 )
-            return frozen.replace(worker, current=True)
+            return frozen.replace(worker, has_current_state=True)
         case WorkerRefused():
             return frozen.replace(worker, state="refused", note=event.reason)
         case WorkerExited():
@@ -527,7 +536,7 @@ def _update_worker(worker: WorkerStatus, event: WorkerEvent) -> WorkerStatus:  #
             note = event.error if event.lost else f"connection to {event.address} was refused"
             if worker.state in GONE:
                 return worker
-            return frozen.replace(worker, state="lost", note=note, current=False)
+            return frozen.replace(worker, state="lost", note=note, has_current_state=False)
         case WorkerStuck():
             is_running_or_sleeping = event.state.startswith(("R", "S"))
             stuck = "" if is_running_or_sleeping else event.state
@@ -559,20 +568,22 @@ def _apply_membership_change(
         elif worker.state not in ("leaving", "finished"):
             lost[name] = world.reason
             state = "dead" if worker.exit else "lost"
-            workers[name] = frozen.replace(worker, state=state, note=world.reason, current=False)
+            workers[name] = frozen.replace(
+                worker, state=state, note=world.reason, has_current_state=False
+            )
     _update_members(workers, world, now)
 
     running_since = status.running_since
     if world.status == "running" and not status.has_running_world:
         running_since = now
     lost = {name: reason for name, reason in lost.items() if name not in members}
-    is_full = 0 < status.wanted <= len(members)
+    is_full = 0 < status.requested_workers <= len(members)
     if is_full or world.status == "finished":
         lost = {}
     status = frozen.replace(
         status,
         world=world,
-        changed=now,
+        world_changed_at=now,
         running_since=running_since,
         workers=workers,
         lost=lost,
@@ -607,21 +618,26 @@ def _update_members(workers: dict[str, WorkerStatus], world: WorldChanged, now: 
     members = [
         _status_of_member(workers.get(member.worker), member, now) for member in world.members
     ]
-    any_current = any(worker.current for worker in members)
-    start_together = not any_current and world.status == "running"
+    any_has_state = any(worker.has_current_state for worker in members)
+    start_together = not any_has_state and world.status == "running"
     for member, worker in zip(world.members, members, strict=True):
-        current = worker.current or start_together
+        has_current_state = worker.has_current_state or start_together
         state = worker.state
         if state not in ("leaving", "finished"):
-            must_sync = any_current and not current
+            must_sync = any_has_state and not has_current_state
             state = "syncing" if must_sync else member.role
         note = "" if state in (member.role, "syncing") else worker.note
         workers[member.worker] = worker
         # Most members are unchanged, and copying all of them would be slow in a large job.
-        before = (worker.node, worker.pid, worker.state, worker.current, worker.note)
-        if before != (member.node, member.pid, state, current, note):
+        before = (worker.node, worker.pid, worker.state, worker.has_current_state, worker.note)
+        if before != (member.node, member.pid, state, has_current_state, note):
             workers[member.worker] = frozen.replace(
-                worker, node=member.node, pid=member.pid, state=state, current=current, note=note
+                worker,
+                node=member.node,
+                pid=member.pid,
+                state=state,
+                has_current_state=has_current_state,
+                note=note,
             )
 
 
@@ -638,7 +654,7 @@ def _update_joining_workers(status: Status) -> Status:
     workers = dict(status.workers)
     for name, worker in status.workers.items():
         is_joining = name not in members and worker.state in ("ready", "syncing")
-        if is_joining and not worker.current:
+        if is_joining and not worker.has_current_state:
             workers[name] = frozen.replace(worker, state=state)
     return frozen.replace(status, workers=workers)
 
@@ -687,11 +703,11 @@ def _apply_restart_membership_change(
         status = _with_state(status, idle, "spare")
         status = _with_state(status, world.members, "active", revive=True)
         status = frozen.replace(status, running_since=now)
-        if status.restarted_in is None:
-            status = frozen.replace(status, restarted_in=world.generation)
+        if status.restart_generation is None:
+            status = frozen.replace(status, restart_generation=world.generation)
 
     records = _extend_records(status, world, wall)
-    return frozen.replace(status, world=world, worlds=records, changed=now)
+    return frozen.replace(status, world=world, worlds=records, world_changed_at=now)
 
 
 def _with_state(

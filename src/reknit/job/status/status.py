@@ -51,7 +51,7 @@ from reknit.job.sampling.sample_order import known_schedule
 from .numerical_faults import NumericalFaults
 
 GONE = frozenset({"finished", "lost", "dead"})  # States of workers that no longer participate.
-SILENT = 3.0  # A node is unresponsive after this many seconds without a heartbeat.
+UNRESPONSIVE_SECONDS = 3.0  # A node is unresponsive after this many seconds without a heartbeat.
 MAX_MEMBERSHIP_RECORDS = 200
 MAX_LOSS_POINTS = 400  # When the loss curve exceeds this many points, every other point is dropped.
 
@@ -75,7 +75,7 @@ class WorkerStatus:
     # The kernel's process state while the process is stopped or blocked, otherwise empty.
     stuck: str = ""
     # Whether the worker has the current training state.
-    current: bool = False
+    has_current_state: bool = False
     heartbeat: WorkerHeartbeat | None = None
     # Monotonic time of the latest heartbeat, or None if none was received.
     last_heartbeat: float | None = None
@@ -95,7 +95,7 @@ class NodeStatus:
     heartbeat: NodeHeartbeat | None = None
     last_heartbeat: float | None = None
     # Why the node left. Empty while it is up.
-    left: str = ""
+    leave_reason: str = ""
     # Unix time at which the node left, or 0 while it is up.
     left_at: float = 0.0
     # Whether the node was declared lost. Such a node can return without joining again.
@@ -105,15 +105,15 @@ class NodeStatus:
     # Number of workers that the node's CPUs or accelerators can run.
     capacity: int = 0
     # Stream sequence of the node's latest `node.joined` event, or 0 if unknown.
-    arrival: int = 0
+    join_seq: int = 0
     # Unix time of the node's latest event.
-    seen: float = 0.0
+    last_event_at: float = 0.0
     # Number of times that the node has joined this run.
     join_count: int = 0
     # Number of unexpected worker exits on the node in this run.
     restarts: int = 0
     # The latest quarantine for each cause: frequent rejoining or repeated worker failures.
-    held: Mapping[str, NodeQuarantined] = dataclasses.field(default_factory=dict)
+    quarantines: Mapping[str, NodeQuarantined] = dataclasses.field(default_factory=dict)
     # The result of the node's latest health check, if it has failed.
     unhealthy: NodeUnhealthy | None = None
 
@@ -129,7 +129,7 @@ class ServerStatus:
     address: str
     pid: int = 0
     since: float = 0.0  # Monotonic time at which the server's offer was observed.
-    left: bool = False  # Whether the server has announced that it is draining.
+    is_draining: bool = False  # Whether the server has announced that it is draining.
     heartbeat: ServerHeartbeat | None = None
     last_heartbeat: float | None = None
 
@@ -145,7 +145,8 @@ class MembershipRecord:
     added: tuple[str, ...]
     removed: tuple[str, ...]
     wall: float
-    recovered: float | None = None  # Seconds from detecting the change to the next committed step.
+    # Seconds from detecting the change to the next committed step.
+    recovery_seconds: float | None = None
     planned: bool = False  # Whether the change happened gracefully, at a step boundary.
 
 
@@ -232,9 +233,9 @@ class Status:
     # Restart mode: the root cause of the latest failed attempt.
     failure: WorkerFailed | None = None
     # Restart mode: the first generation that started ranks after `failure`.
-    restarted_in: int | None = None
+    restart_generation: int | None = None
     # Restart mode: the latest generation in which a rank has reported its last step.
-    last_step_in: int | None = None
+    last_step_generation: int | None = None
     history: History = dataclasses.field(default_factory=History)
     # The first resume that differed. It affects all later steps.
     resume_mismatch: ResumeChecked | None = None
@@ -251,7 +252,7 @@ class Status:
     # The current membership.
     world: WorldChanged | None = None
     # Monotonic time of the latest membership change.
-    changed: float = 0.0
+    world_changed_at: float = 0.0
     # Monotonic time at which training last started or resumed after a pause.
     running_since: float = 0.0
     # The recent memberships, oldest first.
@@ -264,7 +265,7 @@ class Status:
     # The hosts that a discovery script or host file lists.
     hosts: tuple[ListedHost, ...] = ()
     # The requested number of active workers.
-    wanted: int = 0
+    requested_workers: int = 0
     # Restart mode: the latest reason for which nodes had to wait.
     deferred_growth: GrowthDeferred | None = None
     # Ring mode: the latest assignment of micro-batches to workers.
@@ -274,9 +275,9 @@ class Status:
     # Number of committed steps, which is also the index of the next step.
     committed: int = 0
     # Generation in which the latest step was committed.
-    committed_in: int = 0
+    commit_generation: int = 0
     # The highest (generation, committed steps) in any heartbeat.
-    ahead: tuple[int, int] = (0, 0)
+    heartbeat_progress: tuple[int, int] = (0, 0)
     # Monotonic time at which a committed step was last observed, or None.
     progressed_at: float | None = None
     loss: float | None = None
@@ -291,7 +292,7 @@ class Status:
     # While the loss is not finite, the first such step.
     non_finite_since: int | None = None
     # Number of committed steps in the latest heartbeat with a finite loss.
-    finite_at: int = 0
+    finite_loss_steps: int = 0
     # Micro-batches that were recomputed after failures.
     computed_again: int = 0
     saving: SavingStatus = dataclasses.field(default_factory=SavingStatus)
@@ -305,7 +306,7 @@ class Status:
     # The active alerts.
     alerts: Mapping[Key, Alert] = dataclasses.field(default_factory=dict)
     # The latest `Alert.number` of each alert, by which events of earlier incidents are ignored.
-    numbers: Mapping[Key, int] = dataclasses.field(default_factory=dict)
+    alert_numbers: Mapping[Key, int] = dataclasses.field(default_factory=dict)
     # Unix time at which each active alert was raised.
     raised_at: Mapping[Key, float] = dataclasses.field(default_factory=dict)
     # The latest silence for each (alert or `all`, subject or "") pair, including expired silences.
@@ -364,7 +365,7 @@ class Status:
         """Whether training is running and a worker can send its state to joining workers."""
         if self.mode != "ring" or not self.is_running:
             return False
-        return any(worker.current and worker.state not in GONE for worker in self.members)
+        return any(worker.has_current_state and worker.state not in GONE for worker in self.members)
 
     @property
     def slots(self) -> int:
@@ -451,9 +452,10 @@ class Status:
 
 def sort_by_severity(alerts: Mapping[Key, Alert]) -> list[Alert]:
     """Return the alerts sorted by severity, with the most severe first."""
-    weight = {"critical": 0, "warning": 1, "info": 2}
+    severity_order = {"critical": 0, "warning": 1, "info": 2}
     return sorted(
-        alerts.values(), key=lambda alert: (weight[alert.severity], alert.alert, alert.subject)
+        alerts.values(),
+        key=lambda alert: (severity_order[alert.severity], alert.alert, alert.subject),
     )
 
 

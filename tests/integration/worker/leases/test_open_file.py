@@ -23,7 +23,7 @@ from reknit._utils.errors import UsageError
 from reknit.config.child_process_env import Endpoint, WorkerContext
 from reknit.events import Member
 from reknit.network.links.listener import Listener
-from reknit.worker.leases.file_cache.disk_cache import ANY_RUN, DiskCache, name_of
+from reknit.worker.leases.file_cache.disk_cache import ANY_RUN, DiskCache, cache_key
 from reknit.worker.leases.file_cache.open_file import Files
 from reknit.worker.leases.file_cache.peer_files import FileServer, rank_nodes
 from support.buses import wait_until
@@ -145,7 +145,7 @@ def test_same_path_in_two_archives_is_cached_separately(cluster: Cluster) -> Non
 def test_read_restores_missing_replica(cluster: Cluster) -> None:
     a, b, c = (cluster.add_node(name, copies=2) for name in "abc")
     address = f"{cluster.source.url}/7"
-    name = name_of("r1", address)
+    name = cache_key("r1", address)
     owners = rank_nodes(address, "abc")[:2]
     a.read(address)
     wait_until(
@@ -305,15 +305,15 @@ def test_cache_evicts_least_recently_used_files(tmp_path: Path) -> None:
     old = 1_000_000_000
     for number in range(50):
         file, digest = disk.add(
-            [name_of("r", str(number))],
+            [cache_key("r", str(number))],
             lambda file, n=number: file.write(random.Random(n).randbytes(9000)),
         )
         file.close()
         os.utime(tmp_path / "data" / digest[:2] / digest, (old + number, old + number))
         assert sizes(tmp_path) <= 100_000
-        if found := disk.find(name_of("r", "0")):  # Keep file 0 recently used.
+        if found := disk.find(cache_key("r", "0")):  # Keep file 0 recently used.
             found[0].close()
-    kept = [number for number in range(50) if disk.find(name_of("r", str(number)))]
+    kept = [number for number in range(50) if disk.find(cache_key("r", str(number)))]
     assert 0 in kept
     assert kept[1:] == list(range(50 - len(kept) + 1, 50))
     assert len(list(tmp_path.glob("names/*/*/*"))) < 15, "names must be deleted with their files"
@@ -323,11 +323,11 @@ def test_names_of_old_runs_are_deleted(tmp_path: Path) -> None:
     disk = DiskCache(tmp_path)
     for run in range(12):
         for number in range(12):
-            names = [name_of(f"r{run}", str(number)), name_of(ANY_RUN, str(number))]
+            names = [cache_key(f"r{run}", str(number)), cache_key(ANY_RUN, str(number))]
             disk.add(names, lambda file, n=number: file.write(b"%d" % n))[0].close()
-    assert disk.find(name_of("r11", "7"))
-    assert disk.find(name_of(ANY_RUN, "7"))
-    assert not disk.find(name_of("r1", "7"))
+    assert disk.find(cache_key("r11", "7"))
+    assert disk.find(cache_key(ANY_RUN, "7"))
+    assert not disk.find(cache_key("r1", "7"))
     assert len(list(tmp_path.glob("names/*/*/*"))) <= 12 * 7
 
 
@@ -339,14 +339,14 @@ def test_partial_file_of_killed_writer_is_never_read(tmp_path: Path) -> None:
         file.flush()
         os.kill(os.getpid(), signal.SIGKILL)
 
-    process = fork.Process(target=disk.add, args=([name_of("r", "x")], die))
+    process = fork.Process(target=disk.add, args=([cache_key("r", "x")], die))
     process.start()
     process.join(30)
     assert process.exitcode == -signal.SIGKILL
-    assert disk.find(name_of("r", "x")) is None
+    assert disk.find(cache_key("r", "x")) is None
     (left,) = tmp_path.glob("new/*")
     os.utime(left, (0, 0))
-    with contextlib.closing(disk.add([name_of("r", "y")], lambda file: file.write(b"whole"))[0]):
+    with contextlib.closing(disk.add([cache_key("r", "y")], lambda file: file.write(b"whole"))[0]):
         assert not left.exists()
 
 

@@ -32,7 +32,7 @@ class Log:
         self.events.append(event)
         self._stored_at.append(now * SERVICE_CLOCK_RATE)
         seq = self._last[type(event)] = len(self.events)
-        self.run_state = lifecycle.read(self.run_state, event, seq)
+        self.run_state = lifecycle.apply_event(self.run_state, event, seq)
         self.receive(event, now, seq)
         return seq
 

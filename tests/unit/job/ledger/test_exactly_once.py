@@ -344,7 +344,7 @@ def test_run_resumed_with_different_batch_size_is_verified(
     schedule = SampleSchedule(50, micro_batch, slots, 2, 7)
     if resume_step < 0:
         with pytest.raises(UsageError):
-            schedule.after(SampleSchedule(50, 3, 4, 2, 7), 3)
+            schedule.resume_step(SampleSchedule(50, 3, 4, 2, 7), 3)
         return
     terms = msgspec.structs.replace(TERMS, micro_batch=micro_batch, slots=slots)
     events = [

@@ -96,16 +96,16 @@ def test_schedule_covers_all_sampler_batches(batches: int, slots: int, epochs: i
     schedule = SampleSchedule(1, 4, slots, epochs, 0, order="drawn", batches=batches)
     taken = [n for step in range(schedule.steps_per_epoch) for n in range(*schedule.span(step))]
     assert taken == list(range(batches))
-    assert all(1 <= schedule.used(step) <= slots for step in range(schedule.steps))
+    assert all(1 <= schedule.used_slots(step) <= slots for step in range(schedule.steps))
 
 
 def test_sampler_order_resumes_with_different_slots_only_at_epoch_boundary() -> None:
     schedule = SampleSchedule(40, 4, 2, 3, 0, order="drawn", batches=10)
     other = SampleSchedule(40, 4, 5, 3, 0, order="drawn", batches=10)
-    assert schedule.after(schedule, 7) == 7
-    assert other.after(schedule, 10) == 4, "step 10 is the end of the second epoch"
+    assert schedule.resume_step(schedule, 7) == 7
+    assert other.resume_step(schedule, 10) == 4, "step 10 is the end of the second epoch"
     with pytest.raises(UsageError, match="in the middle of epoch 2"):
-        other.after(schedule, 7)
+        other.resume_step(schedule, 7)
 
 
 def test_sequential_order_with_drop_last() -> None:

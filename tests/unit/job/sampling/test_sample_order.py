@@ -69,7 +69,7 @@ def test_slots_are_contiguous_and_uneven_only_at_end_of_epoch(schedule: SampleSc
         used = [size for size in sizes if size]
         assert sizes[: len(used)] == used  # Empty slots come last.
         assert max(used) - min(used) <= 1
-        assert len(used) == schedule.used(step)
+        assert len(used) == schedule.used_slots(step)
         assert len(used) in (
             -(-(end - first) // schedule.micro_batch),
             (end - first) // schedule.micro_batch,
@@ -87,7 +87,7 @@ def test_no_micro_batch_has_single_sample(schedule: SampleSchedule) -> None:
     if schedule.micro_batch == 1 or schedule.samples == 1 or schedule.batch == 2:
         return  # Single-sample micro-batches were requested or cannot be avoided.
     for step in range(schedule.steps_per_epoch):
-        spans = [schedule.slot_span(step, slot) for slot in range(schedule.used(step))]
+        spans = [schedule.slot_span(step, slot) for slot in range(schedule.used_slots(step))]
         assert min(end - first for first, end in spans) > 1
 
 
@@ -181,7 +181,7 @@ def test_position_maps_to_different_batch_size_or_is_rejected(
     epoch, steps = divmod(step, schedule.steps_per_epoch)
     used = steps * schedule.batch
     try:
-        mapped_step = other.after(schedule, step)
+        mapped_step = other.resume_step(schedule, step)
     except UsageError as error:
         assert used % other.batch or other.span(used // other.batch)[0] != schedule.span(steps)[0]
         assert f"batch size is {other.batch} (" in str(error)  # noqa: PT017
@@ -194,7 +194,7 @@ def test_position_maps_to_different_batch_size_or_is_rejected(
 def test_resume_is_rejected_when_last_step_borrows_consumed_sample() -> None:
     schedule = SampleSchedule(samples=49, micro_batch=1, slots=16, epochs=2, seed=1)
     with pytest.raises(UsageError, match="step boundary"):
-        dataclasses.replace(schedule, micro_batch=2, slots=8).after(schedule, 3)
+        dataclasses.replace(schedule, micro_batch=2, slots=8).resume_step(schedule, 3)
 
 
 @pytest.mark.parametrize(
@@ -204,4 +204,4 @@ def test_resume_is_rejected_when_last_step_borrows_consumed_sample() -> None:
 def test_different_size_or_seed_is_rejected(change: dict[str, int], expected: str) -> None:
     schedule = SampleSchedule(samples=40, micro_batch=5, slots=2, epochs=2, seed=1)
     with pytest.raises(UsageError, match=expected):
-        dataclasses.replace(schedule, **change).after(schedule, 4)
+        dataclasses.replace(schedule, **change).resume_step(schedule, 4)

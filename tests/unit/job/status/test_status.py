@@ -168,7 +168,7 @@ def test_reregistration_resets_worker_only_for_new_incarnation() -> None:
     assert apply_event(status, registered("c", TERMS), 9.0).workers == status.workers
     assert apply_event(status, registered("a", TERMS), 9.0).workers == status.workers
     again = apply_event(status, registered("c", TERMS, incarnation=2), 9.0)
-    assert (states(again)["c"], again.workers["c"].current) == ("syncing", False)
+    assert (states(again)["c"], again.workers["c"].has_current_state) == ("syncing", False)
 
 
 def test_evicted_worker_resyncs_when_it_returns() -> None:
@@ -177,7 +177,7 @@ def test_evicted_worker_resyncs_when_it_returns() -> None:
         world(2, member("a"), removed=("b",), reason="b died"),
         registered("b", TERMS),
     )
-    assert (states(status)["b"], status.workers["b"].current) == ("syncing", False)
+    assert (states(status)["b"], status.workers["b"].has_current_state) == ("syncing", False)
     assert status.state == "degraded", "the worker has not rejoined yet"
     status = apply_event(
         status, WorkerCaughtUp(worker="b", incarnation=1, generation=2, step=1), 9.0
@@ -294,7 +294,7 @@ def test_new_run_resets_progress_but_keeps_alerts() -> None:
     )
     status = apply_event(status, JobSubmitted(run="r2", script="t.py"), 9.0)
     assert (status.run, status.committed, status.worlds) == ("r2", 0, ())
-    assert status.numbers == {("job-failed", "j"): 3}
+    assert status.alert_numbers == {("job-failed", "j"): 3}
 
 
 def test_restore_rolls_back_progress_and_ignores_stale_records() -> None:

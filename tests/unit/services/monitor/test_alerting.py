@@ -155,7 +155,7 @@ def test_random_histories_give_paired_alerts_and_replay_to_same_status(seed: int
     # The run completed, so no alert other than job-failed may remain open.
     assert {alert for alert, _ in open_now} <= {"job-failed"}, open_now
     replayed = job.replayed(fresh()).status
-    times = {"changed": 0.0, "began": 0.0, "moved": None, "ahead": (0, 0)}
+    times = {"world_changed_at": 0.0, "began": 0.0, "moved": None, "heartbeat_progress": (0, 0)}
     assert _plain(replayed, times) == _plain(job.state.status, times)
 
 
@@ -167,10 +167,10 @@ def _plain(status: object, times: dict[str, object]) -> object:
     plain["workers"] = {n: dataclasses.replace(w, since=0.0) for n, w in plain["workers"].items()}
     plain["saving"] = dataclasses.replace(plain["saving"], at=None)
     return msgspec.to_builtins(
-        {k: v for k, v in plain.items() if k not in ("alerts", "numbers")}
+        {k: v for k, v in plain.items() if k not in ("alerts", "alert_numbers")}
     ) | {
         "alerts": {repr(k): v for k, v in plain["alerts"].items()},
-        "numbers": {repr(k): v for k, v in plain["numbers"].items()},
+        "alert_numbers": {repr(k): v for k, v in plain["alert_numbers"].items()},
     }
 
 

@@ -32,7 +32,8 @@ from reknit.events import (
     WorkerStuck,
 )
 from reknit.job.leases import ranges
-from reknit.job.leases.state import WorkQueue, results_of
+from reknit.job.leases.lease import LeaseState
+from reknit.job.leases.state import results_of
 from reknit.services.shards.decide import decide
 from reknit.services.shards.state import ShardsState
 from support.services.reducer_harness import ReducerHarness
@@ -61,7 +62,7 @@ def done(token: int, *numbers: int) -> tuple[Taken, ...]:
     return (Taken(token=token, shards=ranges.from_numbers(numbers)),)
 
 
-def lease(log: ReducerHarness[ShardsState]) -> WorkQueue:
+def lease(log: ReducerHarness[ShardsState]) -> LeaseState:
     return log.state.leases.leases["l"]
 
 
@@ -105,24 +106,26 @@ def test_report_between_request_and_grant_does_not_cancel_request() -> None:
     log.publish(opens("a"), report("a", want=1), report("a"))
     log.lose = False
     log.tick(3.0)
-    assert lease(log).held[0].shards == grants(log, "a")[-1].shards == ((0, 1),)
+    assert lease(log).assignments[0].shards == grants(log, "a")[-1].shards == ((0, 1),)
 
 
 def test_shards_of_dead_worker_go_to_waiting_worker_immediately() -> None:
     log = two_busy_workers()
     log.publish(report("b", done=done(2, 5, 6), want=9))
-    while lease(log).todo:
+    while lease(log).new_shards:
         log.publish(
             report(
                 "b",
-                done=tuple(Taken(token=h.token, shards=h.shards) for h in lease(log).held[1:]),
+                done=tuple(
+                    Taken(token=h.token, shards=h.shards) for h in lease(log).assignments[1:]
+                ),
                 want=9,
             )
         )
     log.publish(
         report(
             "b",
-            done=tuple(Taken(token=h.token, shards=h.shards) for h in lease(log).held[1:]),
+            done=tuple(Taken(token=h.token, shards=h.shards) for h in lease(log).assignments[1:]),
             want=9,
         )
     )
@@ -136,11 +139,11 @@ def test_shards_of_dead_worker_are_granted_without_request() -> None:
     log = two_busy_workers()
     log.publish(opens("c"), report("c", want=1), report("b", want=9), died("a"))
     assert grants(log, "b")[-1].shards == ((0, 5),)
-    assert lease(log).held[-1].shards == ((0, 5),)
-    (held,) = (one for one in lease(log).held if one.shards == ((0, 5),))
-    log.publish(report("b", returned=(Taken(token=held.token, shards=held.shards),)))
+    assert lease(log).assignments[-1].shards == ((0, 5),)
+    (assignment,) = (one for one in lease(log).assignments if one.shards == ((0, 5),))
+    log.publish(report("b", returned=(Taken(token=assignment.token, shards=assignment.shards),)))
     # A worker that returns shards is busy with a slow one and is not offered them again.
-    assert lease(log).again == ((0, 5),)
+    assert lease(log).returned_shards == ((0, 5),)
 
 
 def test_shards_are_granted_after_completed_run_but_not_after_failed_run() -> None:
@@ -156,29 +159,29 @@ def test_late_acknowledgment_is_rejected_and_duplicate_counts_once() -> None:
     """
     log = two_busy_workers()
     log.publish(report("a", done=done(1, 0)), report("a", done=done(1, 0)))
-    assert (lease(log).done, lease(log).late) == (((0, 1),), 1)
+    assert (lease(log).completed_shards, lease(log).ignored_completions) == (((0, 1),), 1)
     log.publish(died("a"), report("a", done=done(1, 1)))
-    assert lease(log).done == ((0, 1),)
+    assert lease(log).completed_shards == ((0, 1),)
     # These use another worker's token and another worker's shard.
     log.publish(report("b", done=done(1, 2)), report("b", done=done(2, 0)))
-    assert (lease(log).done, lease(log).late) == (((0, 1),), 3)
+    assert (lease(log).completed_shards, lease(log).ignored_completions) == (((0, 1),), 3)
 
 
 def test_frozen_worker_keeps_shards_until_others_request_them() -> None:
     log = two_busy_workers()
     log.publish(WorkerStuck(worker="a", incarnation=1, node="na", state="T stopped"))
     log.publish(report("a", done=done(1, 0)))
-    assert lease(log).done == ((0, 1),)
+    assert lease(log).completed_shards == ((0, 1),)
     log.publish(WorkerStuck(worker="a", incarnation=1, node="na", state="T stopped"))
-    while lease(log).todo:
+    while lease(log).new_shards:
         log.publish(report("b", want=9))
     log.publish(report("b", want=9))
     # The shards that the frozen worker would process next are reassigned first.
-    assert lease(log).held[0].shards == ((3, 5),)
+    assert lease(log).assignments[0].shards == ((3, 5),)
     # After `a` resumes, shard 1 belongs to `b` and shard 4 still belongs to `a`.
     log.publish(report("a", done=done(1, 1, 4)))
-    assert lease(log).done == ((0, 1), (4, 5))
-    assert lease(log).late == 1
+    assert lease(log).completed_shards == ((0, 1), (4, 5))
+    assert lease(log).ignored_completions == 1
 
 
 @pytest.mark.parametrize(
@@ -187,13 +190,13 @@ def test_frozen_worker_keeps_shards_until_others_request_them() -> None:
 def test_shards_lapse_when_agent_leaves_or_restarts(event: AgentLeft | AgentJoined) -> None:
     log = two_busy_workers()
     log.publish(event)
-    assert [held.lapsed for held in lease(log).held] == [True, False]
+    assert [assignment.is_reassignable for assignment in lease(log).assignments] == [True, False]
 
 
 def test_restarted_worker_loses_shards_of_previous_incarnation() -> None:
     log = two_busy_workers()
     log.publish(WorkerStarted(worker="a", incarnation=2, node="na", pid=2))
-    assert [held.holder for held in lease(log).held] == [("b", 1)]
+    assert [assignment.holder for assignment in lease(log).assignments] == [("b", 1)]
 
 
 def test_failing_shard_is_retried_last_and_marked_failed_after_retries() -> None:
@@ -202,20 +205,24 @@ def test_failing_shard_is_retried_last_and_marked_failed_after_retries() -> None
         report("a", done=done(1, 0)),
         WorkerFailed(worker="a", incarnation=1, error="ValueError: bad", traceback=""),
     )
-    assert lease(log).later == ((1, 2),)
-    assert lease(log).again == ((2, 5),)
+    assert lease(log).shards_to_retry == ((1, 2),)
+    assert lease(log).returned_shards == ((2, 5),)
     log.publish(exited("a", code=1))
     # The failure was reported twice but counts once.
     assert lease(log).failures == {1: ("ValueError: bad",)}
     turn = 2
     while not lease(log).failed_shards:
         log.publish(opens("a", turn, tries=2), report("a", turn, want=1))
-        (held,) = (held for held in lease(log).held if held.holder == ("a", turn))
-        if held.shards == ((1, 2),):
+        (assignment,) = (
+            assignment for assignment in lease(log).assignments if assignment.holder == ("a", turn)
+        )
+        if assignment.shards == ((1, 2),):
             log.publish(died("a", turn), exited("a", turn, code=-11, signal="SIGSEGV"))
             turn += 1
         else:
-            log.publish(report("a", turn, done=(Taken(token=held.token, shards=held.shards),)))
+            log.publish(
+                report("a", turn, done=(Taken(token=assignment.token, shards=assignment.shards),))
+            )
     assert lease(log).failed_shards == ((1, 2),)
     log.publish(report("b", done=done(2, 5, 6), want=1))
     last = grants(log, "b")[-1]
@@ -241,7 +248,7 @@ def test_external_or_expected_exit_does_not_count_against_shard(end: dict[str, o
     log = two_busy_workers(tries=1)
     log.publish(died("a"), exited("a", **end))
     assert not lease(log).failures
-    assert lease(log).again == ((0, 5),)
+    assert lease(log).returned_shards == ((0, 5),)
 
 
 def test_requeued_shards_are_granted_first() -> None:
@@ -297,7 +304,7 @@ def test_new_run_continues_unfinished_lease(outcome: str, how: dict[str, bool], 
         JobFinished(run="r1", outcome=outcome), JobSubmitted(run="r2", script="t.py", **how)
     )
     log.publish(opens("a", 2, run="r2", tries=1))
-    assert sum(map(ranges.size, lease(log).free)) == left
+    assert sum(map(ranges.size, lease(log).grantable_shards)) == left
     log.publish(opens("b", 2, run="r2", shards=11, tries=1), report("b", 2, run="r2", want=1))
     assert grants(log, "b")[-1].refused
 
@@ -306,7 +313,7 @@ def test_new_run_with_different_source_restarts_lease() -> None:
     log = two_busy_workers()
     log.publish(report("a", done=done(1, 0)), JobFinished(run="r1", outcome="failed"))
     log.publish(JobSubmitted(run="r2", script="t.py"), opens("a", 2, run="r2", shards=11))
-    assert (lease(log).total, lease(log).done) == (11, ())
+    assert (lease(log).total_shards, lease(log).completed_shards) == (11, ())
 
 
 # Randomized simulation
@@ -323,18 +330,18 @@ class Worker:
     alive: bool = True
 
 
-def assert_partitioned(one: WorkQueue) -> None:
+def assert_partitioned(one: LeaseState) -> None:
     """Assert that each shard of the lease is in exactly one state."""
     parts = [
-        one.again,
-        one.todo,
-        one.later,
-        one.done,
+        one.returned_shards,
+        one.new_shards,
+        one.shards_to_retry,
+        one.completed_shards,
         one.failed_shards,
-        *(held.shards for held in one.held),
+        *(assignment.shards for assignment in one.assignments),
     ]
-    assert sum(map(ranges.size, parts)) == one.total
-    assert ranges.union(*parts) == ((0, one.total),)
+    assert sum(map(ranges.size, parts)) == one.total_shards
+    assert ranges.union(*parts) == ((0, one.total_shards),)
 
 
 @pytest.mark.parametrize("seed", range(int(os.environ.get("REKNIT_HISTORIES", "10"))))
@@ -352,7 +359,7 @@ def test_each_shard_completes_once_under_random_faults(seed: int) -> None:
     for worker in workers:
         log.publish(opens(worker.name, shards=total, tries=1000))
     rounds = 0
-    while not lease(log).over:
+    while not lease(log).is_finished:
         rounds += 1
         assert rounds < 20_000, "the lease did not finish"
         worker = rng.choice(workers)
@@ -396,7 +403,8 @@ def _random_action(
         if fault_free
         else rng.choice(("report", "report", "report", "fail", "stop", "kill", "lost", "leave"))
     )
-    moved = lease(log).moved  # Failures before any progress would fail the whole run.
+    # Failures before any progress would fail the whole run.
+    has_succeeded = lease(log).has_succeeded
     match what:
         case "report":
             now = worker.holding[: rng.randint(0, 5)]
@@ -418,7 +426,7 @@ def _random_action(
                     results=len(results),
                 )
             )
-        case "fail" if worker.holding and moved:
+        case "fail" if worker.holding and has_succeeded:
             token, number = worker.holding.pop(0)
             log.publish(
                 report(
@@ -448,7 +456,9 @@ def _random_action(
                         done=tuple(Taken(token=t, shards=((n, n + 1),)) for t, n in worker.holding),
                     )
                 )
-            log.publish(exited(name, incarnation, code=1 if moved and rng.random() < 0.5 else -9))
+            log.publish(
+                exited(name, incarnation, code=1 if has_succeeded and rng.random() < 0.5 else -9)
+            )
             worker.incarnation, worker.holding = incarnation + 1, []
             log.publish(
                 WorkerStarted(worker=name, incarnation=incarnation + 1, node=f"n{name}", pid=1)

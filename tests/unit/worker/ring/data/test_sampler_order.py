@@ -39,7 +39,9 @@ def slots_of(batches: LoaderBatches, epoch: int) -> list[tuple[int, ...]]:
     steps = range(epoch * schedule.steps_per_epoch, (epoch + 1) * schedule.steps_per_epoch)
     for step in steps:
         batches.begin(step)
-    return [batches.samples(step, slot) for step in steps for slot in range(schedule.used(step))]
+    return [
+        batches.samples(step, slot) for step in steps for slot in range(schedule.used_slots(step))
+    ]
 
 
 class Buckets(Sampler[list[int]]):
