@@ -99,7 +99,7 @@ from .worker_logs import WorkerLogs
 from .worker_process import ExitWatcher, ForkedProcess, LivenessLocks, WorkerProcess, worker_spec
 
 # Seconds between two scans of the process table and of the node's free resources.
-_OBSERVE_SECONDS = 1.0
+_PROCESS_SCAN_SECONDS = 1.0
 
 _MEASURE_DISK_SECONDS = 5.0
 _PREPARING_CHECK_SECONDS = 0.25
@@ -130,7 +130,7 @@ class Agent:
     ) -> None:
         self._context = context
         self._console = console
-        self._threads = threads
+        self._threads_per_worker = threads
         self._state = _initial_state(context)
         self._tasks = Tasks()
         self._ended: asyncio.Future[End] = asyncio.get_running_loop().create_future()
@@ -140,7 +140,7 @@ class Agent:
         self._event_log = ""  # The incarnation of the log with which this agent has registered.
         self._spec = JobSubmitted(run="", script="")
         self._world: WorldChanged | None = None
-        self._subscribed: set[str] = set()  # The workers whose heartbeats the agent receives.
+        self._subscribed_workers: set[str] = set()
         self._publisher = TracingPublisher(context.node, context.run)
         self._outages = OutageReporter()
 
@@ -157,14 +157,14 @@ class Agent:
         self._logs = WorkerLogs(log_directory, context.log_bytes or None)
 
         # The health of this node.
-        self._process = psutil.Process()
+        self._own_process = psutil.Process()
         self._health_check = HealthCheck(context.health_check, context.health_check_timeout)
         self._state_directory_problem: str | None = None
         self._resources = measure_resources((), context.memory_bytes)
 
         # The direct connections to other nodes.
-        self._liveness: asyncio.Server | None = None
-        self._deaths = DeathNotices(context)
+        self._liveness_server: asyncio.Server | None = None
+        self._death_notices = DeathNotices(context)
         self._bandwidth = Bandwidth(context)
         self._gossip = self._create_gossip()
 
@@ -186,7 +186,7 @@ class Agent:
     def _create_standbys(self) -> Standbys:
         callbacks = AgentCallbacks(
             fork=self._fork_standby,
-            share=self._share,
+            share=self._start_shared_forkserver,
             is_shared=functools.partial(self._forkserver.has_shared, ready=True),
             publish=self._publish_imports,
             report=self._report,
@@ -215,7 +215,7 @@ class Agent:
                     "published"
                 )
         finally:
-            for part in (self._gossip, self._deaths, self._bandwidth):
+            for part in (self._gossip, self._death_notices, self._bandwidth):
                 part.close()
             startup.cancel()
             if ticker is not None:
@@ -251,13 +251,13 @@ class Agent:
             self._report(problem)
         if context.mode != "ring":
             with suppress(OSError):  # Reserving the ports of the ranks reports the cause.
-                self._liveness = await endpoints.open_liveness_port(context.host)
+                self._liveness_server = await endpoints.open_liveness_port(context.host)
 
         self._event_log = bus.event_log_id
         self._ranks.use_event_log(self._event_log)
         bus.on_new_log.append(bus.discard_unsent)
         seq = await bus.publish(context.job, self._registration(bus, again=False))
-        self._state = replace(self._state, joined=seq)
+        self._state = replace(self._state, joined_seq=seq)
         self._update_last_will(seq)
         await self._start_gossip(bus, seq)
         await bus.follow(
@@ -284,8 +284,8 @@ class Agent:
     def _registration(self, bus: Bus, *, again: bool) -> AgentJoined:
         context = self._context
         liveness = ""
-        if self._liveness is not None:
-            liveness = join(*self._liveness.sockets[0].getsockname()[:2])
+        if self._liveness_server is not None:
+            liveness = join(*self._liveness_server.sockets[0].getsockname()[:2])
         return AgentJoined(
             node=context.node,
             run=context.run,
@@ -298,7 +298,7 @@ class Agent:
             probe=self._bandwidth.open(),
             liveness=liveness,
             identity=context.identity,
-            capacity=worker_capacity(self._threads),
+            capacity=worker_capacity(self._threads_per_worker),
             again=again,
         )
 
@@ -312,9 +312,9 @@ class Agent:
         match event := received.event:
             case JobSubmitted(run=context.run):
                 self._spec = event
-                if received.event_log != self._event_log or received.seq > self._state.joined:
+                if received.event_log != self._event_log or received.seq > self._state.joined_seq:
                     self._event_log = received.event_log
-                    self._state = replace(self._state, joined=received.seq)
+                    self._state = replace(self._state, joined_seq=received.seq)
                     bus.post(context.job, self._registration(bus, again=True))
             case AgentJoined(again=True, node=context.node, host=context.host, pid=self._state.pid):
                 self._update_last_will(received.seq)
@@ -337,8 +337,8 @@ class Agent:
         self._state = decision.state
         for action in decision.actions:
             self._perform(action)
-        if not self._state.healthy:
-            self._ranks.stop_waiting()
+        if not self._state.can_stop_gracefully:
+            self._ranks.send_deferred_signals()
 
     def _on_event(self, received: Received) -> None:
         event = received.event
@@ -360,8 +360,8 @@ class Agent:
 
     async def _subscribe_heartbeats(self, worker: str) -> None:
         """Subscribe to the heartbeats of one worker on this node."""
-        if worker not in self._subscribed and self._bus is not None:
-            self._subscribed.add(worker)
+        if worker not in self._subscribed_workers and self._bus is not None:
+            self._subscribed_workers.add(worker)
             await self._bus.subscribe_heartbeats(
                 self._on_heartbeat, job=self._context.job, member=worker
             )
@@ -388,7 +388,7 @@ class Agent:
             )
 
     def _on_signal(self, number: int) -> None:
-        if self._state.joined == 0:
+        if self._state.joined_seq == 0:
             # The node has not joined yet, so there is nothing to publish.
             self._perform(End(128 + number))
             return
@@ -409,8 +409,8 @@ class Agent:
             if count % round(_MEASURE_DISK_SECONDS / interval) == 1:
                 self._logs.refresh()
             self._report_state_directory()
-            if count % round(_OBSERVE_SECONDS / interval) == 1:
-                self._orphan_killer.observe(self._pids(), self._forkserver.guard)
+            if count % round(_PROCESS_SCAN_SECONDS / interval) == 1:
+                self._orphan_killer.observe(self._pids(), self._forkserver.guard_pid)
                 self._resources = measure_resources(
                     self._pids().values(), self._context.memory_bytes
                 )
@@ -424,7 +424,7 @@ class Agent:
             self._report(message)
         if self._state.is_run_over:
             return
-        if message := self._deaths.poll(self._world):
+        if message := self._death_notices.poll(self._world):
             self._report(message)
 
     def _report_state_directory(self) -> None:
@@ -457,7 +457,7 @@ class Agent:
                 return self._resources["memory_free"]
             return available_memory(self._pids().values(), self._context.memory_bytes)
 
-        while self._state.mode == "running":
+        while self._state.phase == "running":
             self._standbys.keep_only(functools.partial(needs_standby, self._state))
             await self._standbys.maintain(free_bytes, total)
             self._report_standbys()
@@ -487,7 +487,7 @@ class Agent:
                 StandbysChecked(time.monotonic(), self._standbys.depends_on_rank, are_ready)
             )
 
-    def _share(self, modules: tuple[str, ...]) -> None:
+    def _start_shared_forkserver(self, modules: tuple[str, ...]) -> None:
         """Start the forkserver for some modules in the background, unless it exists."""
         if self._context.mode != "ring" and not self._forkserver.has_shared(modules, ready=False):
             self._tasks.start(self._factory.share(modules))
@@ -496,7 +496,7 @@ class Agent:
         heartbeat = NodeHeartbeat(
             node=self._context.node,
             workers=self._process_states,
-            rss=self._process.memory_info().rss,
+            rss=self._own_process.memory_info().rss,
             cpu_seconds=time.process_time(),
             **self._resources,
             disk_free=self._logs.free_bytes,
@@ -527,14 +527,14 @@ class Agent:
 
     def _on_exit(self, worker: str, running: WorkerProcess) -> None:
         """Report a reaped worker to the reducer, and start to kill its orphans."""
-        code = self._forkserver.exit_code(running.handle)
+        code = self._forkserver.take_exit_code(running.handle)
         if code is None or running.ended:
             return
         running.detach()
-        self._deaths.reaped(running.handle.pid, code)
+        self._death_notices.reaped(running.handle.pid, code)
         exited = running.exited(worker, code, time.monotonic(), orphaned=self._forkserver.lost)
         if worker in self._ranks:
-            exited = self._ranks.exited(exited)
+            exited = self._ranks.on_exit(exited)
         self._running.pop(worker, None)
         self._forked.pop(worker).imports.close()
         self._dispatch(exited)
@@ -546,7 +546,7 @@ class Agent:
         if has_crashed_in_ring and has_survivors:
             delay = _RECOVERY_HEAD_START
         self._orphan_killer.start(
-            worker, running.handle.pid, self._pids(), self._forkserver.guard, delay=delay
+            worker, running.handle.pid, self._pids(), self._forkserver.guard_pid, delay=delay
         )
         self._tasks.start(self._clean_up_worker(worker, running))
 
@@ -594,11 +594,11 @@ class Agent:
         record = state.record(worker)
         assert record is not None
         request = agent_channel.StopRequested(
-            leaving=state.mode != "running",
+            leaving=state.phase != "running",
             deadline=record.deadline,
             checkpoint_seconds=state.saving.checkpoint_seconds,
         )
-        self._ranks.stop(worker, state.stop_signal, request, graceful=state.healthy)
+        self._ranks.stop(worker, state.stop_signal, request, graceful=state.can_stop_gracefully)
 
     def _create_saver(self) -> Saver:
         context = self._context
@@ -634,7 +634,7 @@ class Agent:
         is_seeded = context.seed >= 0  # Seeding imports torch before the recording starts.
         is_unrecorded = not context.preload and not context.ranks.no_python
         if is_seeded or is_unrecorded:
-            self._share(TORCH)  # No recorder will see the import of torch.
+            self._start_shared_forkserver(TORCH)  # No recorder will see the import of torch.
         self._factory.start_store(listener, on_error=self._fail)
 
     def _start_ranks(self, action: StartRanks) -> None:
@@ -680,8 +680,8 @@ class Agent:
             return
         pids = self._pids()
         pids.pop(worker, None)
-        others = tuple(other for other in pids if procfs.is_terminating(pids[other]))
-        self._dispatch(Dying(worker, running.handle.pid, time.monotonic(), others))
+        also_dying = tuple(other for other in pids if procfs.is_terminating(pids[other]))
+        self._dispatch(Dying(worker, running.handle.pid, time.monotonic(), also_dying))
 
     async def _fork(self, action: Fork) -> None:
         """Create a worker's process, and dispatch `Forked` or `ForkFailed`."""
@@ -699,7 +699,7 @@ class Agent:
             if not self._state.in_attempt:
                 await self._factory.stop_store()
             wall_ms = time.time_ns() // 1_000_000
-            incarnation = next_incarnation(wall_ms, action.attempt, action.last_incarnation)
+            incarnation = next_incarnation(wall_ms, action.fork_count, action.last_incarnation)
             oom_kills = procfs.oom_kills()
             port = None
             try:
@@ -761,7 +761,7 @@ class Agent:
         running.oom_kills = oom_kills
         self._running[worker] = running
         self._forked[worker] = process
-        self._deaths.forked(worker, handle.pid, lock)
+        self._death_notices.forked(worker, handle.pid, lock)
         self._tasks.start(self._subscribe_heartbeats(worker))
         running.attach(asyncio.get_running_loop(), lambda: self._on_exit(worker, running))
 
@@ -770,7 +770,7 @@ class Agent:
             self._context,
             action,
             incarnation,
-            threads=self._threads,
+            threads=self._threads_per_worker,
             sources=self._forkserver.sources,
             trace=trace,
             memory=self._snapshots.shared_paths(),
@@ -779,7 +779,7 @@ class Agent:
     async def _fork_standby(
         self, worker: str, role: StandbyRole, plan: StandbyPlan
     ) -> ForkedProcess:
-        action = Fork(worker, attempt=0, last_incarnation=0, device=role.device)
+        action = Fork(worker, fork_count=0, last_incarnation=0, device=role.device)
         async with self._factory.lock:
             spec = replace(self._worker_spec(action, incarnation=0), standby=plan)
             return await self._factory.fork_worker(spec, self._standbys.shared_modules)
@@ -809,7 +809,7 @@ class Agent:
         self._standbys.close()
         if not await asyncio.to_thread(self._forkserver.stop, _FORKSERVER_STOP_TIMEOUT):
             self._report(
-                f"PID {self._forkserver.guard} not reaped: the orphan guard is still waiting for "
+                f"PID {self._forkserver.guard_pid} not reaped: the orphan guard is still waiting for "
                 "processes of this node"
             )
         for running in self._running.values():

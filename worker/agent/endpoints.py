@@ -34,11 +34,11 @@ def probe_response(state: AgentState, path: str) -> tuple[HTTPStatus, str]:
     scheduler from evicting another node too early.
     """
     if path == "/livez":
-        return HTTPStatus.OK, state.mode
+        return HTTPStatus.OK, state.phase
     if path != "/readyz":
         return HTTPStatus.NOT_FOUND, "unknown path: use /livez or /readyz"
-    if state.mode != "running":
-        return HTTPStatus.SERVICE_UNAVAILABLE, state.mode
+    if state.phase != "running":
+        return HTTPStatus.SERVICE_UNAVAILABLE, state.phase
     if any(_takes_part(record) for record in state.records):
         return HTTPStatus.OK, "takes part"
     return HTTPStatus.SERVICE_UNAVAILABLE, "no worker on this node is a member of the job"

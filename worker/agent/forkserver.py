@@ -59,7 +59,7 @@ class Forkserver:
 
     Call `ensure_running` first and `stop` last. Forks block, and must not run concurrently (see
     `ProcessFactory`). Once `lost` is set, call `fall_back`. If that returns False, wait with
-    `ended`, and then call `recover`.
+    `wait_for_guard_exit`, and then call `recover`.
     """
 
     def __init__(self, will: LastWill | None = None, *, preload_torch: bool = True) -> None:
@@ -76,7 +76,7 @@ class Forkserver:
         self.lost = False
 
     @property
-    def guard(self) -> int | None:
+    def guard_pid(self) -> int | None:
         """PID of the orphan guard, or None if it has not been started."""
         return stdlib_internals.forkserver_pid()
 
@@ -161,7 +161,7 @@ class Forkserver:
         finally:
             out_end.close()
             err_end.close()
-        # The exit status can be read only once, and `exit_code` would mistake its absence for a
+        # The exit status can be read only once, and `take_exit_code` would mistake its absence for a
         # dead forkserver.
         stdlib_internals.reserve_exit_code(process)
         for end in (out, err):
@@ -249,7 +249,7 @@ class Forkserver:
         self.lost = False
         return True
 
-    def exit_code(self, handle: ProcessHandle) -> int | None:
+    def take_exit_code(self, handle: ProcessHandle) -> int | None:
         """Return a worker's exit status or negated signal number, or None if it is running.
 
         The exit status can be read only once.
@@ -270,13 +270,13 @@ class Forkserver:
     def recover(self) -> None:
         """Restart the orphan guard and the forkserver.
 
-        Call this from the main thread, after `ended`.
+        Call this from the main thread, after `wait_for_guard_exit`.
         """
         tracker = stdlib_internals.resource_tracker_pid()
         if not self._is_guard_alive():
             # A guard that was killed did not clean up, and its orphans have been reparented to the
             # agent.
-            sweep(frozenset(pid for pid in (tracker, self.guard) if pid), seconds=1.0)
+            sweep(frozenset(pid for pid in (tracker, self.guard_pid) if pid), seconds=1.0)
         self.ensure_running()
         self._shared = {}
         self.lost = False
@@ -286,16 +286,16 @@ class Forkserver:
         if self._stopped:
             return not self._is_guard_alive()
         self._stopped = True
-        if self.guard:
+        if self.guard_pid:
             with suppress(ProcessLookupError):
-                os.kill(self.guard, signal.SIGUSR1)
-        ended = self.ended(seconds)
+                os.kill(self.guard_pid, signal.SIGUSR1)
+        ended = self.wait_for_guard_exit(seconds)
         # The agent exits with `os._exit`, which skips multiprocessing's own cleanup of this
         # directory.
         shutil.rmtree(stdlib_internals.temp_dir(), ignore_errors=True)
         return ended
 
-    def ended(self, seconds: float) -> bool:
+    def wait_for_guard_exit(self, seconds: float) -> bool:
         """Wait up to `seconds` for the orphan guard to exit. Returns False on timeout."""
         deadline = monotonic() + seconds
         while self._is_guard_alive():
@@ -305,12 +305,12 @@ class Forkserver:
         return True
 
     def _is_guard_alive(self) -> bool:
-        if not self.guard:
+        if not self.guard_pid:
             return False
         try:
             # Do not reap the guard. The standard library does that when it starts the next
             # forkserver.
-            ended = os.waitid(os.P_PID, self.guard, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+            ended = os.waitid(os.P_PID, self.guard_pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
         except ChildProcessError:
             return False
         return ended is None

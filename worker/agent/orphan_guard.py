@@ -36,7 +36,7 @@ AGENT_WILL = "REKNIT_AGENT_WILL"
 See `last_will`.
 """
 _PARENT_GONE = signal.SIGUSR1
-_WATCHED = {
+_WATCHED_SIGNALS = {
     signal.SIGCHLD,
     _PARENT_GONE,
     signal.SIGINT,
@@ -59,12 +59,12 @@ def start_guard(agent: int, will: str | None, scratch: str | None) -> None:
     """
     with suppress(PermissionError):  # The process is already a session leader.
         os.setsid()
-    signal.pthread_sigmask(signal.SIG_BLOCK, _WATCHED)
+    signal.pthread_sigmask(signal.SIG_BLOCK, _WATCHED_SIGNALS)
     adopt_orphans()
     guard = os.getpid()
     forkserver = os.fork()
     if forkserver == 0:
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, _WATCHED)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, _WATCHED_SIGNALS)
         die_with_parent(guard)
         return
 
@@ -103,7 +103,7 @@ def _watch(agent: int, forkserver: int) -> None:
     """Reap orphans until the agent or the forkserver exits, ignoring the usual stop signals."""
     die_with_parent(agent, _PARENT_GONE)
     while True:
-        number = signal.sigwait(_WATCHED)
+        number = signal.sigwait(_WATCHED_SIGNALS)
         if number == _PARENT_GONE or forkserver in _reap():
             return
 

@@ -116,7 +116,7 @@ class TracebackFilter:
         The lines of a traceback are buffered until the traceback is complete.
         """
         if line == _TRACEBACK_HEADER:
-            incomplete = self.rest()
+            incomplete = self.flush()
             self._buffered = [line]
             return incomplete
         if not self._buffered:
@@ -128,17 +128,17 @@ class TracebackFilter:
         if line and not line.startswith(b" "):
             return self._deduplicate(line)
         if len(self._buffered) >= _MAX_TRACEBACK_LINES:
-            return self.rest()
+            return self.flush()
         return []
 
-    def rest(self) -> list[bytes]:
+    def flush(self) -> list[bytes]:
         """Return and clear the buffered lines of an incomplete traceback."""
         buffered = self._buffered
         self._buffered = []
         return buffered
 
     def _deduplicate(self, error: bytes) -> list[bytes]:
-        lines = self.rest()
+        lines = self.flush()
         if self._seen.note(b"\n".join(lines)):
             return lines
         # The summary at the end of the run reports the number of occurrences across all nodes.
@@ -242,7 +242,7 @@ class OutputPipe:
 
     def _end(self) -> None:
         self._flush()
-        self._show(self._tracebacks.rest())
+        self._show(self._tracebacks.flush())
         if self.forward is not None:
             self.forward(b"")
 

@@ -87,7 +87,7 @@ class ProcessFactory:
             if self._context.mode != "ring":
                 channel, child_channel = connect()
 
-            liveness_lock = self._liveness_locks.make()
+            liveness_lock = self._liveness_locks.create()
             if liveness_lock is not None:
                 on_error.callback(liveness_lock.close)
                 after_fork.callback(liveness_lock.close_descriptor)
@@ -118,7 +118,7 @@ class ProcessFactory:
     async def recover_forkserver(self) -> None:
         """Replace the forkserver if it has died. The caller holds the lock."""
         if self._forkserver.lost and not self._forkserver.fall_back():
-            await asyncio.to_thread(self._forkserver.ended, _GUARD_EXIT_TIMEOUT)
+            await asyncio.to_thread(self._forkserver.wait_for_guard_exit, _GUARD_EXIT_TIMEOUT)
             self._forkserver.recover()
 
     def start_store(self, listener: socket.socket, on_error: Callable[[str], None]) -> None:

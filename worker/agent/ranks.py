@@ -71,7 +71,7 @@ class Ranks:
     """Manages the rank processes of one node in restart mode.
 
     A process passes through `reserve_port`, `add` (idle), `start` (running the script), optionally
-    `stop`, and `exited`. Its control messages update its `RankProcess`, and may become reducer
+    `stop`, and `on_exit`. Its control messages update its `RankProcess`, and may become reducer
     inputs or events. A rank is *attached* once its script uses ``reknit.State``.
 
     This object outlives the ranks, and passes what it knows about the run to each new attempt in
@@ -104,7 +104,7 @@ class Ranks:
         # This node's processes and resources.
         self._processes: dict[str, RankProcess] = {}
         self._master_port: socket.socket | None = None
-        self._cpus: list[tuple[int, ...]] = []  # By GPU.
+        self._cpus_by_gpu: list[tuple[int, ...]] = []
 
         # What the ranks of later attempts must know about the run.
         self._first_run: str | None = None  # The start of the lineage that `_reached_step` is in.
@@ -112,18 +112,18 @@ class Ranks:
         self._event_log = ""
         self._history = History()
         self._latest_checkpoint: tuple[int, int] | None = None  # Its generation and step.
-        self._servers: dict[str, ReductionServerJoined] = {}
+        self._reduction_servers: dict[str, ReductionServerJoined] = {}
         self._resume_tests: dict[str, agent_channel.ResumeTestProgress] = {}  # By worker.
 
         # The latest attempt. `start` resets these values.
         self._generation = 0
         self._spec = JobSubmitted(run="", script="")
-        self._in_rank_order: list[str] = []  # This node's workers.
-        self._nodes: list[str] = []  # The node of each rank.
+        self._local_workers: list[str] = []  # In rank order.
+        self._node_of_rank: list[str] = []
         self._numerical_checks = NumericalChecks()
         self._snapshot_spares: tuple[tuple[str, str], ...] = ()
         self._is_resize_deferred = False
-        self._reported: set[str] = set()  # The message IDs of the published reports.
+        self._posted_message_ids: set[str] = set()
 
     def __contains__(self, worker: str) -> bool:
         return worker in self._processes
@@ -146,7 +146,7 @@ class Ranks:
         Raises ``UsageError`` on failure.
         """
         if self._options.numa_binding != "off":
-            self._cpus = await numa_binding.find_cpus(self._options.numa_binding)
+            self._cpus_by_gpu = await numa_binding.find_cpus(self._options.numa_binding)
 
     def roles(self, nodes: Sequence[str], workers: Sequence[str]) -> dict[str, StandbyRole]:
         """Return the settings of the local ``workers`` that do not depend on the attempt.
@@ -161,7 +161,7 @@ class Ranks:
                 nodes, rank, self._options, max_restarts=limit, inherited=os.environ
             )
             roles[worker] = StandbyRole(
-                environment, cpus=numa_binding.cpus_of(self._cpus, local_rank)
+                environment, cpus=numa_binding.cpus_of(self._cpus_by_gpu, local_rank)
             )
         return roles
 
@@ -207,7 +207,7 @@ class Ranks:
         if event.generation != self._generation:
             return
         if isinstance(event, UsableSizesReported):
-            if event.excludes(len(self._nodes)):
+            if event.excludes(len(self._node_of_rank)):
                 self._use_sigkill_for_stop()
         elif event.is_deferred != self._is_resize_deferred:
             self._is_resize_deferred = event.is_deferred
@@ -215,9 +215,9 @@ class Ranks:
 
     def _on_server_event(self, event: ReductionServerJoined | ReductionServerLeft) -> None:
         if isinstance(event, ReductionServerJoined):
-            self._servers[event.server] = event
-        elif event.server in self._servers and self._servers[event.server].address == event.address:
-            del self._servers[event.server]
+            self._reduction_servers[event.server] = event
+        elif event.server in self._reduction_servers and self._reduction_servers[event.server].address == event.address:
+            del self._reduction_servers[event.server]
         self._send_to_attached(agent_channel.ServerChanged(event))
 
     @property
@@ -271,16 +271,16 @@ class Ranks:
         """
         self._generation = world.generation
         self._spec = spec
-        self._nodes = [member.node for member in world.members]
+        self._node_of_rank = [member.node for member in world.members]
         self._numerical_checks = world.numerical_checks
         self._snapshot_spares = world.snapshot_spares
         self._is_resize_deferred = False
-        self._reported.clear()
+        self._posted_message_ids.clear()
 
-        ranks = [rank for rank, node in enumerate(self._nodes) if node == self._context.node]
-        self._in_rank_order = [world.members[rank].worker for rank in ranks]
+        ranks = [rank for rank, node in enumerate(self._node_of_rank) if node == self._context.node]
+        self._local_workers = [world.members[rank].worker for rank in ranks]
         if not keep_ports:
-            for worker in self._in_rank_order:
+            for worker in self._local_workers:
                 self._processes[worker].port.close()
             if self._master_port is not None and not uses_agent_store(world):
                 self._master_port.close()
@@ -306,7 +306,7 @@ class Ranks:
             streams=streams,
             stall_after=self._stall_after,
             require_hang_detection=self._spec.require_hang_detection,
-            cpus=numa_binding.cpus_of(self._cpus, local_rank),
+            cpus=numa_binding.cpus_of(self._cpus_by_gpu, local_rank),
         )
 
         process = self._processes[worker]
@@ -347,7 +347,7 @@ class Ranks:
         else:
             self._send_deferred_signal(worker)
 
-    def stop_waiting(self) -> None:
+    def send_deferred_signals(self) -> None:
         """Send the stop signals that were deferred to let the ranks save their state.
 
         Called after a rank has failed.
@@ -358,7 +358,7 @@ class Ranks:
     def _send_deferred_signal(self, worker: str) -> None:
         self._processes[worker].send_deferred_signal(self._running[worker])
 
-    def exited(self, exited: Exited) -> Exited:
+    def on_exit(self, exited: Exited) -> Exited:
         """Remove a rank process that has exited, and add its error and last step to ``exited``."""
         self._receive_all(exited.worker)
         counter = step_counter.read(self._processes[exited.worker].step_counter)
@@ -417,7 +417,7 @@ class Ranks:
     def progress(self) -> NodeProgress | None:
         """Return the step and the metrics of the running ranks, or None if no rank is running."""
         running = []
-        for worker in self._in_rank_order:
+        for worker in self._local_workers:
             process = self._processes.get(worker)
             if process is not None and process.started_at is not None:
                 running.append(process)
@@ -485,7 +485,7 @@ class Ranks:
             case agent_channel.Progress():
                 process.observe_progress(message, time.monotonic())
                 # Only a report after the signal counts, because the rank may have left the
-                # collective since the last.
+                # collective since its previous report.
                 if message.blocked and process.was_signaled:
                     self._dispatch_soon(Blocked(worker, time.monotonic()))
             case agent_channel.FeatureDisabled(warning=warning):
@@ -581,7 +581,7 @@ class Ranks:
             self._context.run, self._generation, message.source, message.usable
         )
         message_id = f"sizes-{report.run}-{report.generation}"
-        is_rank_zero = self._nodes[0] == self._context.node and worker == self._in_rank_order[0]
+        is_rank_zero = self._node_of_rank[0] == self._context.node and worker == self._local_workers[0]
         if message.ends_attempt:
             # The broker stores only the first message with this ID.
             self._post(Post(report, message_id))
@@ -592,7 +592,7 @@ class Ranks:
     def _report_fault(self, message: agent_channel.FaultFound) -> None:
         fault = message.fault
         if fault.rank is not None and fault.node is None:
-            fault = msgspec.structs.replace(fault, node=self._nodes[fault.rank])
+            fault = msgspec.structs.replace(fault, node=self._node_of_rank[fault.rank])
         report = NumericalFaultReported(self._context.run, self._generation, message.outcome, fault)
         message_id = (
             f"fault-{report.run}-{report.generation}-{report.outcome}-{fault.kind}-{fault.step}"
@@ -605,9 +605,9 @@ class Ranks:
 
         Return False if another rank of this node has already made it.
         """
-        if message_id in self._reported:
+        if message_id in self._posted_message_ids:
             return False
-        self._reported.add(message_id)
+        self._posted_message_ids.add(message_id)
         self._post(Post(report, message_id))
         return True
 
@@ -635,7 +635,7 @@ class Ranks:
             address=self._snapshots.listen(),
             checkpoint_steps=self._spec.checkpoint_every_steps,
             checkpoint_seconds=self._spec.checkpoint_every_seconds,
-            servers=tuple(self._servers.values()),
+            servers=tuple(self._reduction_servers.values()),
             on_resume_mismatch=self._spec.on_resume_mismatch,
             test_resume=self._spec.test_resume,
             reached_step=self._reached_step,

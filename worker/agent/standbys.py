@@ -98,18 +98,19 @@ class Standbys:
 
         # What the script imports.
         self._recordings: dict[str, _Recording] = {}  # By local worker.
-        self._published: ImportRecord | None = None  # What all published records have in common.
-        self._common: ImportRecord | None = None  # The cached result of `_common_record`.
-        self._common_sources: list[ImportRecord | None] = [None]  # The key of that cache.
-        self._failed: set[str] = set()  # The modules that a standby could not import.
-        self._publishes = False  # Whether this node publishes its record for the other nodes.
+        # What the records that nodes have published have in common.
+        self._published_record: ImportRecord | None = None
+        self._common_cache: ImportRecord | None = None  # The result of `_common_record`.
+        self._common_cache_key: list[ImportRecord | None] = [None]
+        self._failed_modules: set[str] = set()  # The modules that a standby could not import.
+        self._should_publish = False  # Whether this node publishes its record for other nodes.
         self._has_published = False
 
         # The standbys and their roles, by worker.
         self._roles: dict[str, StandbyRole] = {}
-        self._expected: Mapping[str, StandbyRole] | None = None  # The roles after a planned resize.
+        self._planned_roles: Mapping[str, StandbyRole] | None = None
         self._standbys: dict[str, _Standby] = {}
-        self._exiting: list[int] = []  # The PIDs of discarded standbys that still hold memory.
+        self._exiting_pids: list[int] = []  # Discarded standbys that still hold memory.
         self._retry_at = 0.0  # No standby is started before this monotonic time.
 
         self._has_announced = False  # Whether the console has shown that restarts will be fast.
@@ -139,7 +140,7 @@ class Standbys:
         common = self._common_record()
         if self.status == "off" or common is None:
             return False
-        return record.may_read_rank(self._select(common))
+        return record.may_read_rank(self._standby_imports(common))
 
     def on_event(self, event: Event) -> None:
         """Adopt the imports that another node publishes, and drop them on a requested restart."""
@@ -151,10 +152,10 @@ class Standbys:
                     self._adopt(msgpack_codec.decode(event.imports, ImportRecord))
 
     def _adopt(self, published: ImportRecord) -> None:
-        if self._published is None:
-            self._published = published
+        if self._published_record is None:
+            self._published_record = published
         else:
-            self._published = record.common(self._published, published)
+            self._published_record = record.common(self._published_record, published)
         if not self._recordings:  # Otherwise the local records may still be growing.
             self._agent.share(self.shared_modules)
 
@@ -174,8 +175,8 @@ class Standbys:
         recording = _Recording(role, self._record_for(worker, role))
         self._recordings[worker] = recording
         self._roles[worker] = role
-        self._expected = None
-        self._publishes |= publish
+        self._planned_roles = None
+        self._should_publish |= publish
         if self.status == "ready":
             self.status = "preparing"
         # Messages may still be waiting when the process has been reaped.
@@ -190,8 +191,8 @@ class Standbys:
 
     def expect(self, roles: Mapping[str, StandbyRole] | None) -> None:
         """Prepare standbys for the roles of a planned resize, or with None for the current ones."""
-        if roles != self._expected and self.status != "off":
-            self._expected = roles
+        if roles != self._planned_roles and self.status != "off":
+            self._planned_roles = roles
             self.status = "preparing"
 
     def take(self, worker: str, device: int | None) -> ForkedProcess | None:
@@ -201,9 +202,9 @@ class Standbys:
         """
         # The next standby must not slow down this start.
         self._roles.pop(worker, None)
-        if self._expected is not None:
-            self._expected = {
-                other: role for other, role in self._expected.items() if other != worker
+        if self._planned_roles is not None:
+            self._planned_roles = {
+                other: role for other, role in self._planned_roles.items() if other != worker
             }
         if (standby := self._standbys.get(worker)) is None:
             return None
@@ -218,7 +219,7 @@ class Standbys:
         """Start and stop standbys as needed, and update :attr:`status`."""
         if self.status == "off":
             return
-        roles = self._roles if self._expected is None else self._expected
+        roles = self._roles if self._planned_roles is None else self._planned_roles
         self._discard_outdated(roles)
         if not self._can_start_standbys():
             self.status = "preparing"
@@ -248,16 +249,16 @@ class Standbys:
         for worker, standby in list(self._standbys.items()):
             if standby.role != roles.get(worker):
                 self._discard(worker)
-        self._exiting = [pid for pid in self._exiting if procfs.resident_bytes(pid)]
+        self._exiting_pids = [pid for pid in self._exiting_pids if procfs.resident_bytes(pid)]
 
     def _can_start_standbys(self) -> bool:
         """Return whether the imports are known, and discarded standbys have freed their memory.
 
         Unless a resize is planned, the standbys also wait until the workers have started up.
         """
-        if self._exiting:  # Discarded standbys still hold memory.
+        if self._exiting_pids:  # Discarded standbys still hold memory.
             return False
-        if self._expected is None and not self._have_workers_started_up():
+        if self._planned_roles is None and not self._have_workers_started_up():
             return False
         return self._common_record() is not None
 
@@ -268,7 +269,7 @@ class Standbys:
         """Return the imports of each standby that should be started, by worker."""
         missing = {}
         for worker, role in roles.items():
-            imports = self._select(self._record_for(worker, role))
+            imports = self._standby_imports(self._record_for(worker, role))
             if imports and worker not in self._standbys:
                 missing[worker] = imports
         return missing
@@ -303,11 +304,11 @@ class Standbys:
             self._discard(worker)
         self._recordings = {}
         self._roles = {}
-        self._expected = None
-        self._published = None
-        self._common = None
-        self._common_sources = [None]
-        self._failed = set()
+        self._planned_roles = None
+        self._published_record = None
+        self._common_cache = None
+        self._common_cache_key = [None]
+        self._failed_modules = set()
         self._has_published = False
 
     def _common_record(self) -> ImportRecord | None:
@@ -317,16 +318,16 @@ class Standbys:
 
         The initial cache key, ``[None]``, equals the sources while there are no records.
         """
-        sources = [self._published, *(recording.record for recording in self._recordings.values())]
-        if sources != self._common_sources:
+        sources = [self._published_record, *(recording.record for recording in self._recordings.values())]
+        if sources != self._common_cache_key:
             records = [
                 record.for_any_rank(recording.record) for recording in self._recordings.values()
             ]
-            if self._published is not None:
-                records.append(self._published)
-            self._common = functools.reduce(record.common, records)
-            self._common_sources = sources
-        return self._common
+            if self._published_record is not None:
+                records.append(self._published_record)
+            self._common_cache = functools.reduce(record.common, records)
+            self._common_cache_key = sources
+        return self._common_cache
 
     def _record_for(self, worker: str, role: StandbyRole) -> ImportRecord:
         """Return the most specific record that is valid for a worker in a role."""
@@ -335,22 +336,22 @@ class Standbys:
             if recording.role == role:
                 return recording.record
             return record.for_any_rank(recording.record)
-        if self._published is not None:
-            return self._published
+        if self._published_record is not None:
+            return self._published_record
         for recording in self._recordings.values():
             if recording.has_started_up:
                 return record.for_any_rank(recording.record)
         return ImportRecord()
 
-    def _select(self, recorded: ImportRecord) -> tuple[Import, ...]:
+    def _standby_imports(self, recorded: ImportRecord) -> tuple[Import, ...]:
         """Return the recorded imports that a standby has to perform itself."""
         packages = self._context.preload_packages.replace(",", " ").split()
         return record.standby_imports(
-            recorded, shared=self.shared_modules, packages=packages, failed=self._failed
+            recorded, shared=self.shared_modules, packages=packages, failed=self._failed_modules
         )
 
     def _publish(self) -> None:
-        if not self._publishes or self._has_published:
+        if not self._should_publish or self._has_published:
             return
         # All nodes keep only what the published records have in common, so an incomplete one would
         # last for the run.
@@ -380,7 +381,7 @@ class Standbys:
         for kill in (os.killpg, os.kill):  # An import may have started child processes.
             with suppress(ProcessLookupError):
                 kill(process.handle.pid, signal.SIGKILL)
-        self._exiting.append(process.handle.pid)
+        self._exiting_pids.append(process.handle.pid)
         process.close()
 
     def _turn_off(self, free_bytes: int) -> None:
@@ -404,8 +405,8 @@ class Standbys:
                 self._discard(worker)
 
     def _note_failure(self, module: str, error: str) -> None:
-        if module not in self._failed:
-            self._failed.add(module)
+        if module not in self._failed_modules:
+            self._failed_modules.add(module)
             self._agent.report(
                 f"restarts will be slower, because a standby process cannot import {module}: "
                 f"{error}"

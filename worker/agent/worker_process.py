@@ -48,7 +48,7 @@ def worker_spec(
         endpoint=agent_context.endpoint.acting_as("worker", agent_context.job, action.worker),
         worker=action.worker,
         incarnation=incarnation,
-        attempt=action.attempt,
+        attempt=action.fork_count,
         device=action.device,
         sources=sources,
         trace=trace,
@@ -110,7 +110,7 @@ class LivenessLocks:
         self._report = report
         self._is_supported = True
 
-    def make(self) -> LivenessLock | None:
+    def create(self) -> LivenessLock | None:
         """Return a lock that the kernel releases when its worker dies, if that is supported."""
         if self._is_supported:
             try:
@@ -265,7 +265,7 @@ class WorkerProcess:
             code=code,
             now=now,
             out_of_memory=oom_kills.cgroup > self.oom_kills.cgroup,
-            machine_short=oom_kills.machine > self.oom_kills.machine,
+            machine_out_of_memory=oom_kills.machine > self.oom_kills.machine,
             orphaned=orphaned,
             stderr_tail=self.err.tail,
             step=self.step,

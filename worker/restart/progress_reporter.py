@@ -27,17 +27,17 @@ from .hang_detection import FlightRecorder
 from .wait_sampler import SAMPLE_INTERVAL, WaitSampler
 
 # Seconds between two observations.
-_INTERVAL = 0.25
+_OBSERVATION_INTERVAL = 0.25
 # Seconds between two reports while the rank is neither stalled nor blocked.
-_QUIET_REPORT_SECONDS = 1.0
+_HEALTHY_REPORT_INTERVAL = 1.0
 # gloo retires a collective when it times out, so only an earlier report can show it.
-_TIMEOUT_MARGIN = 2 * _INTERVAL
+_TIMEOUT_MARGIN = 2 * _OBSERVATION_INTERVAL
 _SHORT_STALL_SECONDS = 1.0
 _STACK_DEPTH = 25
 # Reports with new collectives and no new imports, after which the script has started up.
-_ACTIVE_REPORTS = 2
+_STARTUP_ACTIVE_REPORTS = 2
 # Time without new imports after which a script that runs no collectives has started up.
-_QUIET_SECONDS = 10.0
+_STARTUP_IDLE_SECONDS = 10.0
 
 
 def process_group_exists() -> bool:
@@ -55,7 +55,7 @@ class ProgressReporter:
     """A thread that reports a rank's Python stack and stalled collectives to the agent.
 
     The main thread calls only :meth:`start` and :meth:`stop`, and the reporting thread owns all
-    observations. It runs ``_report`` every ``_INTERVAL`` seconds, and ``_sample`` in between.
+    observations. It runs ``_report`` every ``_OBSERVATION_INTERVAL`` seconds, and ``_sample`` in between.
 
     A rank is *stalled* if its collectives have not advanced for ``stall_after`` seconds, or for
     half of torch's shortest timeout. It is *blocked* if it waits in a collective while the agent is
@@ -81,9 +81,9 @@ class ProgressReporter:
         self._stall_after = stall_after
         self._on_started_up = on_started_up
         self._main_thread = threading.get_ident()
-        self._reporting = threading.Lock()
+        self._observation_lock = threading.Lock()
         self._stopped = False
-        # The script may patch the module.
+        # The script may patch the `time` module.
         self._wall_time = time.time
 
         # The rank's collectives. It is stalled for as long as `_activity` does not change.
@@ -99,7 +99,7 @@ class ProgressReporter:
 
         # What the agent has received.
         self._is_connecting = False
-        self._reported = agent_channel.Progress(stack="")
+        self._last_report = agent_channel.Progress(stack="")
         self._next_report_at = 0.0
 
         # The evidence that the script has finished its imports.
@@ -123,7 +123,7 @@ class ProgressReporter:
 
         After this returns, the reporting thread no longer calls torch.
         """
-        with self._reporting:
+        with self._observation_lock:
             self._stopped = True
 
     def _run(self) -> None:
@@ -136,7 +136,7 @@ class ProgressReporter:
             # The ranks of a node report at the same times, so the agent wakes up once. After a late
             # report, the next one is at least half an interval away.
             now = monotonic()
-            report_at = now + until_next_period(now, _INTERVAL)
+            report_at = now + until_next_period(now, _OBSERVATION_INTERVAL)
             while self._has_collectives and sample_at < report_at:
                 sleep(max(sample_at - monotonic(), 0.0))
                 if not self._observe(self._sample, monotonic()):
@@ -152,7 +152,7 @@ class ProgressReporter:
 
         Returns whether the thread should continue.
         """
-        with self._reporting:
+        with self._observation_lock:
             if self._stopped:
                 return False
             try:
@@ -199,7 +199,7 @@ class ProgressReporter:
         blocked = is_still and self._is_blocked_while_stopping(counters, initializing=initializing)
         if self._is_report_due(now, stall, blocked=blocked):
             waits = self._sampler.waits if counters else None
-            self._reported = agent_channel.Progress(
+            self._last_report = agent_channel.Progress(
                 stack=self._stack,
                 stall=stall,
                 blocked=blocked,
@@ -208,8 +208,8 @@ class ProgressReporter:
                 waits=waits,
                 short_stall=self._short_stall(now, counters, initializing=initializing),
             )
-            self._next_report_at = now - now % _QUIET_REPORT_SECONDS + _QUIET_REPORT_SECONDS
-            agent_channel.send(self._agent, self._reported)
+            self._next_report_at = now - now % _HEALTHY_REPORT_INTERVAL + _HEALTHY_REPORT_INTERVAL
+            agent_channel.send(self._agent, self._last_report)
         self._check_started_up(now, active=active and initialized)
 
     def _report_connecting_once(self) -> None:
@@ -220,7 +220,7 @@ class ProgressReporter:
     def _is_report_due(self, now: float, stall: Stall | None, *, blocked: bool) -> bool:
         if stall is not None or blocked:
             return True
-        has_stall_ended = self._reported.stall is not None
+        has_stall_ended = self._last_report.stall is not None
         return has_stall_ended or now >= self._next_report_at
 
     def _stall(self, now: float, *, initializing: bool, initialized: bool) -> Stall | None:
@@ -310,8 +310,8 @@ class ProgressReporter:
         elif active:
             self._active_reports += 1
 
-        is_training = self._active_reports >= _ACTIVE_REPORTS
-        is_quiet = now - self._imported_at >= _QUIET_SECONDS
+        is_training = self._active_reports >= _STARTUP_ACTIVE_REPORTS
+        is_quiet = now - self._imported_at >= _STARTUP_IDLE_SECONDS
         if not is_training and not is_quiet:
             return
         if self._on_started_up():

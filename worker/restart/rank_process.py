@@ -209,7 +209,7 @@ def _start_afresh(
             f"import sys; sys.path[:] = {fresh.path!a}; import {__name__} as it; "
             f"it.continue_afresh{descriptors}"
         )
-        # The forkserver was started with that seed.
+        # The forkserver also defaults to this hash seed.
         variables = {"PYTHONHASHSEED": "0"} | fresh.environment
         os.execve(sys.executable, [sys.executable, "-c", code], variables)  # noqa: S606
 
@@ -239,7 +239,7 @@ def _start(
     spec: WorkerSpec,
     start: agent_channel.Start,
     agent: socket.socket,
-    imports: _Recording | None,
+    recording: _Recording | None,
     *,
     no_python: bool,
 ) -> NoReturn:
@@ -258,7 +258,7 @@ def _start(
     if python:
         _execute([python, *python_args])
     sys.orig_argv = [sys.executable, *python_args]
-    _run_script(spec, args, start, agent, imports)
+    _run_script(spec, args, start, agent, recording)
 
 
 def _arguments(spec: WorkerSpec, local_rank: int) -> list[str]:
@@ -274,7 +274,7 @@ def _run_script(
     args: list[str],
     start: agent_channel.Start,
     agent: socket.socket,
-    imports: _Recording | None,
+    recording: _Recording | None,
 ) -> NoReturn:
     """Run the training script, report its progress and its exception to the agent, and exit."""
     pid = os.getpid()
@@ -284,9 +284,9 @@ def _run_script(
     # A standby was seeded before its imports, which may draw random numbers.
     if spec.standby is None:
         seed_generators(from_env(WORKER, WorkerContext))
-    if imports is not None:
+    if recording is not None:
         directory = script_runner.script_directory(spec.script, module=spec.module)
-        recorder.start(imports.channel, directory, imports.inherited)
+        recorder.start(recording.channel, directory, recording.inherited)
 
     reporter.start()
     error = script_runner.run(spec.script, args, module=spec.module)

@@ -211,7 +211,7 @@ class FakeMember(Script):
         buffer[:] = self.reference.result(step).view(np.uint8)
         result = Result(buffer, self.reference.committed(step), self.reference.shape)
         self.driver.send(ev.CatchUpResultReceived(result))
-        self.catch_up_server.committed(result)
+        self.catch_up_server.stream_result(result)
 
     def wait_for(self, step: int) -> None:
         """Wait until the script has applied everything before `step`."""
@@ -291,7 +291,7 @@ class FakeRun:
         self._error: BaseException | None = None
         self._thread: threading.Thread | None = None
         for member in self.members.values():
-            member.catch_up_server.serving(self.world())
+            member.catch_up_server.set_world(self.world())
 
     def world(self, *more: Member) -> WorldChanged:
         members = (*(m.member for m in self.members.values()), *more)
@@ -348,7 +348,7 @@ class FakeRun:
         """Add a member that already has the current state. Call this between steps."""
         made = FakeMember(name, self.reference, start=self.step)
         self.members[name] = made
-        made.catch_up_server.serving(self.world())
+        made.catch_up_server.set_world(self.world())
         made.wait_for(self.step)
         return made
 
@@ -369,7 +369,7 @@ class FakeRun:
             worker=joining_worker.name, incarnation=1, node="c", pid=0, address="127.0.0.1:1"
         )
         for member in self.members.values():
-            member.catch_up_server.serving(self.world(me))
+            member.catch_up_server.set_world(self.world(me))
 
     def ended(
         self,

@@ -33,7 +33,7 @@ class Node:
 
     def __init__(self, nproc: int = 2, *, begin: bool = True) -> None:
         new = initial_state("w0", "job", "run", nproc, grace=5, evict_grace=1, host="h", pid=1)
-        self.state = replace(new, joined=JOINED)
+        self.state = replace(new, joined_seq=JOINED)
         self.now = 0.0
         self.seq = JOINED
         self.did: list[Action] = []
@@ -50,9 +50,9 @@ class Node:
         self.did.extend(decision.actions)
         return list(decision.actions)
 
-    def receive(self, event: Event, seq: int | None = None, ahead: float = 0.0) -> list[Action]:
+    def receive(self, event: Event, seq: int | None = None, broker_clock_offset: float = 0.0) -> list[Action]:
         self.seq += 1
-        return self.feed(EventReceived(event, seq or self.seq, self.now, ahead))  # type: ignore[arg-type]
+        return self.feed(EventReceived(event, seq or self.seq, self.now, broker_clock_offset))  # type: ignore[arg-type]
 
     def tick(self, seconds: float = 0.25, letter: str = "S") -> list[Action]:
         self.now += seconds
@@ -68,7 +68,7 @@ class Node:
         for record in self.state.records:
             if record.phase == "forking":
                 self.pids += 1
-                new = next_incarnation(int(self.now * 1000), record.attempt, record.incarnation)
+                new = next_incarnation(int(self.now * 1000), record.fork_count, record.incarnation)
                 self.feed(Forked(record.worker, new, self.pids, self.now))
 
     def register(self, index: int = 0) -> list[Action]:

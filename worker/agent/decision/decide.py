@@ -77,7 +77,7 @@ def decide(state: AgentState, trigger: Input) -> Decision:
     The input's handler runs first. A fixed sequence of rules then performs whatever is due in the
     new state, such as a fork or the agent's exit, so that no handler has to check for that.
     """
-    if state.mode == "ended":
+    if state.phase == "ended":
         return Decision(state)
     decision = _dispatch(state, trigger)
     for rule in (
@@ -91,7 +91,7 @@ def decide(state: AgentState, trigger: Input) -> Decision:
         saving.reconcile,
         shutdown.exit_if_idle,
     ):
-        if decision.state.mode != "ended":
+        if decision.state.phase != "ended":
             decision = decision.chain(rule, trigger.now)
     return decision
 
@@ -138,8 +138,8 @@ def _dispatch(state: AgentState, trigger: Input) -> Decision:  # noqa: C901, PLR
         case Registered():
             decision = registration.on_registered(state, trigger)
         case StartupCompleted():
-            if state.mode == "starting":
-                state = replace(state, mode="running")
+            if state.phase == "starting":
+                state = replace(state, phase="running")
             decision = Decision(state)
     return decision
 
@@ -153,7 +153,7 @@ def _on_event(state: AgentState, trigger: EventReceived) -> Decision:  # noqa: P
     match trigger.event:
         case JobSubmitted(run=state.run):
             return Decision(replace(state, submitted=True))
-        case JobFinished(run=state.run) as event if state.mode != "failing":
+        case JobFinished(run=state.run) as event if state.phase != "failing":
             return shutdown.finish(state, event, trigger.now)
         case WorldChanged(mode="restart") as event:
             return ranks.on_world(state, event, trigger.now)
@@ -164,10 +164,10 @@ def _on_event(state: AgentState, trigger: EventReceived) -> Decision:  # noqa: P
         case TargetsSet() as event:
             return membership.on_targets(state, event, trigger.now)
         case NodeQuarantined() as event:
-            return membership.on_quarantined(state, event, trigger.ahead, trigger.now)
-        case JobStopRequested() as event if state.submitted or trigger.seq > state.joined:
+            return membership.on_quarantined(state, event, trigger.broker_clock_offset, trigger.now)
+        case JobStopRequested() as event if state.submitted or trigger.seq > state.joined_seq:
             return _stop(state, event, trigger.now)
-        case event if trigger.seq > state.joined:
+        case event if trigger.seq > state.joined_seq:
             return _on_event_since_joining(state, event, trigger.now)
     return Decision(state)
 
@@ -179,7 +179,7 @@ def _on_event_since_joining(state: AgentState, event: Event, now: float) -> Deci
         case JobScaled():
             # Apply the next target even if it is unchanged, so that workers drained since then are
             # replaced.
-            return Decision(replace(state, target=None))
+            return Decision(replace(state, target_workers=None))
         case WorkerRegistered():
             return membership.on_registered(state, event)
         case WorkerLeasing():
@@ -229,9 +229,9 @@ def _stop(state: AgentState, request: JobStopRequested, now: float) -> Decision:
     if request.reason:
         reason += f": {request.reason}"
     if request.missing_nodes:
-        state = replace(state, code=MISSING_NODES_EXIT_CODE)
+        state = replace(state, exit_code=MISSING_NODES_EXIT_CODE)
     if request.at_once:
-        return shutdown.leave_immediately(saving.discard(state), now, reason, state.code)
+        return shutdown.leave_immediately(saving.discard(state), now, reason, state.exit_code)
     return shutdown.leave(state, now, reason)
 
 
@@ -239,7 +239,7 @@ def _drain(state: AgentState, target: str, detail: str, now: float, *, replaced:
     """Handle a drain request, whose `target` is a node name or a worker ID."""
     reason = f"drained: {detail}" if detail else "drained"
     if target == state.node:
-        if state.mode == "draining" and state.exit_reason == _SIGNAL_REASON:
+        if state.phase == "draining" and state.exit_reason == _SIGNAL_REASON:
             # The signal arrived before the drain request that explains it.
             return Decision(replace(state, exit_reason=reason))
         return shutdown.leave(state, now, reason)
@@ -259,13 +259,13 @@ def _drain(state: AgentState, target: str, detail: str, now: float, *, replaced:
 
 def _on_signal(state: AgentState, trigger: Signaled) -> Decision:
     """Drain the node on the first stop signal, and exit without saving on the second."""
-    if state.signals == 0:
+    if state.stop_signal_count == 0:
         state = replace(state, signaled_at=trigger.now, stop_signal=trigger.number)
     elif trigger.now < state.signaled_at + _DUPLICATE_SIGNAL_SECONDS:
         return Decision(state)
-    state = replace(state, signals=state.signals + 1)
+    state = replace(state, stop_signal_count=state.stop_signal_count + 1)
     name = signal.Signals(trigger.number).name
-    if state.signals > 1:
+    if state.stop_signal_count > 1:
         state = saving.discard(state)
         return shutdown.leave_immediately(
             state, trigger.now, f"received {name} a second time", 128 + trigger.number
@@ -287,7 +287,7 @@ def _on_forked(state: AgentState, trigger: Forked) -> Decision:
         incarnation=trigger.incarnation,
         pid=trigger.pid,
         forked_at=trigger.now,
-        attempt=record.attempt + 1,
+        fork_count=record.fork_count + 1,
         error=None,
         stop_reason=None,
         result=None,
@@ -338,11 +338,11 @@ def _report_stuck(
 
 def _fork_due(state: AgentState, now: float) -> Decision:
     """Fork each worker whose backoff has elapsed."""
-    if state.mode != "running" or membership.quarantine_blocks_forks(state):
+    if state.phase != "running" or membership.quarantine_blocks_forks(state):
         return Decision(state)
     decision = Decision(state)
     for record in state.records:
-        if record.phase == "waiting" and record.due <= now:
+        if record.phase == "waiting" and record.fork_at <= now:
             device = lease_device(decision.state.records, record.worker)
             forking = replace(
                 record,
@@ -354,10 +354,10 @@ def _fork_due(state: AgentState, now: float) -> Decision:
             )
             fork = Fork(
                 record.worker,
-                record.attempt,
+                record.fork_count,
                 record.incarnation,
                 device,
-                low_priority=state.training,
+                low_priority=state.is_ring_training,
             )
             decision = decision.with_record(forking).then(fork)
     return decision

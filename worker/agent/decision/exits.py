@@ -120,7 +120,7 @@ def on_dying(state: AgentState, trigger: Dying) -> Decision:
     expected = _is_exit_expected(state, record)
     others = {}
     for other in state.living_records:
-        if other.worker not in trigger.others or _is_done(other):
+        if other.worker not in trigger.also_dying or _is_done(other):
             continue
         if _is_exit_expected(state, other) == expected:
             others[other.worker] = other.pid
@@ -150,7 +150,7 @@ def on_exit(state: AgentState, trigger: Exited) -> Decision:
     if record is None:
         return Decision(state)
     if trigger.code != 0:
-        record = replace(record, tail=trigger.stderr_tail, log=trigger.log)
+        record = replace(record, stderr_tail=trigger.stderr_tail, log_path=trigger.log)
 
     completed_without_joining = trigger.code == 0 and not record.registered
     expected = completed_without_joining or _is_exit_expected(state, record)
@@ -185,11 +185,11 @@ def on_fork_failed(state: AgentState, trigger: ForkFailed) -> Decision:
         -signal.SIGKILL,
         registered=False,
         ever_registered=record.ever_registered,
-        failures=record.failures,
+        failures=record.consecutive_failures,
         seconds_alive=0.0,
     )
     if plan.verdict == "given_up":
-        record = replace(record, phase="empty", result="failed", failures=plan.failures)
+        record = replace(record, phase="empty", result="failed", consecutive_failures=plan.failures)
         state = state.with_record(record).with_root_cause(message.text)
         return Decision(
             state, (message, PrintMessage(f"giving up on {record.worker}: {plan.reason}"))
@@ -197,7 +197,7 @@ def on_fork_failed(state: AgentState, trigger: ForkFailed) -> Decision:
 
     # Always wait, because whatever prevented the fork is probably still in effect.
     due = trigger.now + max(SHORTEST_PAUSE, plan.pause)
-    record = replace(record, phase="waiting", due=due, failures=plan.failures)
+    record = replace(record, phase="waiting", fork_at=due, consecutive_failures=plan.failures)
     return Decision(state.with_record(record), (message,))
 
 
@@ -229,7 +229,7 @@ def _restart_or_retire(
     if record.respawn:
         description = f"{record.worker} was killed by its agent ({record.stop_reason})"
         return _restart(state, record, trigger, description)
-    if record.refused or expected:
+    if record.refusal_reason or expected:
         return _retire(state, record, trigger)
     return _restart(state, record, trigger, _with_error(description, record))
 
@@ -239,7 +239,7 @@ def _describe_exit(record: WorkerRecord, trigger: Exited) -> str:
         cause = "died because the forkserver, the parent process of this node's workers, was killed"
     else:
         cause = describe_exit_code(
-            trigger.code, out_of_memory=trigger.out_of_memory, machine_short=trigger.machine_short
+            trigger.code, out_of_memory=trigger.out_of_memory, machine_short=trigger.machine_out_of_memory
         )
     return f"{record.worker} {cause} (alive for {trigger.now - record.forked_at:.1f} s)"
 
@@ -258,17 +258,17 @@ def _retire(state: AgentState, record: WorkerRecord, trigger: Exited) -> Decisio
     has_failed = trigger.code != 0 and not was_stopped
 
     retired = replace(record, phase="empty", result="ok", registered=False, successor=None)
-    if has_failed or record.refused:
+    if has_failed or record.refusal_reason:
         retired = replace(retired, result="failed")
     if record.leaving:
         retired = replace(retired, wanted=False)
     state = state.with_record(retired)
-    if not has_failed or state.mode == "failing":
+    if not has_failed or state.phase == "failing":
         return Decision(state)
 
     description = _describe_exit(record, trigger)
     state = state.with_root_cause(_with_log(_with_error(description, record), trigger))
-    return Decision(replace(state, code=1), (PrintMessage(f"{description} after its last step"),))
+    return Decision(replace(state, exit_code=1), (PrintMessage(f"{description} after its last step"),))
 
 
 def _restart(
@@ -281,15 +281,15 @@ def _restart(
         code,
         registered=record.registered or record.leasing,
         ever_registered=record.ever_registered or record.leasing,
-        failures=record.failures,
+        failures=record.consecutive_failures,
         seconds_alive=trigger.now - record.forked_at,
-        paused=not state.training,
+        paused=not state.is_ring_training,
     )
 
-    record = replace(_reset_record(record), failures=plan.failures)
+    record = replace(_reset_record(record), consecutive_failures=plan.failures)
     match plan.verdict:
         case "restart":
-            record = replace(record, phase="waiting", due=trigger.now + plan.pause)
+            record = replace(record, phase="waiting", fork_at=trigger.now + plan.pause)
         case "done":
             record = replace(record, phase="empty", result="ok")
         case "given_up":

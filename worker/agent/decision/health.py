@@ -29,10 +29,10 @@ def note_event(state: AgentState, event: Event) -> AgentState:
         case WorldChanged(run=state.run, status="running"):
             health = replace(health, latest_attempt=max(health.latest_attempt, event.generation))
         case WorkerFailed() if _is_suspected(state, event):
-            health = replace(health, required=health.latest_attempt)
+            health = replace(health, required_generation=health.latest_attempt)
         case NumericalFaultReported(run=state.run) if _may_have_caused(state, event):
             attempt = min(event.generation, health.latest_attempt)
-            health = replace(health, required=max(health.required, attempt))
+            health = replace(health, required_generation=max(health.required_generation, attempt))
     return replace(state, health=health)
 
 
@@ -54,11 +54,11 @@ def reconcile(state: AgentState, now: float) -> Decision:
     health = state.health
     if health is None or not health.is_due(now):
         return Decision(state)
-    is_between_attempts = state.mode == "running" and not state.in_attempt
+    is_between_attempts = state.phase == "running" and not state.in_attempt
     if not is_between_attempts or not ranks.idle_members(state):
         return Decision(state)
 
-    health = replace(health, running=health.latest_attempt)
+    health = replace(health, running_generation=health.latest_attempt)
     decision = Decision(replace(state, health=health), (CheckHealth(),))
     if state.is_health_check_failing:
         return decision  # Retries are not reported.
@@ -68,20 +68,20 @@ def reconcile(state: AgentState, now: float) -> Decision:
 def on_checked(state: AgentState, checked: HealthChecked) -> Decision:
     """Let the node announce itself again if it has passed the check, or publish the failure."""
     health = state.health
-    if health is None or health.running is None:
+    if health is None or health.running_generation is None:
         return Decision(state)
-    # The ranks of a failing run may be saving its snapshot, in which case `announced` still
+    # The ranks of a failing run may be saving its snapshot, in which case `announced_members` still
     # describes them.
     if not state.in_attempt:
-        state = replace(state, announced=())
+        state = replace(state, announced_members=())
     if checked.error is None:
-        health = replace(health, passed=health.running, running=None, retry_at=None)
+        health = replace(health, passed_generation=health.running_generation, running_generation=None, retry_at=None)
         return Decision(replace(state, health=health), (PrintMessage("the health check passed"),))
     event = NodeUnhealthy(
         node=state.node, run=state.run, error=checked.error, output=checked.output
     )
-    post = Post(event, f"unhealthy/{state.node}/{state.joined}/{checked.now}")
-    health = replace(health, running=None, retry_at=checked.now + RETRY_SECONDS)
+    post = Post(event, f"unhealthy/{state.node}/{state.joined_seq}/{checked.now}")
+    health = replace(health, running_generation=None, retry_at=checked.now + RETRY_SECONDS)
     decision = Decision(replace(state, health=health), (post,))
     if state.is_health_check_failing:
         return decision  # The quarantine has already been reported.

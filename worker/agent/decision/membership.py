@@ -29,7 +29,7 @@ def on_world(state: AgentState, world: WorldChanged, now: float) -> Decision:
     """Record which local workers are in a new membership, and which were evicted."""
     if world.run != state.run:
         return Decision(state)
-    decision = Decision(replace(state, training=world.status == "running"))
+    decision = Decision(replace(state, is_ring_training=world.status == "running"))
     local = {
         (member.worker, member.pid): member for member in world.members if member.node == state.node
     }
@@ -48,9 +48,9 @@ def on_targets(state: AgentState, event: TargetsSet, now: float) -> Decision:
     if event.run != state.run:
         return Decision(state)
     target = event.targets.get(state.node)
-    if target is None or target == state.target:
+    if target is None or target == state.target_workers:
         return Decision(state)
-    state = replace(state, target=target, target_reason=event.reason)
+    state = replace(state, target_workers=target, target_reason=event.reason)
     return _scale_to_target(state, target, event.spares, now)
 
 
@@ -84,9 +84,9 @@ def on_refused(state: AgentState, event: WorkerRefused, now: float) -> Decision:
             return Decision(state, (message,))
         state = replace(
             state,
-            mode="draining",
+            phase="draining",
             exit_reason=f"rejected: {event.reason}",
-            code=1,
+            exit_code=1,
             root_cause=message.text,
         )
         return request_exit_all(state, now, state.grace, "rejected by the job").preceded_by(message)
@@ -97,7 +97,7 @@ def on_refused(state: AgentState, event: WorkerRefused, now: float) -> Decision:
     if not event.final:
         return Decision(state, (message,))
     # The script also receives the rejection and exits with that error, so only set a deadline.
-    record = replace(refused, refused=event.reason, evicted_at=None)
+    record = replace(refused, refusal_reason=event.reason, evicted_at=None)
     if record.phase == "alive":
         record = replace(
             record, phase="ending", deadline=now + state.grace, stop_reason="rejected by the job"
@@ -190,7 +190,7 @@ def _select_for_removal(kept: list[WorkerRecord], number: int, spares: int) -> l
 
 def start_replacement(state: AgentState, record: WorkerRecord, now: float, reason: str) -> Decision:
     """Start a new worker that will replace a running worker."""
-    if state.mode != "running":
+    if state.phase != "running":
         return Decision(state)
     if record.successor is not None or record.phase != "alive":
         return Decision(state)
@@ -205,13 +205,13 @@ def advance_replacements(state: AgentState, now: float) -> Decision:
     If the replacement failed, keep the worker.
     """
     decision = Decision(state)
-    if state.mode != "running":
+    if state.phase != "running":
         return decision
     for record in state.records:
         if record.successor is None or record.phase != "alive":
             continue
         successor = state.record(record.successor)
-        if successor is None or not successor.busy:
+        if successor is None or not successor.is_living_or_scheduled:
             message = PrintMessage(
                 f"keeping {record.worker}: its replacement {record.successor} failed to join"
             )
@@ -222,7 +222,7 @@ def advance_replacements(state: AgentState, now: float) -> Decision:
 
         # The phase check excludes a previous process with the same ID that is still leaving.
         has_joined = successor.phase == "alive" and successor.member
-        if has_joined and state.training:
+        if has_joined and state.is_ring_training:
             reason = f"replaced by {record.successor}"
             decision = decision.chain(request_exit, record, now, state.grace, reason)
     return decision
@@ -234,10 +234,10 @@ def advance_replacements(state: AgentState, now: float) -> Decision:
 # it.
 
 
-def on_quarantined(state: AgentState, event: NodeQuarantined, ahead: float, now: float) -> Decision:
+def on_quarantined(state: AgentState, event: NodeQuarantined, broker_clock_offset: float, now: float) -> Decision:
     """Start no workers while this node is quarantined for repeated failures.
 
-    `ahead` is the broker's clock minus the agent's monotonic clock, in seconds. A quarantine for an
+    `broker_clock_offset` is the broker's clock minus the agent's monotonic clock, in seconds. A quarantine for an
     unstable connection (cause `flapping`) is ignored, because the node's workers are healthy and
     can sync state in the meantime.
     """
@@ -245,7 +245,7 @@ def on_quarantined(state: AgentState, event: NodeQuarantined, ahead: float, now:
     if not is_for_this_node or event.cause != "failing":
         return Decision(state)
     # Limit the wait to the quarantine's full duration, in case the broker's clock was set back.
-    remaining = min(event.until - ahead - now, event.seconds)
+    remaining = min(event.until - broker_clock_offset - now, event.seconds)
     if remaining <= 0.0:
         return Decision(state)
     message = PrintMessage(
@@ -265,4 +265,4 @@ def expire_quarantine(state: AgentState, now: float) -> Decision:
 
 def quarantine_blocks_forks(state: AgentState) -> bool:
     """Return whether the node's quarantine would keep a new worker from being admitted."""
-    return state.quarantined_until is not None and state.training
+    return state.quarantined_until is not None and state.is_ring_training

@@ -44,7 +44,7 @@ _RESPAWN_PAUSE = 0.5  # Seconds before an idle process that died is replaced.
 
 def on_world(state: AgentState, world: WorldChanged, now: float) -> Decision:
     """Stop this node's running ranks after a membership change, or start the assigned ones."""
-    if world.run != state.run or world.generation <= state.attempt:
+    if world.run != state.run or world.generation <= state.attempt_generation:
         return Decision(state)
     state = replace(state, is_job_running=world.status == "running")
     if state.in_attempt:
@@ -53,22 +53,22 @@ def on_world(state: AgentState, world: WorldChanged, now: float) -> Decision:
         return _stop_attempt(state, now)
 
     ranks = {member: rank for rank, member in enumerate(world.members) if member.node == state.node}
-    if not has_announced(state) or tuple(ranks) != state.announced:
+    if not has_announced(state) or tuple(ranks) != state.announced_members:
         return Decision(state)
     for member, rank in ranks.items():
         record = state.record(member.worker)
         assert record is not None
         state = state.with_record(replace(record, rank=rank, member=True))
     spans_hosts = len({split(member.address)[0] for member in world.members}) > 1
-    state = replace(state, attempt=world.generation, stopping=False, attempt_failed=False)
-    state = replace(state, untrusted=spans_hosts and not state.allow_remote)
-    return Decision(state, (StartRanks(world, serve_store=not state.untrusted),))
+    state = replace(state, attempt_generation=world.generation, are_ranks_stopping=False, attempt_failed=False)
+    state = replace(state, has_untrusted_links=spans_hosts and not state.allow_remote)
+    return Decision(state, (StartRanks(world, serve_store=not state.has_untrusted_links),))
 
 
 def on_connecting(state: AgentState, connecting: RankConnecting) -> Decision:
     """Fail a rank that opens unauthenticated connections between the hosts of a secured cluster."""
     record = state.record_in_phase(connecting.worker, "alive")
-    if record is None or not state.untrusted:
+    if record is None or not state.has_untrusted_links:
         return Decision(state)
     error = (
         "this cluster is secured, but the connections of torch.distributed are not authenticated "
@@ -126,13 +126,13 @@ def on_exit(state: AgentState, exited: Exited) -> Decision:
         record.worker,
         phase="empty",
         wanted=record.wanted,
-        attempt=record.attempt,
+        fork_count=record.fork_count,
         incarnation=record.incarnation,
     )
     if record.rank is None:  # The process was idle, so no rank has to stop.
         if state.should_run(record):
             pause = 0.0 if requested else _RESPAWN_PAUSE
-            vacant = replace(vacant, phase="waiting", due=exited.now + pause)
+            vacant = replace(vacant, phase="waiting", fork_at=exited.now + pause)
         return Decision(state.with_record(vacant), (post,))
 
     state = state.with_record(vacant)
@@ -207,7 +207,7 @@ def reconcile(state: AgentState, now: float) -> Decision:
         return Decision(state)
     if state.in_attempt:
         return _supervise(state, now)
-    if state.mode != "running":
+    if state.phase != "running":
         return Decision(state)
     if any(record.result == "failed" for record in state.records):
         # Either no process could be forked, or a rank survived SIGKILL and may still hold its
@@ -222,10 +222,10 @@ def reconcile(state: AgentState, now: float) -> Decision:
 def _announce_idle_processes(state: AgentState) -> Decision:
     """Publish ``node.ready`` if all idle processes exist and have not been announced yet."""
     members = idle_members(state)
-    if not members or members == state.announced:
+    if not members or members == state.announced_members:
         return Decision(state)
 
-    checked = None if state.health is None else state.health.passed
+    checked = None if state.health is None else state.health.passed_generation
     ready = NodeReady(
         node=state.node,
         run=state.run,
@@ -234,21 +234,21 @@ def _announce_idle_processes(state: AgentState) -> Decision:
         depends_on_rank=state.depends_on_rank,
         checked=checked,
     )
-    state = replace(state, announced=members, announcements=state.announcements + 1)
-    message_id = f"ready/{state.node}/{state.joined}/{state.announcements}"
+    state = replace(state, announced_members=members, announcement_count=state.announcement_count + 1)
+    message_id = f"ready/{state.node}/{state.joined_seq}/{state.announcement_count}"
     return Decision(state, (Post(ready, message_id),))
 
 
 def _supervise(state: AgentState, now: float) -> Decision:
     """End the attempt if the node drains, its workers change, or a rank stays suspended."""
-    if state.stopping:
+    if state.are_ranks_stopping:
         return _end_attempt_if_stopped(state, now)
-    if state.mode == "draining":
+    if state.phase == "draining":
         return restart(state, now, f"node {state.node} left ({state.exit_reason})")
 
     wanted = [record.worker for record in state.wanted_records]
-    announced = [member.worker for member in state.announced]
-    if state.mode == "running" and wanted != announced:
+    announced = [member.worker for member in state.announced_members]
+    if state.phase == "running" and wanted != announced:
         return restart(state, now, _resize_reason(state, len(wanted)))
 
     timeout = state.unresponsive_timeout
@@ -267,12 +267,12 @@ def _end_attempt_if_stopped(state: AgentState, now: float) -> Decision:
     for record in state.records:
         is_vacant = record.phase == "empty" and record.result is None
         if is_vacant and state.should_run(record):
-            state = state.with_record(replace(record, phase="waiting", due=now))
-    return reconcile(replace(state, attempt=NO_ATTEMPT, announced=()), now)
+            state = state.with_record(replace(record, phase="waiting", fork_at=now))
+    return reconcile(replace(state, attempt_generation=NO_ATTEMPT, announced_members=()), now)
 
 
 def _resize_reason(state: AgentState, rank_count: int) -> str:
-    has_new_target = rank_count == state.target and rank_count != len(state.announced)
+    has_new_target = rank_count == state.target_workers and rank_count != len(state.announced_members)
     if has_new_target and state.target_reason:
         return state.target_reason
     return f"the number of ranks on node {state.node} changed to {rank_count}"
@@ -293,7 +293,7 @@ def _stop_attempt(state: AgentState, now: float) -> Decision:
     if state.attempt_failed:
         grace = min(grace, state.failure_grace)
 
-    decision = Decision(replace(state, stopping=True))
+    decision = Decision(replace(state, are_ranks_stopping=True))
     for record in state.living_ranks:
         # A rank that is already stopping keeps its deadline, because it may be saving its state.
         if record.phase == "alive":
@@ -307,7 +307,7 @@ def _kill_failed(state: AgentState, record: WorkerRecord, error: RankError, now:
 
 def has_announced(state: AgentState) -> bool:
     """Return whether the latest ``node.ready`` lists the idle processes that the node has now."""
-    return bool(state.announced) and state.announced == idle_members(state)
+    return bool(state.announced_members) and state.announced_members == idle_members(state)
 
 
 def replace_idle_processes(state: AgentState, now: float) -> Decision:

@@ -16,20 +16,20 @@ def started(state: AgentState, record: WorkerRecord) -> Post:
         incarnation=record.incarnation,
         node=state.node,
         pid=record.pid,
-        attempt=record.attempt - 1,
+        attempt=record.fork_count - 1,
     )
-    return Post(event, f"started/{record.worker}/{record.incarnation}/{state.joined}")
+    return Post(event, f"started/{record.worker}/{record.incarnation}/{state.joined_seq}")
 
 
 def on_registered(state: AgentState, registered: Registered) -> Decision:
     """Announce the node's processes, its readiness and its health.
 
-    Only the processes are published here. Clearing `announced` makes `ranks.reconcile` repeat
+    Only the processes are published here. Clearing `announced_members` makes `ranks.reconcile` repeat
     `node.ready`, and a failing health check is rerun so that the new log receives its result.
     """
-    state = replace(state, joined=registered.seq)
+    state = replace(state, joined_seq=registered.seq)
     if not state.in_attempt:
-        state = replace(state, announced=())
+        state = replace(state, announced_members=())
     if state.health is not None and state.health.retry_at is not None:
         state = replace(state, health=replace(state.health, retry_at=registered.now))
     running = [record for record in state.living_records if record.phase != "forking"]

@@ -6,7 +6,7 @@ If the script's packages may read the rank, the agent postpones a drain or a new
 nodes have standbys for their future ranks. It postpones nothing after a signal, a failure or an
 alert.
 
-1. The agent holds the event in `Resize.held`, and publishes `NodeResizing`.
+1. The agent holds the event in `Resize.postponed_events`, and publishes `NodeResizing`.
 2. `ResizePlanned` arrives with the future layout, and the standbys start (stage `importing`).
 3. The standbys become ready, or `PREPARE_TIMEOUT` expires (stage `imported`).
 4. The agent publishes `NodePrepared` (stage `reported`).
@@ -72,26 +72,26 @@ def _may_wait(event: Event) -> bool:
 
 def _postpone(state: AgentState, received: EventReceived, handle: Handler) -> Decision:
     """Postpone an event if it changes the node's workers or follows a postponed event."""
-    held = (*state.resize.held, received)
-    before = _future_workers(state, state.resize.held, handle)
+    held = (*state.resize.postponed_events, received)
+    before = _future_workers(state, state.resize.postponed_events, handle)
     after = _future_workers(state, held, handle)
-    resize = replace(state.resize, held=held)
-    if not state.resize.held:
+    resize = replace(state.resize, postponed_events=held)
+    if not state.resize.postponed_events:
         if before == after:
             return handle(state, received)
-        resize = replace(resize, held_until=received.now + _HOLD_TIMEOUT)
+        resize = replace(resize, postponed_until=received.now + _HOLD_TIMEOUT)
 
     decision = Decision(replace(state, resize=resize))
     if before == after:
         return decision
     resizing = NodeResizing(
-        node=state.node, run=state.run, generation=state.attempt, ranks=len(after)
+        node=state.node, run=state.run, generation=state.attempt_generation, ranks=len(after)
     )
     message = PrintMessage(
         "training continues until the standby processes for the new size are ready"
     )
     return decision.then(
-        Post(resizing, f"resizing/{state.node}/{state.attempt}/{received.seq}"), message
+        Post(resizing, f"resizing/{state.node}/{state.attempt_generation}/{received.seq}"), message
     )
 
 
@@ -117,8 +117,8 @@ def _end_imports(state: AgentState, now: float) -> Decision:
 def reconcile(state: AgentState, now: float, handle: Handler) -> Decision:
     """Handle the postponed events that can no longer wait, or report that the node is prepared."""
     resize = state.resize
-    may_hold = _is_training(state) and now < resize.held_until
-    if resize.held and not may_hold:
+    may_hold = _is_training(state) and now < resize.postponed_until
+    if resize.postponed_events and not may_hold:
         return _handle_held_events(state, now, handle)
 
     plan = resize.plan
@@ -134,32 +134,32 @@ def reconcile(state: AgentState, now: float, handle: Handler) -> Decision:
         node=state.node, run=state.run, generation=plan.generation, layout=plan.layout
     )
     decision = Decision(replace(state, resize=replace(resize, stage="reported")))
-    return decision.then(Post(prepared, f"prepared/{state.node}/{state.joined}/{resize.deadline}"))
+    return decision.then(Post(prepared, f"prepared/{state.node}/{state.joined_seq}/{resize.deadline}"))
 
 
 def _on_planned(state: AgentState, plan: ResizePlanned, now: float, handle: Handler) -> Decision:
     """Prepare standbys for a new plan, or handle the held events if the plan is ready."""
     if plan.ready:
-        if plan.generation != state.attempt:
+        if plan.generation != state.attempt_generation:
             return Decision(state)
         return _handle_held_events(state, now, handle)
 
     nodes = tuple(node for node, count in plan.layout for _ in range(count))
     resize = Resize(
-        held=state.resize.held,
-        held_until=state.resize.held_until,
+        postponed_events=state.resize.postponed_events,
+        postponed_until=state.resize.postponed_until,
         deadline=now + PREPARE_TIMEOUT,
         is_joining=not state.in_attempt,
     )
     workers: tuple[str, ...] = ()
     if state.node in nodes:
         resize = replace(resize, plan=plan)
-        workers = _future_workers(state, resize.held, handle)
+        workers = _future_workers(state, resize.postponed_events, handle)
     return Decision(replace(state, resize=resize), (PrepareStandbys(nodes, workers),))
 
 
 def _is_training(state: AgentState) -> bool:
-    return state.are_ranks_running and state.mode == "running"
+    return state.are_ranks_running and state.phase == "running"
 
 
 def _future_workers(
@@ -177,7 +177,7 @@ def _future_workers(
 
 
 def _handle_held_events(state: AgentState, now: float, handle: Handler) -> Decision:
-    decision = Decision(replace(state, resize=replace(state.resize, held=())))
-    for received in state.resize.held:
+    decision = Decision(replace(state, resize=replace(state.resize, postponed_events=())))
+    for received in state.resize.postponed_events:
         decision = decision.chain(handle, replace(received, now=now))
     return decision

@@ -98,8 +98,8 @@ def _may_workers_save(state: AgentState, exiting_since: float, now: float) -> bo
 
 def _deadline(state: AgentState, exiting_since: float) -> float:
     """Return when to abandon the save. Only a drain or a signal limits it to the grace period."""
-    if state.mode == "draining":
+    if state.phase == "draining":
         return exiting_since + state.grace
-    if state.signals:
+    if state.stop_signal_count:
         return state.signaled_at + state.grace
     return exiting_since + SAVE_TIMEOUT

@@ -93,11 +93,11 @@ def kill(
 
 def leave(state: AgentState, now: float, reason: str) -> Decision:
     """Drain the node by stopping its workers gracefully, unless they are already being stopped."""
-    if state.mode in {"draining", "failing"}:
+    if state.phase in {"draining", "failing"}:
         return Decision(state)
-    if state.mode == "finishing":  # A save that is in progress gets the whole grace period.
+    if state.phase == "finishing":  # A save that is in progress gets the whole grace period.
         state = replace(state, saving=replace(state.saving, exiting_since=now))
-    state = replace(state, mode="draining", exit_reason=reason)
+    state = replace(state, phase="draining", exit_reason=reason)
     message = PrintMessage(f"{state.node} is leaving: {reason}")
     return request_exit_all(state, now, state.grace, reason).preceded_by(message)
 
@@ -105,7 +105,7 @@ def leave(state: AgentState, now: float, reason: str) -> Decision:
 def leave_if_stalled(state: AgentState, tick: Ticked) -> Decision:
     """In ring mode, drain a node that has had no broker and no step for `join_timeout` seconds."""
     has_timeout = state.training_mode == "ring" and state.join_timeout > 0
-    if not has_timeout or state.mode != "running":
+    if not has_timeout or state.phase != "running":
         return Decision(state)
     if tick.connected or tick.ring_step is None:
         return Decision(replace(state, stalled_since=None))
@@ -116,12 +116,12 @@ def leave_if_stalled(state: AgentState, tick: Ticked) -> Decision:
     if tick.now - since < state.join_timeout:
         return Decision(state)
     reason = f"the broker was unreachable and no step was completed for {state.join_timeout:g} s"
-    return leave(replace(state, code=MISSING_NODES_EXIT_CODE), tick.now, reason)
+    return leave(replace(state, exit_code=MISSING_NODES_EXIT_CODE), tick.now, reason)
 
 
 def leave_immediately(state: AgentState, now: float, reason: str, code: int) -> Decision:
     """Kill all workers of the node, and then exit with `code`."""
-    state = replace(state, mode="draining", exit_reason=reason, code=code, skip_grace=True)
+    state = replace(state, phase="draining", exit_reason=reason, exit_code=code, skip_grace=True)
     decision = Decision(state, (PrintMessage(f"{state.node} is leaving immediately: {reason}"),))
     for record in state.records:
         decision = decision.chain(kill, record, now, reason)
@@ -140,34 +140,34 @@ def finish(state: AgentState, event: JobFinished, now: float) -> Decision:
         return _let_scripts_finish(state, now, "the run completed")
 
     if event.outcome == "stopped":
-        if state.mode == "draining":
+        if state.phase == "draining":
             return Decision(state)
         reason = event.reason or "the run was stopped"
         return request_exit_all(
-            replace(state, mode="draining", exit_reason=reason), now, state.grace, reason
+            replace(state, phase="draining", exit_reason=reason), now, state.grace, reason
         )
 
     reason = f"the run failed: {event.reason}"
-    state = replace(state, code=1)
+    state = replace(state, exit_code=1)
     if _has_training_ended(state):
         # The workers have already saved the final state, or have failed to.
         return _let_scripts_finish(saving.discard(state), now, reason)
 
     # In restart mode, the launcher prints the root cause.
     summary = _failure_summary(state, event) if state.training_mode == "ring" else None
-    state = replace(state, mode="failing", exit_reason=reason, root_cause=summary)
+    state = replace(state, phase="failing", exit_reason=reason, root_cause=summary)
     return request_exit_all(state, now, min(state.grace, FAIL_FAST_SECONDS), "the run failed")
 
 
 def _has_training_ended(state: AgentState) -> bool:
     if not any(record.finished for record in state.records):
         return False
-    members = [record for record in state.records if record.member and record.busy]
+    members = [record for record in state.records if record.member and record.is_living_or_scheduled]
     return all(record.finished for record in members)
 
 
 def _let_scripts_finish(state: AgentState, now: float, reason: str) -> Decision:
-    decision = Decision(replace(state, mode="finishing", exit_reason=reason))
+    decision = Decision(replace(state, phase="finishing", exit_reason=reason))
     for record in state.records:
         # A worker that is not a member would wait for admission forever.
         if not record.finished and not record.member:
@@ -177,7 +177,7 @@ def _let_scripts_finish(state: AgentState, now: float, reason: str) -> Decision:
 
 def enforce_deadlines(state: AgentState, now: float) -> Decision:
     """Kill the workers that have missed their deadline, and abandon those that survive SIGKILL."""
-    reap_seconds = REAP_SECONDS if state.mode == "running" else REAP_SECONDS_WHILE_LEAVING
+    reap_seconds = REAP_SECONDS if state.phase == "running" else REAP_SECONDS_WHILE_LEAVING
     decision = Decision(state)
     for record in state.records:
         match record.phase:
@@ -191,14 +191,14 @@ def enforce_deadlines(state: AgentState, now: float) -> Decision:
                 decision = decision.then(
                     PrintMessage(f"{record.worker} (pid {record.pid}) {detail}")
                 )
-            case "forking" if now >= record.deadline and state.mode != "running":
+            case "forking" if now >= record.deadline and state.phase != "running":
                 decision = decision.chain(_give_up, record, now)
     return decision
 
 
 def exit_if_idle(state: AgentState, now: float) -> Decision:
     """Stop the agent if it has no workers left to supervise."""
-    if any(record.busy for record in state.records):
+    if any(record.is_living_or_scheduled for record in state.records):
         if state.linger_until is not None:
             state = replace(state, linger_until=None)
         return Decision(state)
@@ -209,7 +209,7 @@ def exit_if_idle(state: AgentState, now: float) -> Decision:
     if state.training_mode != "ring":
         # If a rank on another node fails, the ranks that have finished start again.
         return Decision(state)
-    if state.mode == "running" and state.wanted_records:
+    if state.phase == "running" and state.wanted_records:
         return _exit_after_outcome(state, now)
     return Decision(state)
 
@@ -227,7 +227,7 @@ def _exit_after_outcome(state: AgentState, now: float) -> Decision:
     if now < state.linger_until:
         return Decision(state)
     if has_failed:
-        return _end(replace(state, exit_reason="no worker on this node can continue", code=1))
+        return _end(replace(state, exit_reason="no worker on this node can continue", exit_code=1))
     return _end(replace(state, exit_reason="all workers of the node have finished"))
 
 
@@ -254,18 +254,18 @@ def _give_up(state: AgentState, record: WorkerRecord, now: float) -> Decision:
 def _end(state: AgentState) -> Decision:
     """Publish `node.left` and exit.
 
-    An agent that is still in mode `running` was never stopped, so code 1 means that it has given up
+    An agent that is still in phase `running` was never stopped, so code 1 means that it has given up
     on its workers.
     """
-    done = state.mode != "draining" and state.code == 0
-    gave_up = state.mode == "running" and state.code == 1
+    done = state.phase != "draining" and state.exit_code == 0
+    gave_up = state.phase == "running" and state.exit_code == 1
     left = AgentLeft(
-        node=state.node, reason=state.exit_reason, joined=state.joined, done=done, gave_up=gave_up
+        node=state.node, reason=state.exit_reason, joined=state.joined_seq, done=done, gave_up=gave_up
     )
-    summary = state.root_cause if state.code == 1 else None
+    summary = state.root_cause if state.exit_code == 1 else None
     return Decision(
-        replace(state, mode="ended"),
-        (Post(left, f"left/{state.node}/{state.joined}"), End(state.code, summary)),
+        replace(state, phase="ended"),
+        (Post(left, f"left/{state.node}/{state.joined_seq}"), End(state.exit_code, summary)),
     )
 
 
@@ -285,9 +285,9 @@ def _describe_first_failure(state: AgentState, worker: str) -> str:
     record = state.record(worker)
     if record is None:
         return description
-    if record.log:
-        description += f", see {record.log}"
-    if record.tail.strip():
+    if record.log_path:
+        description += f", see {record.log_path}"
+    if record.stderr_tail.strip():
         # The full traceback was already printed, and the launcher's summary repeats it.
-        description += f"\n  {exception_line(record.tail)}"
+        description += f"\n  {exception_line(record.stderr_tail)}"
     return description

@@ -17,7 +17,7 @@ def needs_standby(state: AgentState, worker: str) -> bool:
     if record is None or not record.wanted:
         return False
     if state.training_mode == "ring":
-        return record.busy
+        return record.is_living_or_scheduled
     is_idle_on_spare = state.is_spare and record.phase == "alive"
     return not is_idle_on_spare
 

@@ -24,15 +24,15 @@ NO_ATTEMPT = 0
 # --- State ---
 
 
-Phase = Literal["waiting", "forking", "alive", "ending", "killed", "empty"]
+WorkerPhase = Literal["waiting", "forking", "alive", "ending", "killed", "empty"]
 """The lifecycle phase of a worker process.
 
-`waiting`: will be forked at `due`. `ending`: was asked to exit, and is killed at `deadline`.
+`waiting`: will be forked at `fork_at`. `ending`: was asked to exit, and is killed at `deadline`.
 `killed`: was sent SIGKILL, and is abandoned if it does not exit. `empty`: no process exists or is
 scheduled.
 """
 
-Mode = Literal["starting", "running", "draining", "finishing", "failing", "ended"]
+AgentPhase = Literal["starting", "running", "draining", "finishing", "failing", "ended"]
 """The lifecycle phase of the agent.
 
 `starting`: reading the event log. `draining`: the node is leaving. `finishing`: the run completed,
@@ -47,11 +47,11 @@ class WorkerRecord:
     Attributes:
         worker: The worker ID, `<node>-<index>`.
         wanted: False after this worker was drained or removed by a scale-down.
-        due: Monotonic time of the next fork, in phase `waiting`.
+        fork_at: Monotonic time of the next fork, in phase `waiting`.
         deadline: Monotonic time of the next escalation, in phases `forking` and `ending`.
         killed_at: Monotonic time of the SIGKILL, in phase `killed`.
-        attempt: Number of processes forked so far.
-        failures: Number of consecutive failures.
+        fork_count: Number of processes forked so far.
+        consecutive_failures: Number of consecutive failures.
         incarnation: Incarnation of the current or most recent process.
         pid: PID of the current or most recent process.
         device: The device index that the process leases while it is living.
@@ -69,12 +69,12 @@ class WorkerRecord:
         step: Latest reported step; -1 if there is none.
         successor: The worker that replaces this one. This worker leaves once the successor is a
             member.
-        refused: Why the job rejected this worker.
+        refusal_reason: Why the job rejected this worker.
         error: One-line summary of the exception that the script raised.
         stop_reason: Why the agent is stopping the process.
         respawn: Whether to start a new process after the agent has killed this one.
-        tail: The last stderr lines of the latest failure.
-        log: Path of the worker's log file.
+        stderr_tail: The last stderr lines of the latest failure.
+        log_path: Path of the worker's log file.
         result: Outcome of the most recent process.
         address: The port reserved for a rank process; empty if the process was forked as a ring
             worker.
@@ -83,13 +83,13 @@ class WorkerRecord:
     """
 
     worker: str
-    phase: Phase = "waiting"
+    phase: WorkerPhase = "waiting"
     wanted: bool = True
-    due: float = 0.0
+    fork_at: float = 0.0
     deadline: float = 0.0
     killed_at: float = 0.0
-    attempt: int = 0
-    failures: int = 0
+    fork_count: int = 0
+    consecutive_failures: int = 0
     incarnation: int = 0
     pid: int = 0
     device: int = 0
@@ -106,12 +106,12 @@ class WorkerRecord:
     stall: StallState = field(default_factory=StallState)
     step: int = -1
     successor: str | None = None
-    refused: str | None = None
+    refusal_reason: str | None = None
     error: str | None = None
     stop_reason: str | None = None
     respawn: bool = False
-    tail: str = ""
-    log: str | None = None
+    stderr_tail: str = ""
+    log_path: str | None = None
     result: Literal["ok", "failed"] | None = None
     address: str = ""
     rank: int | None = None
@@ -123,7 +123,7 @@ class WorkerRecord:
         return self.phase in {"forking", "alive", "ending", "killed"}
 
     @property
-    def busy(self) -> bool:
+    def is_living_or_scheduled(self) -> bool:
         """Whether the worker has a process or is scheduled to get one."""
         return self.phase != "empty"
 
@@ -138,16 +138,16 @@ class Resize:
     """The node's preparations for a planned resize in restart mode. See `resize.py`.
 
     Attributes:
-        held: The events that would resize this node, and have been postponed.
-        held_until: When the postponed events are handled even if the plan is not ready.
+        postponed_events: The events that would resize this node, and have been postponed.
+        postponed_until: When the postponed events are handled even if the plan is not ready.
         plan: The latest plan, if it includes this node.
         stage: The progress of the standbys. It is meaningful only if `plan` is set.
         deadline: When the node stops waiting for its standbys.
         is_joining: Whether the node had no ranks when the plan arrived.
     """
 
-    held: tuple[EventReceived, ...] = ()
-    held_until: float = 0.0
+    postponed_events: tuple[EventReceived, ...] = ()
+    postponed_until: float = 0.0
     plan: events.ResizePlanned | None = None
     stage: Literal["importing", "imported", "reported"] = "importing"
     deadline: float = 0.0
@@ -158,29 +158,29 @@ class Resize:
 class Health:
     """The state of the node's health check in restart mode. See `health.py`.
 
-    A check is dated with the generation of the latest attempt that had started before it.
+    The generation of a check is that of the latest attempt that had started before it.
 
     Attributes:
         latest_attempt: The generation of the job's latest attempt, even if this node is not in it.
-        required: The latest attempt whose failure this node has caused.
-        passed: The date of the last successful check. The initial -1 makes the first check due.
-        running: The date of the check that is running.
+        required_generation: The latest attempt whose failure this node has caused.
+        passed_generation: The generation of the last successful check. The initial -1 makes the first check due.
+        running_generation: The generation of the check that is running.
         retry_at: When the check is repeated, if the latest one has failed.
     """
 
     latest_attempt: int = 0
-    required: int = 0
-    passed: int = -1
-    running: int | None = None
+    required_generation: int = 0
+    passed_generation: int = -1
+    running_generation: int | None = None
     retry_at: float | None = None
 
     def is_due(self, now: float) -> bool:
         """Return whether a new check should start."""
-        if self.running is not None:
+        if self.running_generation is not None:
             return False
         if self.retry_at is not None:
             return now >= self.retry_at
-        return self.passed < self.required
+        return self.passed_generation < self.required_generation
 
 
 @dataclass(frozen=True, slots=True)
@@ -230,19 +230,19 @@ class AgentState:
         grace: Seconds between SIGTERM and SIGKILL.
         evict_grace: Seconds that an evicted worker has to rejoin.
         records: The node's workers, ordered by index.
-        joined: Sequence number of this agent's `node.joined` event; 0 until it is published.
+        joined_seq: Sequence number of this agent's `node.joined` event; 0 until it is published.
         submitted: Whether the run's submission has been read from the event log.
         host: Address of this agent, used to detect a second agent with the same node name.
         pid: PID of this agent.
-        training: Ring mode: whether the latest membership has the status `running`.
+        is_ring_training: Ring mode: whether the latest membership has the status `running_generation`.
         quarantined_until: When the node's quarantine ends.
-        target: The latest worker count that was set for this node.
+        target_workers: The latest worker count that was set for this node.
         target_reason: Why that count was set.
         exit_reason: Why the node is draining, or how the run ended.
-        code: The agent's exit code so far.
+        exit_code: The agent's exit code so far.
         root_cause: The first failure, for the agent's final message.
         skip_grace: Whether workers are killed without a grace period.
-        signals: Number of stop signals received.
+        stop_signal_count: Number of stop signals received.
         signaled_at: Monotonic time of the first stop signal.
         linger_until: Monotonic time until which an agent without workers waits for the run to end.
         stop_signal: The signal with which ranks are asked to stop.
@@ -251,13 +251,13 @@ class AgentState:
         stalled_since: Since when there has been neither a broker nor a step.
         node_rank: The value of `NodeReady.node_rank`.
         allow_remote: torch's unauthenticated connections may span hosts.
-        announced: The processes in the latest `node.ready`.
-        announcements: The number of those events, which makes their message IDs unique.
-        attempt: Generation of the attempt that this node takes part in.
-        stopping: The ranks of that attempt have been asked to stop.
+        announced_members: The processes in the latest `node.ready`.
+        announcement_count: The number of those events, which makes their message IDs unique.
+        attempt_generation: Generation of the attempt that this node takes part in.
+        are_ranks_stopping: The ranks of that attempt have been asked to stop.
         attempt_failed: A rank or a node of that attempt has failed.
-        untrusted: That attempt spans hosts, although `allow_remote` is not set.
-        is_job_running: Whether the latest membership has the status `running`.
+        has_untrusted_links: That attempt spans hosts, although `allow_remote` is not set.
+        is_job_running: Whether the latest membership has the status `running_generation`.
         depends_on_rank: Whether the standbys may have read their rank or the world size.
         unresponsive_timeout: Seconds for which a rank may be suspended.
         failure_grace: Replaces `grace` after a failure.
@@ -270,20 +270,20 @@ class AgentState:
     grace: float
     evict_grace: float
     records: tuple[WorkerRecord, ...]
-    mode: Mode = "starting"
-    joined: int = 0
+    phase: AgentPhase = "starting"
+    joined_seq: int = 0
     submitted: bool = False
     host: str = ""
     pid: int = 0
-    training: bool = False
+    is_ring_training: bool = False
     quarantined_until: float | None = None
-    target: int | None = None
+    target_workers: int | None = None
     target_reason: str | None = None
     exit_reason: str = ""
-    code: int = 0
+    exit_code: int = 0
     root_cause: str | None = None
     skip_grace: bool = False
-    signals: int = 0
+    stop_signal_count: int = 0
     signaled_at: float = 0.0
     linger_until: float | None = None
     stop_signal: int = signal.SIGTERM
@@ -298,12 +298,12 @@ class AgentState:
     # The remaining fields are only used in restart mode. See `ranks.py`.
     node_rank: int = -1
     allow_remote: bool = True
-    announced: tuple[events.Member, ...] = ()
-    announcements: int = 0
-    attempt: int = NO_ATTEMPT
-    stopping: bool = False
+    announced_members: tuple[events.Member, ...] = ()
+    announcement_count: int = 0
+    attempt_generation: int = NO_ATTEMPT
+    are_ranks_stopping: bool = False
     attempt_failed: bool = False
-    untrusted: bool = False
+    has_untrusted_links: bool = False
     is_job_running: bool = False
     depends_on_rank: bool = False
     resize: Resize = Resize()
@@ -312,29 +312,29 @@ class AgentState:
     health: Health | None = None
 
     @property
-    def healthy(self) -> bool:
+    def can_stop_gracefully(self) -> bool:
         """Whether no rank has failed since the last restart, so all ranks can stop gracefully."""
-        return not self.attempt_failed and self.mode != "failing"
+        return not self.attempt_failed and self.phase != "failing"
 
     @property
     def is_exiting(self) -> bool:
         """Whether the node is leaving the job, or the run is over."""
-        return self.mode not in {"starting", "running"}
+        return self.phase not in {"starting", "running"}
 
     @property
     def is_run_over(self) -> bool:
         """Whether the agent is exiting because the run has completed or failed."""
-        return self.mode in {"finishing", "failing"}
+        return self.phase in {"finishing", "failing"}
 
     @property
     def in_attempt(self) -> bool:
         """Whether this node takes part in an attempt, whose ranks may already be stopping."""
-        return self.attempt != NO_ATTEMPT
+        return self.attempt_generation != NO_ATTEMPT
 
     @property
     def are_ranks_running(self) -> bool:
         """Whether this node has started its ranks, and has not requested their exit."""
-        return self.in_attempt and not self.stopping
+        return self.in_attempt and not self.are_ranks_stopping
 
     @property
     def is_spare(self) -> bool:
@@ -363,7 +363,7 @@ class AgentState:
 
     def should_run(self, record: WorkerRecord) -> bool:
         """Return whether a worker should have a process."""
-        return self.mode == "running" and record.wanted
+        return self.phase == "running" and record.wanted
 
     def record(self, worker: str) -> WorkerRecord | None:
         """Return the record of a worker, or None if the worker is not on this node."""
@@ -378,7 +378,7 @@ class AgentState:
             return None
         return record
 
-    def record_in_phase(self, worker: str, phase: Phase) -> WorkerRecord | None:
+    def record_in_phase(self, worker: str, phase: WorkerPhase) -> WorkerRecord | None:
         """Return a worker's record if the worker is in the given phase."""
         record = self.record(worker)
         if record is None or record.phase != phase:
@@ -416,13 +416,13 @@ def initial_state(
 ) -> AgentState:
     """Return the initial state of an agent's reducer."""
     records = tuple(WorkerRecord(_worker_id(node, i)) for i in range(nproc))
-    return AgentState(node, job, run, grace, evict_grace, records, host=host, pid=pid, target=nproc)
+    return AgentState(node, job, run, grace, evict_grace, records, host=host, pid=pid, target_workers=nproc)
 
 
 def add_worker(state: AgentState, now: float) -> tuple[AgentState, str]:
     """Schedule the start of an additional worker. Returns the new state and the worker's ID."""
     for record in state.records:
-        if record.wanted or record.refused:
+        if record.wanted or record.refusal_reason:
             continue
         if record.living:
             # The previous process is still exiting. The new one is forked after that.
@@ -430,23 +430,23 @@ def add_worker(state: AgentState, now: float) -> tuple[AgentState, str]:
         else:
             reused = WorkerRecord(
                 record.worker,
-                due=now,
-                attempt=record.attempt,
+                fork_at=now,
+                fork_count=record.fork_count,
                 incarnation=record.incarnation,
                 ever_registered=record.ever_registered,
             )
         return state.with_record(reused), record.worker
 
-    new = WorkerRecord(_worker_id(state.node, len(state.records)), due=now)
+    new = WorkerRecord(_worker_id(state.node, len(state.records)), fork_at=now)
     return dataclasses.replace(state, records=(*state.records, new)), new.worker
 
 
-def next_incarnation(wall_ms: int, attempt: int, last: int) -> int:
+def next_incarnation(wall_ms: int, fork_count: int, last: int) -> int:
     """Return the incarnation number for a new worker process, which increases with every restart.
 
-    The number is `wall_ms << 8 | attempt & 255`, or `last + 1` if the wall clock was set back.
+    The number is `wall_ms << 8 | fork_count & 255`, or `last + 1` if the wall clock was set back.
     """
-    return max((wall_ms << 8) | (attempt & 255), last + 1)
+    return max((wall_ms << 8) | (fork_count & 255), last + 1)
 
 
 # --- Inputs ---
@@ -459,13 +459,13 @@ class EventReceived:
     Attributes:
         seq: Sequence number in the event log.
         now: Monotonic time of receipt, in seconds.
-        ahead: The broker's clock (Unix time) minus the agent's monotonic clock, in seconds.
+        broker_clock_offset: The broker's clock (Unix time) minus the agent's monotonic clock, in seconds.
     """
 
     event: Event
     seq: int
     now: float
-    ahead: float = 0.0
+    broker_clock_offset: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -513,7 +513,7 @@ class Dying:
     worker: str
     pid: int
     now: float  # Monotonic time in seconds.
-    others: tuple[str, ...] = ()  # Other local workers that were also sent SIGKILL.
+    also_dying: tuple[str, ...] = ()  # Other local workers that were also sent SIGKILL.
 
 
 @dataclass(frozen=True, slots=True)
@@ -524,7 +524,7 @@ class Exited:
         code: Exit status, or the negated signal number.
         now: Monotonic time at which the exit was detected.
         out_of_memory: Whether the OOM kill counter of the agent's cgroup increased.
-        machine_short: Whether the machine-wide OOM kill counter increased.
+        machine_out_of_memory: Whether the machine-wide OOM kill counter increased.
         orphaned: Whether the worker died because the forkserver was killed.
         stderr_tail: The last lines that the process wrote to stderr.
         step: Latest step in the worker's heartbeats, or in a rank's step counter; -1 if there is
@@ -542,7 +542,7 @@ class Exited:
     code: int
     now: float
     out_of_memory: bool = False
-    machine_short: bool = False
+    machine_out_of_memory: bool = False
     orphaned: bool = False
     stderr_tail: str = ""
     step: int = -1
@@ -627,7 +627,7 @@ class SaveEnded:
 
 @dataclass(frozen=True, slots=True)
 class Ticked:
-    """Reducer input: the 250 ms timer fired.
+    """Reducer input: the periodic timer fired.
 
     Includes a sample of the process state of each running worker.
 
@@ -679,13 +679,14 @@ class Fork:
     """Action: fork a worker's process once the children of its previous process have exited.
 
     Attributes:
+        fork_count: The number of earlier processes of this worker.
         device: The device index that the process leases.
         low_priority: Whether to run at lower CPU priority until admitted, because other workers are
             already training.
     """
 
     worker: str
-    attempt: int
+    fork_count: int
     last_incarnation: int
     device: int
     low_priority: bool = False

@@ -79,7 +79,7 @@ class AuditState:
         # The latest step in which slots were compared.
         self.last_compared = NO_STEP
         # The latest error that the script has caught instead of producing a gradient.
-        self.caught: str | None = None
+        self.caught_error: str | None = None
         # This worker has published that the run is not bitwise reproducible.
         self.reported_inexact = False
 
@@ -93,12 +93,12 @@ class AuditState:
         self._first_steps: dict[str, int] = {}
         # The assignment that `_first_steps` reflects.
         self._owners: tuple[Range, ...] = ()
-        # The step that `_attempts` and `_contested` belong to.
+        # The step that `_attempts` and `_contested_slot` belong to.
         self._step: int | None = None
         # The digests that this worker has computed in that step.
         self._attempts: list[AuditAttempt] = []
         # The slot whose digests have differed in that step.
-        self._contested: int | None = None
+        self._contested_slot: int | None = None
         # The value of `start_step` at the latest comparison.
         self._checked_start = NO_STEP
         # The step before which this worker has last copied its state for a joining worker.
@@ -166,9 +166,9 @@ class AuditState:
         """Store the data and gradient digests of a micro-batch, for comparison with peers."""
         skipped = caught is not None and caught not in self._common_errors
         if skipped:
-            self.caught = caught
+            self.caught_error = caught
         if step == self._view.step:
-            self._move_to(step)
+            self._discard_other_steps(step)
             attempt = AuditAttempt(
                 slot=slot,
                 worker=self._view.worker,
@@ -211,8 +211,8 @@ class AuditState:
 
     def contest(self, slot: int) -> None:
         """Make this worker repeat a micro-batch for which the workers' results differ."""
-        self._move_to(self._view.step)
-        self._contested = slot
+        self._discard_other_steps(self._view.step)
+        self._contested_slot = slot
 
     def report(self) -> tuple[AuditAttempt, ...]:
         """Return the digests of this step's micro-batches, and of an unverified sample order."""
@@ -238,9 +238,9 @@ class AuditState:
             epoch, _ = sample_order
             self._agreed_order = (self._view.generation, epoch)
 
-        if self.caught is not None and verdict.checked:
-            self._common_errors.add(self.caught)
-        self.caught = None
+        if self.caught_error is not None and verdict.checked:
+            self._common_errors.add(self.caught_error)
+        self.caught_error = None
 
     def follow(self, committed: Committed) -> None:
         """Update the redundant computation schedule after a committed step.
@@ -257,7 +257,7 @@ class AuditState:
             self._checked_start = self.start_step
             if self._step == step and self._attempts:
                 self.unproven = False
-        self._move_to(step + 1)
+        self._discard_other_steps(step + 1)
 
     def _follow_owners(self, committed: Committed) -> None:
         """Restart the schedule of checks when a worker receives its first slots."""
@@ -289,12 +289,12 @@ class AuditState:
         first_computed = min(self._first_steps.get(worker, step) for worker in workers)
         return max(self.last_compared, first_computed - 1)
 
-    def _move_to(self, step: int) -> None:
+    def _discard_other_steps(self, step: int) -> None:
         """Discard the digests and the contested slot if they belong to a different step."""
         if self._step != step:
             self._step = step
             self._attempts = []
-            self._contested = None
+            self._contested_slot = None
 
     def _current_attempts(self) -> list[AuditAttempt]:
         return self._attempts if self._step == self._view.step else []
@@ -319,10 +319,10 @@ class AuditState:
         view = self._view
         step = self._view.step
         # A skipped slot is contested even without an audit.
-        if self._step == step and self._contested is not None:
+        if self._step == step and self._contested_slot is not None:
             if not view.own_slots():
                 return {}
-            return {self._contested: redundant_computation.RECOMPUTE_ATTEMPTS}
+            return {self._contested_slot: redundant_computation.RECOMPUTE_ATTEMPTS}
         if step >= view.total or not self._is_check_due(self.start_step):
             return {}
 

@@ -177,7 +177,7 @@ class DivergenceHandler:
                 "do not catch the exception; reknit then replaces this worker and recomputes the "
                 "micro-batch on a different one"
             )
-            stages.abort(UsageError(f"{reason}: {self._audit.caught}", hint=hint))
+            stages.abort(UsageError(f"{reason}: {self._audit.caught_error}", hint=hint))
         elif verdict.cause == "left out":
             stages.on_link_failed(ev.LinkFailed("previous", reason))
         elif faulty:

@@ -244,7 +244,7 @@ class Recovery:
             weights.invalidate()
             # A member that lacks the latest result keeps its slots of that step, because the sender
             # may fail too.
-            if this_worker not in plan.lacking:
+            if this_worker not in plan.result_receivers:
                 self._log.assign(plan.step, plan.owners)
         else:
             causes = [mismatch.by for mismatch in plan.diverged if mismatch.worker == this_worker]
@@ -328,12 +328,12 @@ class Recovery:
     def resending(self) -> op.SendResult | op.ReceiveResult | None:
         """Pass the latest result around the ring if some member lacks it."""
         plan = self._plan
-        if plan.donor is None:
+        if plan.result_sender is None:
             self._finish()
             return None
-        if plan.donor == self._config.worker:
-            return op.SendResult(self._log.results[plan.furthest])
-        return op.ReceiveResult(plan.furthest, forward=self._membership.neighbor(1) != plan.donor)
+        if plan.result_sender == self._config.worker:
+            return op.SendResult(self._log.results[plan.furthest_step])
+        return op.ReceiveResult(plan.furthest_step, forward=self._membership.neighbor(1) != plan.result_sender)
 
     def on_result_sent(self, _: ev.ResultSent) -> None:
         """Finish the recovery."""
@@ -342,7 +342,7 @@ class Recovery:
     def on_result_received(self, event: ev.ResultReceived) -> None:
         """Commit the result if this worker lacks it, and finish the recovery."""
         plan = self._plan
-        if self._config.worker in plan.lacking:
+        if self._config.worker in plan.result_receivers:
             self._stepping.commit(event.result, publish=False)
             self._log.assign(plan.step, plan.owners)
         self._finish()
@@ -350,7 +350,7 @@ class Recovery:
     def on_result_corrupted(self, event: ev.ResultCorrupted) -> None:
         """End the ring, because the stored result cannot be resent."""
         log = self._log
-        step = self._plan.furthest
+        step = self._plan.furthest_step
         reason = f"diverged: the stored result of step {step} was corrupted in memory"
         if log.training_step is not None and log.training_step > step:
             # It was applied before it changed, so only the stored copy is lost.

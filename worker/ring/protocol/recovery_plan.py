@@ -93,15 +93,15 @@ class RecoveryPlan:
     """How a rebuilt ring resumes: its step, its assignment, and the workers that must sync.
 
     Attributes:
-        step: The step in progress, which follows `furthest`.
+        step: The step in progress, which follows `furthest_step`.
         description: A summary for logs and traces.
-        furthest: The furthest step whose result an up-to-date member has.
+        furthest_step: The furthest step whose result an up-to-date member has.
         chain: The rolling hash after that step.
-        donor: The member that resends that result, if any member lacks it.
-        lacking: The members that lack it.
+        result_sender: The member that resends that result, if any member lacks it.
+        result_receivers: The members that lack it.
         owners: The assignment of `step`, in ring order.
-        orphans: The number of slots that have changed owners, and must be recomputed.
-        kept: The number of computed slots that are kept.
+        reassigned_slots: The number of slots that have changed owners, and must be recomputed.
+        kept_slots: The number of computed slots that are kept.
         syncing: Each member that needs the state, and a source for it.
         leader: If no member is up to date, the member that provides the state. The handshake is
             then repeated.
@@ -112,13 +112,13 @@ class RecoveryPlan:
 
     step: int
     description: str = ""
-    furthest: int = -1
+    furthest_step: int = -1
     chain: int = 0
-    donor: str | None = None
-    lacking: tuple[str, ...] = ()
+    result_sender: str | None = None
+    result_receivers: tuple[str, ...] = ()
     owners: tuple[Range, ...] = ()
-    orphans: int = 0
-    kept: int = 0
+    reassigned_slots: int = 0
+    kept_slots: int = 0
     syncing: tuple[tuple[str, str], ...] = ()
     leader: str | None = None
     up_to_date: frozenset[str] = frozenset()
@@ -127,7 +127,7 @@ class RecoveryPlan:
 
     def step_of(self, mismatch: Mismatch) -> int:
         """Return the step in which one of the plan's mismatches was found."""
-        return self.furthest if mismatch.what == "result" else self.step
+        return self.furthest_step if mismatch.what == "result" else self.step
 
 
 def plan_recovery(reports: Sequence[HandshakeReport], slots: int, generation: int) -> RecoveryPlan:
@@ -175,14 +175,14 @@ def plan_recovery(reports: Sequence[HandshakeReport], slots: int, generation: in
 
     outdated = [worker for worker in ring if worker not in up_to_date]
     plan = RecoveryPlan(
-        furthest=furthest,
+        furthest_step=furthest,
         chain=holders[0].chain,
         step=furthest + 1,
-        donor=donor,
-        lacking=lacking,
+        result_sender=donor,
+        result_receivers=lacking,
         owners=owners,
-        orphans=orphans,
-        kept=_count_kept_slots(holders, owners),
+        reassigned_slots=orphans,
+        kept_slots=_count_kept_slots(holders, owners),
         syncing=tuple((worker, _state_source(ring, worker, holders)) for worker in outdated),
         up_to_date=up_to_date,
         diverged=diverged,
@@ -211,11 +211,11 @@ def _describe(plan: RecoveryPlan, size: int) -> str:
         step = plan.step_of(mismatch)
         parts.append(f"{mismatch.describe(step)} and resyncs")
 
-    if plan.lacking:
-        receivers = ", ".join(plan.lacking)
-        parts.append(f"{plan.donor} resends the result of step {plan.furthest} to {receivers}")
-    if plan.orphans:
-        parts.append(f"{plan.orphans} slots are recomputed, {plan.kept} are kept")
+    if plan.result_receivers:
+        receivers = ", ".join(plan.result_receivers)
+        parts.append(f"{plan.result_sender} resends the result of step {plan.furthest_step} to {receivers}")
+    if plan.reassigned_slots:
+        parts.append(f"{plan.reassigned_slots} slots are recomputed, {plan.kept_slots} are kept")
     if plan.syncing:
         parts.append(", ".join(f"{worker} syncs from {source}" for worker, source in plan.syncing))
     return "; ".join(parts)

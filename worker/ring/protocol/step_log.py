@@ -81,7 +81,7 @@ class StepLog:
         # The slots that the training thread has started but not submitted.
         self._computing: set[int] = set()
         # The slots that this worker took over in a recovery.
-        self._orphans: set[int] = set()
+        self._reassigned_slots: set[int] = set()
 
         self._own_slots = _CachedSlots(self.step, self.owners, slots=[])
 
@@ -157,7 +157,7 @@ class StepLog:
     def start_slot(self, slot: int) -> Compute:
         """Assign a free slot to the training thread."""
         self._computing.add(slot)
-        return Compute(self.step, slot, orphan=slot in self._orphans)
+        return Compute(self.step, slot, orphan=slot in self._reassigned_slots)
 
     def add_slots(self, event: ev.SlotsComputed, *, valid: bool) -> bool:
         """Store a sum of slots, or release it if it is not `valid` or not needed.
@@ -189,7 +189,7 @@ class StepLog:
         self.step = step
         self.owners = owners
         own = set(self.own_slots())
-        self._orphans = own - before if before else set()
+        self._reassigned_slots = own - before if before else set()
         self._release_sums(
             [slot_sum for slot_sum in self.computed.values() if not own.issuperset(slot_sum.slots)]
         )
@@ -224,7 +224,7 @@ class StepLog:
         if commit.decision.stop and self.step < self.total:
             self.total = self.step
             self.interrupted = True
-        self._orphans.clear()
+        self._reassigned_slots.clear()
         self.release_slots()
         self.release_applied_results()
 

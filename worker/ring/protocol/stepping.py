@@ -76,14 +76,14 @@ class Stepping:
         # The members that had the state in the latest handshake.
         self._up_to_date: frozenset[str] = frozenset()
         # The number of slots of the step in progress that changed owners in the recovery.
-        self._recomputed = 0
+        self._recomputed_slots = 0
         # The generation of the latest graceful change that was agreed on.
-        self._switch_to = 0
+        self._switch_generation = 0
 
     def start(self, plan: RecoveryPlan) -> None:
         """Start to train in a ring that has recovered."""
         self._up_to_date = plan.up_to_date
-        self._recomputed = plan.orphans
+        self._recomputed_slots = plan.reassigned_slots
         self._stages.enter(RingStage.REDUCING)
 
     # ------------------------------------------------------------------------------ Training thread
@@ -306,10 +306,10 @@ class Stepping:
             owners=owners,
             decision=decision,
             chain=event.chain,
-            computed_again=self._recomputed,
+            computed_again=self._recomputed_slots,
             dead=len(self._membership.bypassed),
         )
-        self._recomputed = 0
+        self._recomputed_slots = 0
         result = Result(
             event.buffer, committed, event.shape, event.link, event.ticket, event.on_device
         )
@@ -318,7 +318,7 @@ class Stepping:
         self._reporter.committed(committed, self._all_reduce_start, publish=is_first)
         if decision.switch:
             self._reporter.stalled()
-            self._switch_to = decision.switch
+            self._switch_generation = decision.switch
             self._stages.enter(RingStage.DRAINING)
 
     def commit(self, result: Result, *, publish: bool) -> None:
@@ -355,5 +355,5 @@ class Stepping:
         """End the ring once the generation that the members have agreed on has arrived."""
         # A member without slots takes no part in the agreement, so it may not have received the
         # generation yet.
-        if self._membership.interrupted or self._membership.latest_generation >= self._switch_to:
+        if self._membership.interrupted or self._membership.latest_generation >= self._switch_generation:
             self._stages.end_ring()

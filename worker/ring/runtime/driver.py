@@ -4,8 +4,8 @@
     driver.send(events.SlotsComputed(step, slot_sum))  # See `events`.
     driver.state.step                                  # Hold `driver.lock` to read several values.
 
-The driver makes no decisions. It adds the lock and the clock, and it performs the protocol's
-effects.
+The driver adds the lock and the clock, performs the protocol's effects, and assigns each operation
+to a thread.
 
 If an all-reduce has to wait for this worker's slots anyway, the ring thread *lends* it to the
 training thread, which runs it inside `next_task`. The ring thread then sleeps until a step needs
@@ -78,7 +78,7 @@ class RingDriver:
     """The thread-safe wrapper of one worker's `RingProtocol`.
 
     At most one operation is outstanding. It waits in `_next_operation` for the ring thread, or in
-    `_lent` for the training thread, which sets `_borrower` while it runs it. If the training thread
+    `_lent_operation` for the training thread, which sets `_borrower_thread_id` while it runs it. If the training thread
     has to wait, or the links are aborted, a lent operation moves to `_next_operation`.
 
     Args:
@@ -130,11 +130,11 @@ class RingDriver:
         # Guards the protocol, the buffer pool and the partial slot.
         self.lock = threading.Condition(mutex)
         # The ring thread waits for this condition while its work is lent.
-        self._returned = threading.Condition(mutex)
+        self._loan_ended = threading.Condition(mutex)
         # An all-reduce that the training thread has not started yet.
-        self._lent: op.AllReduce | None = None
+        self._lent_operation: op.AllReduce | None = None
         # The ID of the training thread while it runs an all-reduce.
-        self._borrower: int | None = None
+        self._borrower_thread_id: int | None = None
         # An operation that the protocol has issued, and that the ring thread must run.
         self._next_operation: op.Operation | None = None
 
@@ -163,13 +163,13 @@ class RingDriver:
         """
         with self.lock:
             self.protocol.handle(event, time.monotonic())
-            if self._borrower is not None and isinstance(event, ev.Failed | ev.RunEnded):
+            if self._borrower_thread_id is not None and isinstance(event, ev.Failed | ev.RunEnded):
                 # The training thread must not wait for a peer instead of exiting.
                 self.network.abort_links(None)
-            if self._borrower == threading.get_ident() and isinstance(event, ev.Closed):
+            if self._borrower_thread_id == threading.get_ident() and isinstance(event, ev.Closed):
                 # An asynchronous exception has skipped the end of the all-reduce.
-                self._borrower = None
-                self._returned.notify()
+                self._borrower_thread_id = None
+                self._loan_ended.notify()
             self._perform_effects()
 
     def poll_task(self) -> Task | None:
@@ -191,13 +191,13 @@ class RingDriver:
                 if self.state.error is not None:
                     raise self.state.error
 
-                operation = self._lent
+                operation = self._lent_operation
                 if operation is None or not self._is_ready_to_reduce():
                     self._return_lent_operation()
                     self.lock.wait()
                     continue
-                self._borrower = threading.get_ident()
-                self._lent = None
+                self._borrower_thread_id = threading.get_ident()
+                self._lent_operation = None
             self._run_lent_operation(operation)
 
     def _is_ready_to_reduce(self) -> bool:
@@ -209,13 +209,13 @@ class RingDriver:
         """Wait for the next network operation that the ring thread must perform, and return it."""
         with self.lock:
             while True:
-                self._returned.wait_for(lambda: self._lent is None and self._borrower is None)
+                self._loan_ended.wait_for(lambda: self._lent_operation is None and self._borrower_thread_id is None)
                 if self._next_operation is None:
                     self._issue_operation()
                 if (operation := self._next_operation) is not None:
                     self._next_operation = None
                     return operation
-                if self._lent is None:
+                if self._lent_operation is None:
                     self.lock.wait(self.protocol.poll_interval)
 
     def _issue_operation(self) -> None:
@@ -223,7 +223,7 @@ class RingDriver:
         operation = self.protocol.next_operation(time.monotonic())
         self._perform_effects()
         if isinstance(operation, op.AllReduce) and self._can_lend(operation):
-            self._lent = operation
+            self._lent_operation = operation
             self.lock.notify_all()
         else:
             self._next_operation = operation
@@ -256,16 +256,16 @@ class RingDriver:
                     self.send(ev.Failed(error))
                     raise
                 finally:
-                    self._borrower = None
-                    if self._lent is None:
-                        self._returned.notify()
+                    self._borrower_thread_id = None
+                    if self._lent_operation is None:
+                        self._loan_ended.notify()
 
     def _return_lent_operation(self) -> None:
         """Pass an unstarted all-reduce back to the ring thread. The lock must be held."""
-        if self._lent is not None:
-            self._next_operation = self._lent
-            self._lent = None
-            self._returned.notify()
+        if self._lent_operation is not None:
+            self._next_operation = self._lent_operation
+            self._lent_operation = None
+            self._loan_ended.notify()
 
     def enter(self, phase: ev.Phase) -> None:
         """Set the activity that this worker's heartbeats report."""

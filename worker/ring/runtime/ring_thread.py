@@ -40,7 +40,7 @@ from .joining.state_transfer import StateFetcher, StateServer
 
 LEDGER_TIMEOUT = 120.0
 """Seconds to wait at the end of a run for the broker to store the last sample ledger records."""
-_OFFLINE_SHARE = 0.1
+_OFFLINE_GRACE_FRACTION = 0.1
 """The fraction of its grace period that a leaving worker waits for an unreachable broker before it
 saves.
 """
@@ -105,7 +105,7 @@ class RingThread(Network):
             context, listener=self.listener, wait=driver.wait, membership_changed=driver.interrupted
         )
         # A link may still read these buffers until it is closed.
-        self._uncommitted: list[Buffer] = []
+        self._uncommitted_buffers: list[Buffer] = []
         # The incoming link and the owners of the latest all-reduce, if it was committed.
         self._last_commit: tuple[Link | None, tuple[Range, ...]] | None = None
         self._thread = threading.Thread(target=self._run, name="ring", daemon=True)
@@ -161,7 +161,7 @@ class RingThread(Network):
 
     def stream_result(self, result: Result) -> None:
         """Queue a committed result for the joining workers that catch up from this worker."""
-        self.catch_up_server.committed(result)
+        self.catch_up_server.stream_result(result)
 
     def can_lend(self, operation: op.AllReduce) -> bool:
         """Return whether the training thread may run an all-reduce.
@@ -258,7 +258,7 @@ class RingThread(Network):
                 return self._finish_catch_up(operation)
             case op.Connect(world, incarnation, bypassed):
                 cpu_priority.restore()
-                self.catch_up_server.serving(world)
+                self.catch_up_server.set_world(world)
                 self._close_links()
                 self.links.link(world.members, incarnation, world.generation, bypassed)
                 return ev.Connected()
@@ -334,7 +334,7 @@ class RingThread(Network):
         try:
             decision, chain = self._transport.reduce(work)
         except ReknitError:
-            self._uncommitted += [
+            self._uncommitted_buffers += [
                 buffer for buffer in (work.result, work.open_block) if buffer is not None
             ]
             raise
@@ -343,7 +343,7 @@ class RingThread(Network):
         if work.open_block is not None:
             driver.pool.give(work.open_block)
         if not decision.commits:
-            self._uncommitted.append(work.result)
+            self._uncommitted_buffers.append(work.result)
         elif operation.owners[-1].first < work.blocks.used:
             # This excludes owners of empty slots, which have not shown that they have the state.
             self._last_commit = work.previous, operation.owners
@@ -362,7 +362,7 @@ class RingThread(Network):
                 ledger_stored=driver.ledger.stored,
                 saving=driver.save_activity(),
                 open_streams=len(server.clients),
-                interrupted_streams=server.interrupted,
+                interrupted_streams=server.interrupted_streams,
             )
             return driver.protocol.step_requests(observations, time.monotonic())
 
@@ -426,7 +426,7 @@ class RingThread(Network):
     def _ledger_timeout(self) -> float:
         driver = self._driver
         if driver.state.leave_reason is not None and driver.sink.offline:
-            return min(LEDGER_TIMEOUT, _OFFLINE_SHARE * driver.context.grace)
+            return min(LEDGER_TIMEOUT, _OFFLINE_GRACE_FRACTION * driver.context.grace)
         return LEDGER_TIMEOUT
 
     def _link_failed(self, error: LinkBroken) -> ev.LinkFailed:
@@ -444,5 +444,5 @@ class RingThread(Network):
 
     def _close_links(self) -> None:
         self.links.close()
-        self._driver.pool.give(*self._uncommitted)
-        self._uncommitted.clear()
+        self._driver.pool.give(*self._uncommitted_buffers)
+        self._uncommitted_buffers.clear()

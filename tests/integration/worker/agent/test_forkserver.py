@@ -28,7 +28,7 @@ if __name__ == "__main__":
         os.kill(first.pid, signal.SIGKILL)
         wait([first.process.sentinel])
         second, _second_channel = fork_idle_rank()
-        assert forkserver.exit_code(first) == -signal.SIGKILL
+        assert forkserver.take_exit_code(first) == -signal.SIGKILL
         assert not forkserver.lost
     finally:
         forkserver.stop(10.0)

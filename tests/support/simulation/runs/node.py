@@ -201,7 +201,7 @@ class Node:
             self.name, "job", spec.run, 1, grace=30, evict_grace=10, host=self.name, pid=1
         )
         self.agent = dataclasses.replace(
-            state, training_mode="restart", joined=self._announce(log, again=False)
+            state, training_mode="restart", joined_seq=self._announce(log, again=False)
         )
         self.dispatch(agent.StartupCompleted(now))
 

@@ -6,14 +6,14 @@ from dataclasses import replace
 
 import pytest
 
-from reknit.worker.agent.decision.state import AgentState, Mode, WorkerRecord
+from reknit.worker.agent.decision.state import AgentState, AgentPhase, WorkerRecord
 from reknit.worker.agent.endpoints import probe_response
 
 MEMBER = WorkerRecord("n-0", phase="alive", registered=True, member=True)
 
 
 @pytest.mark.parametrize(
-    ("mode", "record", "status"),
+    ("phase", "record", "status"),
     [
         ("running", MEMBER, 200),
         ("running", replace(MEMBER, member=False, leasing=True), 200),
@@ -24,9 +24,9 @@ MEMBER = WorkerRecord("n-0", phase="alive", registered=True, member=True)
     ],
 )
 def test_node_is_ready_when_one_of_its_workers_participates(
-    mode: Mode, record: WorkerRecord, status: int
+    phase: AgentPhase, record: WorkerRecord, status: int
 ) -> None:
-    state = AgentState("n", "j", "r", 30.0, 30.0, (record,), mode=mode)
+    state = AgentState("n", "j", "r", 30.0, 30.0, (record,), phase=phase)
     assert [probe_response(state, path)[0] for path in ("/readyz", "/livez", "/")] == [
         status,
         200,

@@ -52,8 +52,8 @@ def test_other_lines_are_never_deduplicated() -> None:
 def test_incomplete_traceback_is_flushed_at_end_of_stream() -> None:
     stream = TracebackFilter(SeenTracebacks())
     assert shown(stream, b"Traceback (most recent call last):\n  File x") == []
-    assert stream.rest() == [b"Traceback (most recent call last):", b"  File x"]
-    assert stream.rest() == []
+    assert stream.flush() == [b"Traceback (most recent call last):", b"  File x"]
+    assert stream.flush() == []
 
 
 def test_interleaved_and_endless_tracebacks_lose_no_lines() -> None:
@@ -67,7 +67,7 @@ def test_interleaved_and_endless_tracebacks_lose_no_lines() -> None:
         b"E: x",
     ]
     endless = shown(stream, head + b"\n" + b"\n".join(b"  %d" % i for i in range(5000)))
-    assert endless + stream.rest() == [head, *(b"  %d" % i for i in range(5000))]
+    assert endless + stream.flush() == [head, *(b"  %d" % i for i in range(5000))]
 
 
 def test_logs_keep_tracebacks_that_console_deduplicates(tmp_path: Path) -> None:

@@ -42,17 +42,17 @@ _MAX_GAPS = 4
 _MIN_BACKOFF = 0.5
 _MAX_BACKOFF = 30.0
 # Seconds after which a restart of the catch-up no longer increases the backoff delay.
-_BACKOFF_RESET = 60.0
+_BACKOFF_RESET_SECONDS = 60.0
 
 _POLL_INTERVAL = 0.05
 _log = log.get("candidate")
 
 
-class _Gap(peer_connection.Broken):
+class _StreamGap(peer_connection.Broken):
     """Raised when a peer cannot resume the stream at the step that this worker needs next."""
 
 
-class _Behind(peer_connection.Broken):
+class _BacklogExceeded(peer_connection.Broken):
     """Raised when a joining worker has queued too many results that it has not applied yet."""
 
 
@@ -104,14 +104,14 @@ class CatchUpClient:
         self._thread: threading.Thread | None = None
 
         # The generation that admits this worker, once `wait_for_end` has been called.
-        self._admitted_in = _NO_GENERATION
+        self._admitting_generation = _NO_GENERATION
         # All results before this generation have arrived.
         self._complete_before = _NO_GENERATION
         # No member can provide the results before this generation.
         self._unavailable_before = _NO_GENERATION
 
         # Rotates the order in which the members are contacted.
-        self._turn = 0
+        self._source_rotation = 0
 
         self._restart_times: list[float] = []
         # The latest errors, for diagnostics.
@@ -137,7 +137,7 @@ class CatchUpClient:
         """
         with self._condition:
             self._generation = generation
-            self._admitted_in = _NO_GENERATION
+            self._admitting_generation = _NO_GENERATION
             if not self._running:
                 self._start(last_step)
             self._set_members(members)
@@ -151,7 +151,7 @@ class CatchUpClient:
         self._update_limit()
         self._complete_before = _NO_GENERATION
         self._unavailable_before = _NO_GENERATION
-        self._turn = 0
+        self._source_rotation = 0
         self._restart_times = []
         self._state_invalid = False
 
@@ -173,7 +173,7 @@ class CatchUpClient:
             False if some results are unavailable or the wait was interrupted.
         """
         with self._condition:
-            self._admitted_in = generation
+            self._admitting_generation = generation
             self._set_members(members)
             while (
                 self._running
@@ -234,29 +234,29 @@ class CatchUpClient:
         is invalid, or if several members cannot continue the stream before this worker is admitted.
         """
         lower_thread_priority()
-        failed = 0
-        gaps = 0
-        while (task := self._next_task(failed)) is not None:
+        failure_count = 0
+        gap_count = 0
+        while (task := self._next_task(failure_count)) is not None:
             if not task.sources:
-                failed = 0
+                failure_count = 0
                 continue
 
             source = task.sources[0]
             try:
-                self._read(source, task.generation, is_admitted=task.is_admitted)
-                failed = 0
-                gaps = 0
-            except _Behind as error:
+                self._read_stream(source, task.generation, is_admitted=task.is_admitted)
+                failure_count = 0
+                gap_count = 0
+            except _BacklogExceeded as error:
                 self._record_failure(source, error)
                 self._restart(str(error))
-            except _Gap as error:
+            except _StreamGap as error:
                 self._record_failure(source, error)
-                failed += 1
-                gaps += 1
-                self._turn += 1
-                if gaps >= min(len(task.sources), _MAX_GAPS) and not task.is_admitted:
+                failure_count += 1
+                gap_count += 1
+                self._source_rotation += 1
+                if gap_count >= min(len(task.sources), _MAX_GAPS) and not task.is_admitted:
                     self._restart(str(error))
-                    gaps = 0
+                    gap_count = 0
             except (
                 Refused,
                 OSError,
@@ -267,55 +267,55 @@ class CatchUpClient:
                 ValueError,
             ) as error:
                 self._record_failure(source, error)
-                failed += 1
-                self._turn += 1
+                failure_count += 1
+                self._source_rotation += 1
                 if self._state_invalid:
                     self._restart(
                         "the received state does not match the results from the catch-up source"
                     )
-                elif failed % len(task.sources) == 0:
+                elif failure_count % len(task.sources) == 0:
                     self._pause(_RETRY_DELAY)
 
-    def _next_task(self, failed: int) -> _StreamTask | None:
+    def _next_task(self, failure_count: int) -> _StreamTask | None:
         """Wait until this worker needs results from a peer. Return None if the client is stopped.
 
         Args:
-            failed: The number of consecutive attempts that have failed.
+            failure_count: The number of consecutive attempts that have failed.
         """
         with self._condition:
             while self._running and self._is_idle():
                 self._condition.wait()
             if not self._running:
                 return None
-            admitted_in = self._admitted_in
-            cannot_resume = failed >= len(self._members) or self._last_step is None
-            if admitted_in and cannot_resume:
-                self._unavailable_before = admitted_in
+            admitting_generation = self._admitting_generation
+            cannot_resume = failure_count >= len(self._members) or self._last_step is None
+            if admitting_generation and cannot_resume:
+                self._unavailable_before = admitting_generation
                 self._condition.notify_all()
                 self._condition.wait_for(
-                    lambda: self._is_stopped() or self._admitted_in != admitted_in
+                    lambda: self._is_stopped() or self._admitting_generation != admitting_generation
                 )
                 return _StreamTask([], self._generation, is_admitted=False)
 
-            sources = peer_connection.spread(self._members, self._driver.worker, self._turn)
-            return _StreamTask(sources, self._generation, is_admitted=admitted_in > _NO_GENERATION)
+            sources = peer_connection.spread(self._members, self._driver.worker, self._source_rotation)
+            return _StreamTask(sources, self._generation, is_admitted=admitting_generation > _NO_GENERATION)
 
     def _is_idle(self) -> bool:
         """Return whether there is no member to contact, or all needed results have arrived."""
-        if not self._members and not self._admitted_in:
+        if not self._members and not self._admitting_generation:
             return True
         has_stream_ended = self._complete_before > _NO_GENERATION
         return has_stream_ended and self._complete_before >= max(
-            self._generation, self._admitted_in
+            self._generation, self._admitting_generation
         )
 
     def _is_stopped(self) -> bool:
         return not self._running
 
-    def _read(self, source: Member, generation: int, *, is_admitted: bool) -> None:
+    def _read_stream(self, source: Member, generation: int, *, is_admitted: bool) -> None:
         """Connect to a peer and receive its all-reduce results until the stream ends.
 
-        Raises an error if it breaks.
+        Raises an error if the connection breaks.
         """
         driver = self._driver
         context = self._driver.context
@@ -353,9 +353,9 @@ class CatchUpClient:
         chain = int(reply["chain"])
 
         if self._last_step is None and not is_admitted:
-            self._start_over(first, chain)
+            self._adopt_new_stream(first, chain)
         elif not self._is_next_step(first) or chain != self._chain:
-            raise _Gap(
+            raise _StreamGap(
                 f"continues at step {first} with rolling hash {chain:016x}, which does "
                 f"not follow step {self._last_step} of this worker"
             )
@@ -369,7 +369,7 @@ class CatchUpClient:
             if self._state_invalid or not self._running:
                 peer_connection.shutdown(sock)
 
-    def _start_over(self, first: int, chain: int) -> None:
+    def _adopt_new_stream(self, first: int, chain: int) -> None:
         """Adopt the start of a new stream, and fetch a state from step `first` or later."""
         with self._condition:
             self._last_step = first - 1
@@ -432,12 +432,12 @@ class CatchUpClient:
         with self._condition:
             self._last_step = committed.step
             self._chain = committed.chain
-        self._fetcher.chain_after(committed.step, committed.chain)
+        self._fetcher.record_chain_after(committed.step, committed.chain)
         self._driver.send(ev.CatchUpResultReceived(Result(buffer, committed, self._shape)))
         self._check_backlog(size)
 
     def _check_backlog(self, size: int) -> None:
-        """Raise `_Behind` if too many results of `size` bytes wait to be applied."""
+        """Raise `_BacklogExceeded` if too many results of `size` bytes wait to be applied."""
         driver = self._driver
         with driver.lock:
             is_syncing = driver.state.syncing
@@ -452,7 +452,7 @@ class CatchUpClient:
             cause = "the state has not arrived yet"
         else:
             cause = "this worker applies results more slowly than the run produces them"
-        raise _Behind(f"{waiting} results are queued ({waiting * size / 1e6:.1f} MB): {cause}")
+        raise _BacklogExceeded(f"{waiting} results are queued ({waiting * size / 1e6:.1f} MB): {cause}")
 
     # ------------------------------------------------------------------------------- Error handling
 
@@ -460,7 +460,7 @@ class CatchUpClient:
         """Restart with a new copy of the training state, with exponential backoff if it recurs."""
         self._fetcher.cancel()
         now = time.monotonic()
-        recent = [moment for moment in self._restart_times if moment > now - _BACKOFF_RESET]
+        recent = [moment for moment in self._restart_times if moment > now - _BACKOFF_RESET_SECONDS]
         self._restart_times = [*recent, now]
         seconds = 0.0
         if recent:
@@ -482,10 +482,10 @@ class CatchUpClient:
     def _pause(self, seconds: float) -> None:
         """Sleep for `seconds`, or until the client is stopped or the membership changes."""
         with self._condition:
-            generations = (self._generation, self._admitted_in)
+            generations = (self._generation, self._admitting_generation)
 
             def has_changed() -> bool:
-                return self._is_stopped() or (self._generation, self._admitted_in) != generations
+                return self._is_stopped() or (self._generation, self._admitting_generation) != generations
 
             self._condition.wait_for(has_changed, seconds)
 

@@ -46,15 +46,15 @@ _MAX_RESULTS = 4096
 class BacklogLimit:
     """Limits the number and total size of the results that are queued for a joining worker."""
 
-    bytes: int  # The total size of the results.
+    max_bytes: int  # The total size of the results.
     max_results: int = _MAX_RESULTS  # The number of results, however small they are.
     min_results: int = 2  # This many results are always allowed, however large they are.
 
-    def exceeded(self, results: int, each: int) -> bool:
-        """Return whether a queue of `results` results of `each` bytes exceeds the limit."""
+    def exceeded(self, results: int, result_bytes: int) -> bool:
+        """Return whether a queue of `results` results of `result_bytes` each exceeds the limit."""
         if results <= self.min_results:
             return False
-        return results > self.max_results or results * each > self.bytes
+        return results > self.max_results or results * result_bytes > self.max_bytes
 
 
 def default_backlog_limit() -> BacklogLimit:
@@ -69,7 +69,7 @@ terminated.
 _PREALLOCATE_INTERVAL = 0.02
 """Seconds between refills of the buffer pool."""
 _MAX_STREAMS = 64
-_MAX_KEPT = 64
+_MAX_RESUME_RESULTS = 64
 """The greatest number of earlier results to look for when a stream resumes.
 
 A worker normally keeps two.
@@ -87,7 +87,7 @@ class CatchUpServer:
     def __init__(self, driver: RingDriver, *, limit: BacklogLimit | None = None) -> None:
         self._driver = driver
         self._limit = limit
-        self._interrupted = 0
+        self._interrupted_count = 0
         self._streams: list[_Stream] = []
         self._world: WorldChanged | None = None
         self._closed = False
@@ -115,7 +115,7 @@ class CatchUpServer:
                 # The current generation may already include this client.
                 stream.start(self._world, self._remove)
 
-    def committed(self, result: Result) -> None:
+    def stream_result(self, result: Result) -> None:
         """Queue a committed all-reduce result for all connected joining workers.
 
         This does not block.
@@ -126,7 +126,7 @@ class CatchUpServer:
             for stream in self._streams:
                 stream.offer(result)
 
-    def serving(self, world: WorldChanged) -> None:
+    def set_world(self, world: WorldChanged) -> None:
         """Switch to a new membership, and end the streams of the joining workers that it admits."""
         with self._driver.lock:
             self._world = world
@@ -151,11 +151,11 @@ class CatchUpServer:
             preallocator.join()
 
     @property
-    def interrupted(self) -> int:
+    def interrupted_streams(self) -> int:
         """The total number of streams that ended prematurely, and whose clients may reconnect."""
         with self._driver.lock:
             closing = [stream for stream in self._streams if stream.will_reconnect]
-            return self._interrupted + len(closing)
+            return self._interrupted_count + len(closing)
 
     @property
     def clients(self) -> tuple[str, ...]:
@@ -182,16 +182,16 @@ class CatchUpServer:
     def _remove(self, stream: _Stream) -> None:
         with self._driver.lock:
             if stream.will_reconnect:
-                self._interrupted += 1
+                self._interrupted_count += 1
             self._streams.remove(stream)
 
 
 class _Stream:
     """The stream of all-reduce results to one joining worker.
 
-    The driver's lock guards all attributes.
+    The driver's lock guards the queue and the end of the stream. Only the stream's thread sends.
 
-    The stream accepts results once `_begin` has chosen its first step. It ends normally through
+    The stream accepts results once `_choose_first_step` has chosen its first step. It ends normally through
     `end_if_member`, after which the queued results are still sent, or prematurely through
     `terminate`, which drops them. Each queued result counts in `Result.holds` until it is sent or
     dropped.
@@ -210,19 +210,19 @@ class _Stream:
         # The first step of the stream has been chosen.
         self._has_started = False
         # The step of the next result to queue.
-        self._next = 0
+        self._next_step = 0
         # The last queued result, which `offer` must not queue twice.
-        self._latest: Result | None = None
+        self._last_queued: Result | None = None
         # The last shape that was sent to the client.
         self._shape: Shape | None = None
         # The last step of the stream, and the generation that admits the joining worker.
         self._end: tuple[int, int] | None = None
         # The reason why the stream was terminated.
-        self._termination: str | None = None
+        self._termination_reason: str | None = None
 
         self._ended_cleanly = False
         # After a termination, the time at which a send in progress is abandoned.
-        self._deadline = float("inf")
+        self._send_deadline = float("inf")
 
         self._world: WorldChanged | None = None
         self._thread: threading.Thread | None = None
@@ -241,11 +241,11 @@ class _Stream:
     @property
     def will_reconnect(self) -> bool:
         """Whether the stream ended prematurely, so that the joining worker will reconnect."""
-        return self._termination is not None and not self._ended_cleanly
+        return self._termination_reason is not None and not self._ended_cleanly
 
     @property
     def _accepts_results(self) -> bool:
-        return self._has_started and self._termination is None and self._end is None
+        return self._has_started and self._termination_reason is None and self._end is None
 
     def join(self) -> None:
         """Wait until the thread that sends results to the joining worker has exited."""
@@ -257,11 +257,11 @@ class _Stream:
     def offer(self, result: Result) -> None:
         """Queue a result for the joining worker, or disconnect it if it is too far behind."""
         step = result.commit.step
-        if not self._accepts_results or result is self._latest:
+        if not self._accepts_results or result is self._last_queued:
             return
-        if step != self._next:
+        if step != self._next_step:
             self.terminate(
-                f"the results are not consecutive: step {step} follows step {self._next - 1}"
+                f"the results are not consecutive: step {step} follows step {self._next_step - 1}"
             )
         elif self._hold(result) and self._limit.exceeded(len(self._queue), result.buffer.nbytes):
             waiting = len(self._queue) * result.buffer.nbytes
@@ -279,14 +279,14 @@ class _Stream:
             for member in world.members
         )
         if is_member and self._accepts_results:
-            self._end = (self._next - 1, world.generation)
+            self._end = (self._next_step - 1, world.generation)
             self._changed.set()
 
     def terminate(self, reason: str, *, immediately: bool = False) -> None:
         """Stop sending results to the joining worker, and release those that are still queued."""
-        if self._termination is None:
-            self._termination = reason
-            self._deadline = time.monotonic() + _CLOSE_TIMEOUT
+        if self._termination_reason is None:
+            self._termination_reason = reason
+            self._send_deadline = time.monotonic() + _CLOSE_TIMEOUT
             while self._queue:
                 self._release(self._queue.pop())
             self._changed.set()
@@ -303,8 +303,8 @@ class _Stream:
             return False
         result.holds += 1
         self._queue.append(result)
-        self._latest = result
-        self._next = result.commit.step + 1
+        self._last_queued = result
+        self._next_step = result.commit.step + 1
         self._changed.set()
         return True
 
@@ -323,7 +323,7 @@ class _Stream:
                 ):
                     self._sock.settimeout(peer_connection.SILENCE)
                     request = peer_connection.receive(self._sock, MAX_REQUEST_BYTES)
-                    peer_connection.send(self._sock, self._begin(request["after"]))
+                    peer_connection.send(self._sock, self._choose_first_step(request["after"]))
                     while self._send_next():
                         pass
                 if not self._ended_cleanly:
@@ -340,23 +340,24 @@ class _Stream:
                 return "bye" in peer_connection.receive(self._sock, MAX_REQUEST_BYTES)
         return False
 
-    def _begin(self, after: int | None) -> dict[str, Any]:
+    def _choose_first_step(self, after: int | None) -> dict[str, Any]:
         """Choose the first step of the stream, and queue the stored results from that step on."""
         driver = self._driver
         with driver.lock:
-            if not driver.state.can_serve_catch_up or self._termination:
+            if not driver.state.can_serve_catch_up or self._termination_reason:
                 raise peer_connection.Broken("this worker has no state")
 
             missed = self._stored_results_after(after)
             if missed:
-                self._next = missed[0].commit.step
+                self._next_step = missed[0].commit.step
                 chain = missed[0].commit.decision.chain
             else:
-                self._next = driver.state.step
+                self._next_step = driver.state.step
                 chain = driver.state.chain
             self._has_started = True
-            reply = {"from": self._next, "chain": chain}
+            reply = {"from": self._next_step, "chain": chain}
 
+            # `_hold` cannot fail, because the lock has been held since the results were found.
             for result in missed:
                 self._hold(result)
             if self._world is not None:
@@ -369,7 +370,7 @@ class _Stream:
             return []
         state = self._driver.state
         first = int(after) + 1
-        if state.step - first >= _MAX_KEPT:
+        if state.step - first >= _MAX_RESUME_RESULTS:
             return []
 
         steps = range(first, state.step)
@@ -387,9 +388,9 @@ class _Stream:
         changed = self._changed.wait(peer_connection.ALIVE)
         with driver.lock:
             result = self._queue.popleft() if self._queue else None
-            termination = self._termination
+            termination = self._termination_reason
             end = self._end
-            latest = self._next - 1
+            latest = self._next_step - 1
             if result is None:
                 self._changed.clear()
 
@@ -422,5 +423,5 @@ class _Stream:
             header["shape"] = result.shape.encode()
         peer_connection.send(self._sock, header)
         peer_connection.send_bytes(
-            self._sock, host_buffer(result).data, lambda: time.monotonic() > self._deadline
+            self._sock, host_buffer(result).data, lambda: time.monotonic() > self._send_deadline
         )

@@ -181,7 +181,7 @@ class StateFetcher:
     """Fetches the training state in the background, trying each peer until a copy is accepted.
 
     The thread works from `fetch` until a copy is accepted or `cancel` is called. If `fetch` was
-    given a rolling hash, the copy must match the hashes that `chain_after` supplies. A copy that is
+    given a rolling hash, the copy must match the hashes that `record_chain_after` supplies. A copy that is
     ahead of them waits in `_early_copy`. `_condition` guards the state, and is acquired before the
     driver's lock.
 
@@ -240,7 +240,7 @@ class StateFetcher:
             peer_connection.shutdown(self._sock)
             self._condition.notify_all()
 
-    def chain_after(self, step: int, chain: int) -> None:
+    def record_chain_after(self, step: int, chain: int) -> None:
         """Record the rolling hash after `step`, against which a fetched state is verified."""
         with self._condition:
             if self._min_step is None:
@@ -346,7 +346,7 @@ class StateFetcher:
     def _accept(self, copy: StateCopy) -> None:
         """Pass a fetched training state to the protocol if it is recent and valid.
 
-        The lock must be held.
+        `_condition` must be held.
         """
         if self._min_step is None or copy.step < self._min_step:
             return

@@ -115,7 +115,7 @@ def test_restarts_use_exponential_backoff() -> None:
         node.fork()
         node.register()
     assert pauses == [0, 0.5, 1, 2, 4]
-    assert [f.attempt for f in node.all(Fork)] == [0, 1, 2, 3, 4, 5]
+    assert [f.fork_count for f in node.all(Fork)] == [0, 1, 2, 3, 4, 5]
     incarnations = [e.incarnation for e in node.all(WorkerStarted)]
     assert incarnations == sorted(set(incarnations))
 
@@ -382,7 +382,7 @@ def test_agent_exits_when_another_agent_takes_its_name() -> None:
     # This is the agent's own event.
     node.receive(AgentJoined(node="w0", run="run", host="h", pid=1, nproc=1))
     node.receive(AgentJoined(node="w1", run="run", host="h", pid=2, nproc=1))
-    assert node.state.mode == "running"
+    assert node.state.phase == "running"
     node.receive(AgentJoined(node="w0", run="run", host="h", pid=2, nproc=1))
     node.exit(0)
     assert node.last(End) == End(1, "another agent (pid 2 on h) has taken the name w0")

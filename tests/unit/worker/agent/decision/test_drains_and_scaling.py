@@ -64,14 +64,14 @@ def test_stale_and_foreign_drains_are_ignored() -> None:
     node.joined()
     node.receive(DrainRequested(target="w1"))
     node.receive(DrainRequested(target="w1-0"))
-    assert node.state.mode == "running"
+    assert node.state.phase == "running"
 
 
 def test_agent_exits_when_run_was_stopped_before_it_joined() -> None:
     node = Node(2, begin=False)
     node.receive(JobStopRequested(), seq=1)  # This request belongs to an earlier run.
     node.receive(JobSubmitted(run="run", script="s"), seq=2)
-    assert node.state.mode == "starting"
+    assert node.state.phase == "starting"
     node.receive(JobStopRequested(reason="enough"), seq=3)
     assert node.last(End) == End(0)
     assert not node.all(Fork)

@@ -18,7 +18,7 @@ def test_agent_leaves_only_without_broker_and_steps(
     timeout: float, connected: bool, last_step_at: int, code: int
 ) -> None:
     state = initial_state("n", "j", "r", 1, grace=30.0, evict_grace=10.0, host="", pid=1)
-    state = replace(state, mode="running", join_timeout=timeout)
+    state = replace(state, phase="running", join_timeout=timeout)
     for now in range(100):
         state = leave_if_stalled(state, Ticked(now, {}, connected, min(now, last_step_at))).state
-    assert (state.code, state.mode) == (code, "draining" if code else "running")
+    assert (state.exit_code, state.phase) == (code, "draining" if code else "running")

@@ -18,7 +18,7 @@ def quarantine(
     event = NodeQuarantined(
         node=of, run=run, cause=cause, until=until, seconds=seconds, reason="3 failed"
     )  # type: ignore[arg-type]
-    node.receive(event, ahead=AHEAD)
+    node.receive(event, broker_clock_offset=AHEAD)
 
 
 def forked(node: Node) -> list[str]:
@@ -80,7 +80,7 @@ def test_quarantine_is_limited_to_its_duration_when_broker_clock_is_set_back() -
     event = NodeQuarantined(
         node="w0", run="run", cause="failing", until=AHEAD + 9999.0, seconds=60.0
     )
-    node.receive(event, ahead=AHEAD)
+    node.receive(event, broker_clock_offset=AHEAD)
     node.did.clear()
     node.exit(1, 1)
     node.tick(60.5)

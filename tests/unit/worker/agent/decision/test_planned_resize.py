@@ -37,8 +37,8 @@ TRAINING = AgentState(
     RECORDS,
     "running",
     training_mode="restart",
-    announced=MEMBERS,
-    attempt=3,
+    announced_members=MEMBERS,
+    attempt_generation=3,
 )
 DEPENDENT = replace(TRAINING, depends_on_rank=True)
 PLAN = ResizePlanned(run="run", generation=3, layout=(("a", 1), ("b", 2)))
@@ -60,25 +60,25 @@ def test_drain_waits_until_all_nodes_are_prepared() -> None:
     assert decide(planned.state, StandbysChecked(1.0, True, False)).actions == ()
     prepared = decide(planned.state, StandbysChecked(2.0, True, True))
     assert posted(prepared) == [NodePrepared(node="a", run="run", generation=3, layout=PLAN.layout)]
-    assert not prepared.state.stopping
+    assert not prepared.state.are_ranks_stopping
     assert receive(
         prepared.state, ResizePlanned(run="run", generation=3, layout=PLAN.layout, ready=True)
-    ).state.stopping
+    ).state.are_ranks_stopping
 
 
 def test_drain_does_not_wait_for_a_plain_script_or_after_an_alert() -> None:
-    assert receive(TRAINING, DrainRequested(target="a")).state.stopping
-    assert receive(DEPENDENT, DrainRequested(target="a", alert="straggler/1")).state.stopping
+    assert receive(TRAINING, DrainRequested(target="a")).state.are_ranks_stopping
+    assert receive(DEPENDENT, DrainRequested(target="a", alert="straggler/1")).state.are_ranks_stopping
 
 
 def test_signal_ends_the_wait() -> None:
     held = receive(DEPENDENT, DrainRequested(target="a", reason="preempted")).state
     stopped = decide(held, Signaled(signal.SIGTERM, 1.0)).state
-    assert (stopped.stopping, stopped.exit_reason) == (True, "drained: preempted")
+    assert (stopped.are_ranks_stopping, stopped.exit_reason) == (True, "drained: preempted")
 
 
 def test_nothing_waits_forever() -> None:
     planned = receive(receive(DEPENDENT, DrainRequested(target="a-0")).state, PLAN).state
     late = decide(planned, Ticked(PREPARE_TIMEOUT, {}))
     assert [type(event) for event in posted(late)] == [NodePrepared]
-    assert decide(late.state, Ticked(2 * PREPARE_TIMEOUT, {})).state.stopping
+    assert decide(late.state, Ticked(2 * PREPARE_TIMEOUT, {})).state.are_ranks_stopping

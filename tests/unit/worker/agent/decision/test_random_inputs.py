@@ -39,7 +39,7 @@ class RandomNode(Node):
 
     def _dies(self, i: int, code: int) -> None:
         if self.record(i).phase in {"alive", "ending", "killed"}:
-            self.exits += self.state.mode != "ended"
+            self.exits += self.state.phase != "ended"
             self.exit(i, code)
 
     def forked(self, _: int) -> None:
@@ -98,10 +98,10 @@ class RandomNode(Node):
         self.receive(DrainRequested(target=self.record(i).worker, replace=True))
 
     def scaled_up(self, _: int) -> None:
-        self.targets(w0=self.state.target + 1)
+        self.targets(w0=self.state.target_workers + 1)
 
     def scaled_down(self, _: int) -> None:
-        self.targets(w0=max(0, self.state.target - 1))
+        self.targets(w0=max(0, self.state.target_workers - 1))
 
     def refused(self, i: int) -> None:
         self.receive(
@@ -135,12 +135,12 @@ def test_reducer_invariants_hold_for_any_input_sequence(history: list[tuple[str,
     """
     node = RandomNode()
     for what, index in history:
-        ended = node.state.mode == "ended"
+        ended = node.state.phase == "ended"
         did = node.happen(what, index)
         assert not (ended and did)
-        if node.state.mode not in {"running", "ended"}:
+        if node.state.phase not in {"running", "ended"}:
             assert not any(isinstance(a, Fork) for a in did)
-        if node.state.mode == "ended":
+        if node.state.phase == "ended":
             assert not any(
                 p.phase in {"alive", "ending", "forking", "waiting"} for p in node.state.records
             )
@@ -156,4 +156,4 @@ def test_reducer_invariants_hold_for_any_input_sequence(history: list[tuple[str,
         node.feed(Signaled(signal.SIGTERM, node.now))
     for _ in range(8):
         node.tick(70)
-    assert node.state.mode == "ended"
+    assert node.state.phase == "ended"

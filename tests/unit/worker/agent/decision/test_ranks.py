@@ -53,7 +53,7 @@ def start(node: Node, generation: int = 1) -> Node:
             generation=generation, run="run", mode="restart", status="running", members=members
         )
     )
-    assert node.state.attempt == generation
+    assert node.state.attempt_generation == generation
     return node
 
 

@@ -44,7 +44,7 @@ def node_with_snapshot(*, has_ranks: bool) -> Node:
         records = tuple(
             replace(record, rank=rank) for rank, record in enumerate(node.state.records)
         )
-        node.state = replace(node.state, records=records, attempt=1)
+        node.state = replace(node.state, records=records, attempt_generation=1)
     node.feed(SnapshotsChanged(node.now))
     return node
 

@@ -80,7 +80,7 @@ def test_nothing_is_resent_when_all_workers_are_at_same_step():
     d = plan_recovery(
         [entry("a", 6, owners=owners), entry("b", 6, owners=owners, computed=(4, 5))], 8, 3
     )
-    assert (d.furthest, d.step, d.donor, d.lacking, d.owners, d.orphans, d.kept) == (
+    assert (d.furthest_step, d.step, d.result_sender, d.result_receivers, d.owners, d.reassigned_slots, d.kept_slots) == (
         6,
         7,
         None,
@@ -94,19 +94,19 @@ def test_nothing_is_resent_when_all_workers_are_at_same_step():
 def test_latest_result_is_resent_to_worker_that_lacks_it():
     owners = ranges("a:0-4 b:4-8")
     d = plan_recovery([entry("a", 6, owners=owners), entry("b", 5, owners=ranges("a:0-8"))], 8, 3)
-    assert (d.furthest, d.donor, d.lacking, d.owners) == (6, "a", ("b",), owners)
+    assert (d.furthest_step, d.result_sender, d.result_receivers, d.owners) == (6, "a", ("b",), owners)
 
 
 def test_state_is_synced_when_latest_result_is_no_longer_held():
     owners = ranges("a:0-4 b:4-8")
     d = plan_recovery([entry("a", 6, owners=owners, result=False), entry("b", 5)], 8, 3)
-    assert (d.donor, d.lacking, d.syncing, d.up_to_date) == (None, (), (("b", "a"),), {"a"})
+    assert (d.result_sender, d.result_receivers, d.syncing, d.up_to_date) == (None, (), (("b", "a"),), {"a"})
 
 
 def test_worker_two_results_behind_resyncs():
     owners = ranges("a:0-8")
     d = plan_recovery([entry("a", 6, owners=owners), entry("b", 4)], 8, 3)
-    assert (d.donor, d.lacking, d.syncing, d.up_to_date) == (None, (), (("b", "a"),), {"a"})
+    assert (d.result_sender, d.result_receivers, d.syncing, d.up_to_date) == (None, (), (("b", "a"),), {"a"})
 
 
 def test_dead_workers_slots_go_to_neighbors():
@@ -114,7 +114,7 @@ def test_dead_workers_slots_go_to_neighbors():
     d = plan_recovery(
         [entry("a", 6, owners=owners, computed=(0, 1)), entry("b", 6, owners=owners)], 8, 3
     )
-    assert (d.owners, d.orphans, d.kept) == (ranges("a:0-5 b:5-8"), 3, 2)
+    assert (d.owners, d.reassigned_slots, d.kept_slots) == (ranges("a:0-5 b:5-8"), 3, 2)
     assert "3 slots are recomputed" in d.description
 
 
@@ -205,7 +205,7 @@ def test_slots_computed_with_diverged_weights_are_reassigned():
          for n, w, c in (("a", 2, (0, 1, 2)), ("b", 1, (3, 4, 5)), ("c", 2, (6, 7)))], 8, 3,
     )  # fmt: skip
     assert (d.diverged, d.up_to_date) == ((Mismatch("b", "weights", 1, 2, "majority"),), {"a", "c"})
-    assert (d.step, d.owners, d.orphans, d.kept) == (7, ranges("a:0-5 c:5-8"), 3, 5)
+    assert (d.step, d.owners, d.reassigned_slots, d.kept_slots) == (7, ranges("a:0-5 c:5-8"), 3, 5)
     assert dict(d.syncing)["b"] in {"a", "c"}
     assert "b had different weights than the majority in step 7 and resyncs" in d.description
 
@@ -235,7 +235,7 @@ def test_differing_weights_without_majority_raise():
 def test_weights_of_different_steps_are_not_compared():
     owners = ranges("a:0-4 b:4-8")
     d = plan_recovery([entry("a", 6, owners=owners, weights=1), entry("b", 5, weights=2)], 8, 3)
-    assert (d.diverged, d.lacking) == ((), ("b",))
+    assert (d.diverged, d.result_receivers) == ((), ("b",))
 
 
 def test_no_digest_is_requested_when_results_already_identify_diverged_worker():
@@ -299,7 +299,7 @@ def test_diverged_workers_get_no_slots_and_sync_from_healthy_ones(members):
     if d.need_digest or d.leader:
         assert not d.owners
         return
-    furthest = [e for e in entries if e.worker in d.up_to_date and e.held == d.furthest]
+    furthest = [e for e in entries if e.worker in d.up_to_date and e.held == d.furthest_step]
     assert len({e.chain for e in furthest}) <= 1
     assert len({e.weights for e in furthest if e.weights}) <= 1
     assert micro_batch_assignment.covers(d.owners, 8)

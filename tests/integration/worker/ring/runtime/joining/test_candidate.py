@@ -382,7 +382,7 @@ def test_commit_takes_no_lock_without_clients(fake_run):
     with member.driver.lock:
         done = []
         thread = threading.Thread(
-            target=lambda: done.append(member.catch_up_server.committed(result))
+            target=lambda: done.append(member.catch_up_server.stream_result(result))
         )
         thread.start()
         thread.join(10)

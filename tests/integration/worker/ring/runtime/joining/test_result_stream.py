@@ -79,7 +79,7 @@ class BufferTracker:
     def __init__(self, member) -> None:
         self._all: list[weakref.ref] = []
         self._results: list[Result] = []
-        original = member.catch_up_server.committed
+        original = member.catch_up_server.stream_result
 
         def committed(result: Result) -> None:
             if not any(ref() is result.buffer for ref in self._all):
@@ -87,7 +87,7 @@ class BufferTracker:
             self._results.append(result)
             original(result)
 
-        member.catch_up_server.committed = committed
+        member.catch_up_server.stream_result = committed
 
     @property
     def held(self) -> int:
@@ -134,10 +134,10 @@ def test_stream_ends_at_last_result_before_client_is_admitted(fake_run):
     fake_run.generation = 7
     me = Member(worker="c", incarnation=1, node="c", pid=0, address="127.0.0.1:1")
     older = Member(worker="c", incarnation=0, node="c", pid=0, address="127.0.0.1:1")
-    member.catch_up_server.serving(
+    member.catch_up_server.set_world(
         fake_run.world(older)
     )  # An earlier incarnation of the client does not end the stream.
-    member.catch_up_server.serving(fake_run.world(me))
+    member.catch_up_server.set_world(fake_run.world(me))
     fake_run.advance(1)
     with sock:
         assert [next_result(sock)[0].step for _ in range(2)] == [3, 4]
@@ -157,12 +157,12 @@ def test_disconnect_without_bye_counts_as_interrupted(fake_run):
     member = fake_run.members["m0"]
     for number, goodbye in enumerate([True, False, True]):
         sock, _ = open_stream(member.member)
-        before = member.catch_up_server.interrupted
+        before = member.catch_up_server.interrupted_streams
         with sock:
             if goodbye:
                 peer_connection.send(sock, {"bye": True})
         wait_until(lambda: not member.catch_up_server.clients)
-        assert member.catch_up_server.interrupted == before + (not goodbye), number
+        assert member.catch_up_server.interrupted_streams == before + (not goodbye), number
 
 
 def test_member_without_state_rejects_clients(fake_run):
@@ -184,7 +184,7 @@ def test_resyncing_member_disconnects_its_clients(fake_run):
             member.driver.pool.take(), fake_run.reference.committed(5), fake_run.reference.shape
         )
         member.driver.send(ev.CatchUpResultReceived(result))
-        member.catch_up_server.committed(result)
+        member.catch_up_server.stream_result(result)
         assert next_message(sock) == {
             "cut": "the results are not consecutive: step 5 follows step 2"
         }

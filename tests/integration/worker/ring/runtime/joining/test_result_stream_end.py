@@ -115,7 +115,7 @@ def test_worker_resumes_following_when_evicted_after_stream_end(fake_run):
     assert fake_run.ended(c)
     fake_run.generation += 1
     for member in fake_run.members.values():
-        member.catch_up_server.serving(fake_run.world())
+        member.catch_up_server.set_world(fake_run.world())
     fake_run.follow(c)
     wait_until(lambda: c.client.source)
     fake_run.advance(3)

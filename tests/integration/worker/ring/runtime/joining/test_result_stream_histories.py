@@ -59,7 +59,7 @@ class RandomFaults:
         fake_run = self.fake_run
         fake_run.generation += 1
         for member in fake_run.members.values():
-            member.catch_up_server.serving(fake_run.world())
+            member.catch_up_server.set_world(fake_run.world())
         for c in fake_run.joining:
             c.client.follow(
                 [self.proxies[name].member for name in fake_run.members], fake_run.generation, None
