@@ -13,7 +13,6 @@ import signal
 import time
 from contextlib import suppress
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
 import psutil
@@ -47,46 +46,44 @@ from reknit.worker.process.script_runner import WorkerSpec
 from . import endpoints, procfs
 from .bandwidth import Bandwidth
 from .broker_outage import DeathNotices
-from .decision.broker_outage import OutageReporter
-from .decision.decide import decide
-from .decision.standbys import needs_standby
-from .decision.state import (
+from .decision.actions import (
     Action,
-    AgentState,
     CheckHealth,
-    Dying,
     End,
-    EventReceived,
     Fork,
-    Forked,
-    ForkFailed,
-    Health,
-    Input,
     Kill,
     Post,
-    Preloaded,
     PrepareStandbys,
     PrintMessage,
-    Registered,
     RequestExit,
-    SaveEnded,
     SaveSnapshot,
+    StartRanks,
+    Watch,
+)
+from .decision.broker_outage import OutageReporter
+from .decision.decide import decide
+from .decision.inputs import (
+    EventReceived,
+    Forked,
+    ForkFailed,
+    Input,
+    Preloaded,
+    Registered,
+    SaveEnded,
     Signaled,
     StandbysChecked,
-    StartRanks,
     StartupCompleted,
     Ticked,
-    Watch,
-    initial_state,
-    next_incarnation,
 )
+from .decision.standbys import needs_standby
+from .decision.state import AgentState, Health, initial_state, next_incarnation
 from .forkserver import Forkserver
 from .gossip_transport import GossipTransport
 from .group_saver import GroupSaver
 from .health_check import HealthCheck
+from .local_workers import LocalWorkers
 from .node_resources import available_memory, measure_resources, worker_capacity
-from .orphans import OrphanKiller
-from .output import Console, SeenTracebacks
+from .output import Console
 from .process_factory import ProcessFactory
 from .rank_handle import RankProcess
 from .ranks import Ranks
@@ -95,8 +92,7 @@ from .saver import Saver
 from .snapshot_store import SnapshotStore
 from .standbys import AgentCallbacks, StandbyRole, Standbys
 from .tracing import TracingPublisher
-from .worker_logs import WorkerLogs
-from .worker_process import ExitWatcher, ForkedProcess, LivenessLocks, WorkerProcess, worker_spec
+from .worker_process import ForkedProcess, WorkerProcess, worker_spec
 
 # Seconds between two scans of the process table and of the node's free resources.
 _PROCESS_SCAN_SECONDS = 1.0
@@ -144,17 +140,13 @@ class Agent:
         self._publisher = TracingPublisher(context.node, context.run)
         self._outages = OutageReporter()
 
-        # The worker processes and their output. The dictionaries are keyed by worker ID.
+        # The worker processes and their output.
         self._forkserver = forkserver
-        self._liveness_locks = LivenessLocks(self._report)
-        self._factory = ProcessFactory(context, forkserver, self._liveness_locks, self._report)
-        self._running: dict[str, WorkerProcess] = {}
-        self._forked: dict[str, ForkedProcess] = {}  # The connections of each running process.
+        self._workers = LocalWorkers(context, console, self._dispatch)
+        self._factory = ProcessFactory(
+            context, forkserver, self._workers.liveness_locks, self._report
+        )
         self._process_states: dict[str, str] = {}  # The kernel's state letters at the last tick.
-        self._orphan_killer = OrphanKiller()
-        self._seen_tracebacks = SeenTracebacks()
-        log_directory = Path(context.log_dir) if context.log_dir else None
-        self._logs = WorkerLogs(log_directory, context.log_bytes or None)
 
         # The health of this node.
         self._own_process = psutil.Process()
@@ -170,7 +162,9 @@ class Agent:
 
         # The parts that make a restart fast and lossless.
         self._snapshots = SnapshotStore(context)
-        self._ranks = Ranks(context, self._snapshots, self._running, self._dispatch, self._post)
+        self._ranks = Ranks(
+            context, self._snapshots, self._workers.running, self._dispatch, self._post
+        )
         self._saver = self._create_saver()
         self._standbys = self._create_standbys()
 
@@ -182,6 +176,20 @@ class Agent:
         )
         gossip.use_key(context.endpoint.key, context.job)
         return gossip
+
+    def _create_saver(self) -> Saver:
+        context = self._context
+        fork = self._factory.fork_saver
+        if context.mode != "ring":
+            return GroupSaver(context, self._snapshots, fork, self._post, ranks=self._ranks)
+        return RingSaver(
+            context,
+            self._snapshots,
+            fork,
+            self._post,
+            world=lambda: self._world,
+            event_log=lambda: self._event_log,
+        )
 
     def _create_standbys(self) -> Standbys:
         callbacks = AgentCallbacks(
@@ -197,7 +205,7 @@ class Agent:
         """Supervise the workers until the node leaves the job, and return the agent's exit code."""
         loop = asyncio.get_running_loop()
         for forwarded in (signal.SIGUSR1, signal.SIGUSR2, signal.SIGHUP, signal.SIGQUIT):
-            loop.add_signal_handler(forwarded, self._forward_signal, forwarded)
+            loop.add_signal_handler(forwarded, self._workers.forward_signal, forwarded)
         for number in {signal.SIGTERM, signal.SIGINT, *self._context.ranks.stop_signals}:
             loop.add_signal_handler(number, self._on_signal, number)
         startup = asyncio.create_task(self._start())
@@ -244,9 +252,9 @@ class Agent:
         self._bus = bus
         await endpoints.check_name_is_free(bus, context.job, context.node, self._report)
         await endpoints.serve_name(bus, context.job, context.node, context.host, self._is_leaving)
-        await endpoints.serve_output(bus, context.job, context.node, self._logs)
+        await endpoints.serve_output(bus, context.job, context.node, self._workers.logs)
         if problem := liveness_lock.unsupported_reason():
-            self._liveness_locks.disable(problem)
+            self._workers.liveness_locks.disable(problem)
         if problem := await self._gossip.open(context.host):
             self._report(problem)
         if context.mode != "ring":
@@ -266,7 +274,8 @@ class Agent:
             areas=subscriptions.for_agent(context.mode),
             abridged=True,
         )
-        self._report_standbys()  # The first `node.ready` must state whether this node needs a plan.
+        # The first `node.ready` must state whether this node needs a plan.
+        self._dispatch_standby_status()
         self._dispatch(StartupCompleted(time.monotonic()))
         self._tasks.start(self._maintain_standbys())
         return bus
@@ -367,25 +376,10 @@ class Agent:
             )
 
     def _on_heartbeat(self, _job: str, heartbeat: AnyHeartbeat) -> None:
-        if isinstance(heartbeat, WorkerHeartbeat) and heartbeat.worker in self._running:
-            running = self._running[heartbeat.worker]
+        if isinstance(heartbeat, WorkerHeartbeat) and heartbeat.worker in self._workers.running:
+            running = self._workers.running[heartbeat.worker]
             running.step = max(running.step, heartbeat.step)
             self._saver.on_heartbeat(heartbeat, time.monotonic())
-
-    def _forward_signal(self, number: int) -> None:
-        """Forward a signal to each worker whose training script has installed a handler for it."""
-        unhandled = []
-        for worker, running in self._running.items():
-            if procfs.handles_signal(running.handle.pid, number):
-                running.signal(number)
-            else:
-                unhandled.append(worker)
-        if unhandled:
-            name = signal.Signals(number).name
-            self._report(
-                f"{name} was not forwarded to {', '.join(unhandled)}, because the script has no "
-                "handler for it"
-            )
 
     def _on_signal(self, number: int) -> None:
         if self._state.joined_seq == 0:
@@ -401,18 +395,22 @@ class Agent:
         while True:
             await _sleep_until_multiple_of(interval)
             count += 1
-            samples = procfs.sample_all(self._pids())
-            if (changed := self._saver.poll(self._running, time.monotonic())) is not None:
+            samples = procfs.sample_all(self._workers.pids())
+            if (changed := self._saver.poll(self._workers.running, time.monotonic())) is not None:
                 self._dispatch(changed)
-            self._dispatch(Ticked(time.monotonic(), samples, bus.connected, self._ring_step()))
+            self._dispatch(
+                Ticked(time.monotonic(), samples, bus.connected, self._workers.ring_step())
+            )
 
             if count % round(_MEASURE_DISK_SECONDS / interval) == 1:
-                self._logs.refresh()
+                self._workers.logs.refresh()
             self._report_state_directory()
             if count % round(_PROCESS_SCAN_SECONDS / interval) == 1:
-                self._orphan_killer.observe(self._pids(), self._forkserver.guard_pid)
+                self._workers.orphan_killer.observe(
+                    self._workers.pids(), self._forkserver.guard_pid
+                )
                 self._resources = measure_resources(
-                    self._pids().values(), self._context.memory_bytes
+                    self._workers.pids().values(), self._context.memory_bytes
                 )
             self._gossip.use_key(self._context.endpoint.key, self._context.job, wait=False)
             self._process_states = {worker: sample.letter for worker, sample in samples.items()}
@@ -428,69 +426,12 @@ class Agent:
             self._report(message)
 
     def _report_state_directory(self) -> None:
-        problem = self._logs.problem
+        problem = self._workers.logs.problem
         is_usable = problem is None
         was_usable = self._state_directory_problem is None
         if is_usable != was_usable:
             self._report(problem or "the state directory works again")
         self._state_directory_problem = problem
-
-    def _ring_step(self) -> int | None:
-        """Return the number of steps that the local ring workers have committed, if it is known."""
-        step = 0
-        for process in self._forked.values():
-            if process.lock is None:
-                return None
-            step = max(step, process.lock.step)
-        return step
-
-    async def _maintain_standbys(self) -> None:
-        """Keep the standbys up to date.
-
-        This is not part of a tick, because a fork may wait for an import of torch.
-        """
-        total = self._context.memory_bytes or total_memory()
-
-        def free_bytes() -> int:
-            if self._standbys.status == "ready":
-                # No standby has changed, so the measurement of the last tick is valid.
-                return self._resources["memory_free"]
-            return available_memory(self._pids().values(), self._context.memory_bytes)
-
-        while self._state.phase == "running":
-            self._standbys.keep_only(functools.partial(needs_standby, self._state))
-            await self._standbys.maintain(free_bytes, total)
-            self._report_standbys()
-            if self._are_idle_processes_outdated():
-                self._dispatch(Preloaded(time.monotonic()))
-            is_preparing = self._standbys.status == "preparing"
-            interval = _PREPARING_CHECK_SECONDS if is_preparing else _STANDBY_CHECK_SECONDS
-            await _sleep_until_multiple_of(interval)
-        self._standbys.close()
-
-    def _are_idle_processes_outdated(self) -> bool:
-        """Return whether a new process would inherit other modules than the idle ones have."""
-        if self._state.in_attempt:
-            return False
-        shared = self._standbys.shared_modules
-        is_outdated = any(process.shared != shared for process in self._forked.values())
-        return is_outdated and self._forkserver.has_shared(shared, ready=True)
-
-    def _publish_imports(self, event: Event) -> None:
-        context = self._context
-        self._post(Post(event, f"imports/{context.run}/{context.node}/{self._ranks.generation}"))
-
-    def _report_standbys(self) -> None:
-        if self._context.mode != "ring":
-            are_ready = self._standbys.status != "preparing"
-            self._dispatch(
-                StandbysChecked(time.monotonic(), self._standbys.depends_on_rank, are_ready)
-            )
-
-    def _start_shared_forkserver(self, modules: tuple[str, ...]) -> None:
-        """Start the forkserver for some modules in the background, unless it exists."""
-        if self._context.mode != "ring" and not self._forkserver.has_shared(modules, ready=False):
-            self._tasks.start(self._factory.share(modules))
 
     async def _send_heartbeat(self, bus: Bus) -> None:
         heartbeat = NodeHeartbeat(
@@ -499,7 +440,7 @@ class Agent:
             rss=self._own_process.memory_info().rss,
             cpu_seconds=time.process_time(),
             **self._resources,
-            disk_free=self._logs.free_bytes,
+            disk_free=self._workers.logs.free_bytes,
             state_directory_problem=self._state_directory_problem,
             bandwidth=self._bandwidth.measured,
             **self._gossip.report(),
@@ -535,20 +476,23 @@ class Agent:
         exited = running.exited(worker, code, time.monotonic(), orphaned=self._forkserver.lost)
         if worker in self._ranks:
             exited = self._ranks.on_exit(exited)
-        self._running.pop(worker, None)
-        self._forked.pop(worker).imports.close()
+        self._workers.remove(worker)
         self._dispatch(exited)
         # Kill orphans after the exit is published and before the replacement is forked by another
         # task.
         has_crashed_in_ring = self._state.training_mode == "ring" and code != 0
-        has_survivors = bool(self._running) and not self._state.is_exiting
+        has_survivors = bool(self._workers.running) and not self._state.is_exiting
         delay = 0.0
         if has_crashed_in_ring and has_survivors:
             delay = _RECOVERY_HEAD_START
-        self._orphan_killer.start(
-            worker, running.handle.pid, self._pids(), self._forkserver.guard_pid, delay=delay
+        self._workers.orphan_killer.start(
+            worker,
+            running.handle.pid,
+            self._workers.pids(),
+            self._forkserver.guard_pid,
+            delay=delay,
         )
-        self._tasks.start(self._clean_up_worker(worker, running))
+        self._tasks.start(self._workers.clean_up_worker(worker, running))
 
     # --- Actions ---
 
@@ -568,12 +512,12 @@ class Agent:
                 self._tasks.start(self._check_health())
             case RequestExit(worker=worker) if worker in self._ranks:
                 self._stop_rank(worker)
-            case RequestExit(worker=worker) if worker in self._running:
-                self._running[worker].signal(signal.SIGTERM)
-            case Kill(worker=worker) if worker in self._running:
-                self._running[worker].kill()
-            case Watch(worker=worker) if worker in self._running:
-                self._watch(worker, self._running[worker])
+            case RequestExit(worker=worker) if worker in self._workers.running:
+                self._workers.running[worker].signal(signal.SIGTERM)
+            case Kill(worker=worker) if worker in self._workers.running:
+                self._workers.running[worker].kill()
+            case Watch(worker=worker) if worker in self._workers.running:
+                self._workers.watch(worker, self._workers.running[worker])
             case PrintMessage(text=text):
                 self._report(text)
             case End():
@@ -599,20 +543,6 @@ class Agent:
             checkpoint_seconds=state.saving.checkpoint_seconds,
         )
         self._ranks.stop(worker, state.stop_signal, request, graceful=state.can_stop_gracefully)
-
-    def _create_saver(self) -> Saver:
-        context = self._context
-        fork = self._factory.fork_saver
-        if context.mode != "ring":
-            return GroupSaver(context, self._snapshots, fork, self._post, ranks=self._ranks)
-        return RingSaver(
-            context,
-            self._snapshots,
-            fork,
-            self._post,
-            world=lambda: self._world,
-            event_log=lambda: self._event_log,
-        )
 
     async def _save_snapshot(self, action: SaveSnapshot) -> None:
         try:
@@ -647,49 +577,13 @@ class Agent:
         except (ReknitError, OSError) as error:
             self._fail(f"failed to start the ranks: {error}")
 
-    def _prepare_standbys(self, nodes: tuple[str, ...], workers: tuple[str, ...]) -> None:
-        with suppress(UsageError):  # Starting the ranks reports that there are too few devices.
-            self._standbys.expect(self._ranks.roles(nodes, workers) or None)
-
-    def _record_imports(self, world: WorldChanged) -> None:
-        if not self._context.preload:
-            return
-        nodes = [member.node for member in world.members]
-        workers = [member.worker for member in world.members if member.node == self._context.node]
-        # Scripts give rank 0 extra work, so other nodes use what its node and the last one have in
-        # common.
-        publish = self._context.node in (nodes[0], nodes[-1])
-        for worker, role in self._ranks.roles(nodes, workers).items():
-            self._standbys.start_recording(
-                worker, role, self._forked[worker].imports, publish=publish
-            )
-
-    def _watch(self, worker: str, running: WorkerProcess) -> None:
-        loop = asyncio.get_running_loop()
-
-        def notify() -> None:
-            with suppress(RuntimeError):  # The loop is closed because the agent is exiting.
-                loop.call_soon_threadsafe(self._on_dying, worker, running)
-
-        if not running.watch.start(notify):
-            self._liveness_locks.disable(f"{worker} does not hold its liveness lock")
-
-    def _on_dying(self, worker: str, running: WorkerProcess) -> None:
-        """Report a terminating worker together with the local workers that are also dying."""
-        if running.ended:
-            return
-        pids = self._pids()
-        pids.pop(worker, None)
-        also_dying = tuple(other for other in pids if procfs.is_terminating(pids[other]))
-        self._dispatch(Dying(worker, running.handle.pid, time.monotonic(), also_dying))
-
     async def _fork(self, action: Fork) -> None:
         """Create a worker's process, and dispatch `Forked` or `ForkFailed`."""
         worker = action.worker
         is_rank = self._context.mode != "ring"
         # In restart mode, the process may get the device of any previous rank.
         predecessor = None if is_rank else worker
-        if orphans := await self._orphan_killer.wait_for_exit(predecessor):
+        if orphans := await self._workers.orphan_killer.wait_for_exit(predecessor):
             reason = f"PID {min(orphans)} may still hold its device"
             self._dispatch(ForkFailed(worker, reason, time.monotonic()))
             return
@@ -704,7 +598,7 @@ class Agent:
             port = None
             try:
                 if is_rank:
-                    port = self._ranks.reserve_port(worker)
+                    port = self._ranks.ports.reserve(worker)
                 process = await self._activate_or_fork(action, incarnation)
             except (OSError, EOFError) as error:
                 if port is not None:
@@ -746,22 +640,8 @@ class Agent:
         self, worker: str, process: ForkedProcess, incarnation: int, oom_kills: procfs.OomKills
     ) -> None:
         """Start to follow the output, the heartbeats and the exit of a new worker process."""
-        handle = process.handle
-        lock = process.lock
-        heading = f"--- {worker}, incarnation {incarnation}, pid {handle.pid} ---\n"
-        self._logs.write(worker, heading.encode())
-        running = WorkerProcess(
-            worker,
-            handle,
-            ExitWatcher(lock, handle.pid),
-            self._logs,
-            console=self._console,
-            seen=self._seen_tracebacks,
-        )
-        running.oom_kills = oom_kills
-        self._running[worker] = running
-        self._forked[worker] = process
-        self._death_notices.forked(worker, handle.pid, lock)
+        running = self._workers.add(worker, process, incarnation, oom_kills)
+        self._death_notices.forked(worker, process.handle.pid, process.lock)
         self._tasks.start(self._subscribe_heartbeats(worker))
         running.attach(asyncio.get_running_loop(), lambda: self._on_exit(worker, running))
 
@@ -776,6 +656,54 @@ class Agent:
             memory=self._snapshots.shared_paths(),
         )
 
+    def _report(self, text: str) -> None:
+        self._console.report(self._context.node, text)
+
+    # --- Standbys ---
+
+    async def _maintain_standbys(self) -> None:
+        """Keep the standbys up to date.
+
+        This is not part of a tick, because a fork may wait for an import of torch.
+        """
+        total = self._context.memory_bytes or total_memory()
+
+        def free_bytes() -> int:
+            if self._standbys.status == "ready":
+                # No standby has changed, so the measurement of the last tick is valid.
+                return self._resources["memory_free"]
+            return available_memory(self._workers.pids().values(), self._context.memory_bytes)
+
+        while self._state.phase == "running":
+            self._standbys.keep_only(functools.partial(needs_standby, self._state))
+            await self._standbys.maintain(free_bytes, total)
+            self._dispatch_standby_status()
+            if self._are_idle_processes_outdated():
+                self._dispatch(Preloaded(time.monotonic()))
+            is_preparing = self._standbys.status == "preparing"
+            interval = _PREPARING_CHECK_SECONDS if is_preparing else _STANDBY_CHECK_SECONDS
+            await _sleep_until_multiple_of(interval)
+        self._standbys.close()
+
+    def _are_idle_processes_outdated(self) -> bool:
+        """Return whether a new process would inherit other modules than the idle ones have."""
+        if self._state.in_attempt:
+            return False
+        shared = self._standbys.shared_modules
+        is_outdated = any(process.shared != shared for process in self._workers.forked.values())
+        return is_outdated and self._forkserver.has_shared(shared, ready=True)
+
+    def _dispatch_standby_status(self) -> None:
+        if self._context.mode != "ring":
+            are_ready = self._standbys.status != "preparing"
+            self._dispatch(
+                StandbysChecked(time.monotonic(), self._standbys.depends_on_rank, are_ready)
+            )
+
+    def _prepare_standbys(self, nodes: tuple[str, ...], workers: tuple[str, ...]) -> None:
+        with suppress(UsageError):  # Starting the ranks reports that there are too few devices.
+            self._standbys.expect(self._ranks.roles(nodes, workers) or None)
+
     async def _fork_standby(
         self, worker: str, role: StandbyRole, plan: StandbyPlan
     ) -> ForkedProcess:
@@ -784,35 +712,41 @@ class Agent:
             spec = replace(self._worker_spec(action, incarnation=0), standby=plan)
             return await self._factory.fork_worker(spec, self._standbys.shared_modules)
 
-    def _report(self, text: str) -> None:
-        self._console.report(self._context.node, text)
+    def _record_imports(self, world: WorldChanged) -> None:
+        if not self._context.preload:
+            return
+        nodes = [member.node for member in world.members]
+        workers = [member.worker for member in world.members if member.node == self._context.node]
+        # Scripts give rank 0 extra work, so other nodes use what its node and the last one have in
+        # common.
+        publish = self._context.node in (nodes[0], nodes[-1])
+        for worker, role in self._ranks.roles(nodes, workers).items():
+            self._standbys.start_recording(
+                worker, role, self._workers.forked[worker].imports, publish=publish
+            )
+
+    def _publish_imports(self, event: Event) -> None:
+        context = self._context
+        self._post(Post(event, f"imports/{context.run}/{context.node}/{self._ranks.generation}"))
+
+    def _start_shared_forkserver(self, modules: tuple[str, ...]) -> None:
+        """Start the forkserver for some modules in the background, unless it exists."""
+        if self._context.mode != "ring" and not self._forkserver.has_shared(modules, ready=False):
+            self._tasks.start(self._factory.share(modules))
 
     # --- Shutdown ---
 
-    def _pids(self) -> dict[str, int]:
-        return {worker: running.handle.pid for worker, running in self._running.items()}
-
-    async def _clean_up_worker(self, worker: str, running: WorkerProcess) -> None:
-        """Wait until a dead worker's orphans have exited, and read its remaining output."""
-        orphans = await self._orphan_killer.wait_for_exit(worker)
-        if orphans:
-            self._report(
-                f"{worker}: orphaned processes are still running after SIGKILL: PID "
-                f"{', '.join(map(str, sorted(orphans)))}"
-            )
-        running.close()
-
     async def _clean_up(self) -> None:
-        for running in list(self._running.values()):
+        for running in list(self._workers.running.values()):
             running.kill()
         self._tasks.cancel()
         self._standbys.close()
         if not await asyncio.to_thread(self._forkserver.stop, _FORKSERVER_STOP_TIMEOUT):
             self._report(
-                f"PID {self._forkserver.guard_pid} not reaped: the orphan guard is still waiting for "
-                "processes of this node"
+                f"PID {self._forkserver.guard_pid} not reaped: the orphan guard is still waiting "
+                "for processes of this node"
             )
-        for running in self._running.values():
+        for running in self._workers.running.values():
             running.finish()
         await self._ranks.close()
 

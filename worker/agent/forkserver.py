@@ -161,8 +161,8 @@ class Forkserver:
         finally:
             out_end.close()
             err_end.close()
-        # The exit status can be read only once, and `take_exit_code` would mistake its absence for a
-        # dead forkserver.
+        # The exit status can be read only once, and `take_exit_code` would mistake its absence for
+        # a dead forkserver.
         stdlib_internals.reserve_exit_code(process)
         for end in (out, err):
             os.set_blocking(end.fileno(), False)

@@ -25,7 +25,7 @@ from reknit.network.links.peer_connection import SILENCE
 from reknit.worker.state.save_requests import GroupSave, SaverGroup
 from reknit.worker.state.snapshots import transfer
 
-from .decision.state import Post
+from .decision.actions import Post
 from .ranks import Ranks
 from .saver import ForkSaver, Saver
 from .snapshot_store import SnapshotStore
@@ -177,7 +177,7 @@ class GroupSaver(Saver):
 
     async def _lead(self, request: _Lead) -> bool:
         """Start a saver on each requested node, and return whether all nodes have accepted."""
-        listener = self._ranks.listen(0)
+        listener = self._ranks.ports.listen(0)
         store = join(*listener.getsockname()[:2])
         group = SaverGroup(tuple(sorted(request.addresses)), store, request.after_failure)
         task = self._start(group, listener)

@@ -11,7 +11,7 @@ from contextlib import suppress
 from reknit._utils import memfd
 from reknit.job.status.exit_status import describe_exit_code
 
-from .decision.state import HealthChecked
+from .decision.inputs import HealthChecked
 
 _MAX_OUTPUT_BYTES = 2000
 

@@ -1,4 +1,4 @@
-"""The agent's I/O in restart mode: the ports and control sockets of the ranks.
+"""The agent's I/O in restart mode: starts and stops ranks, and handles their control messages.
 
 ``decision/ranks.py`` decides when ranks start and stop.
 """
@@ -22,8 +22,6 @@ from reknit.events import (
     CheckpointCommitted,
     CheckpointRequested,
     Event,
-    History,
-    HistoryChanged,
     JobSubmitted,
     LastStepReported,
     NodeProgress,
@@ -37,7 +35,6 @@ from reknit.events import (
     WorkerHeartbeat,
     WorldChanged,
 )
-from reknit.job.run import history
 from reknit.worker.process import agent_channel, step_counter
 from reknit.worker.restart import numa_binding
 from reknit.worker.restart.environment import (
@@ -46,11 +43,11 @@ from reknit.worker.restart.environment import (
     uses_agent_store,
 )
 
-from .decision.state import (
+from .decision.actions import Post
+from .decision.inputs import (
     Blocked,
     Exited,
     Input,
-    Post,
     RankConnecting,
     RestartRequested,
     SnapshotsChanged,
@@ -58,11 +55,12 @@ from .decision.state import (
 from .progress import node_progress
 from .rank_handle import RankProcess
 from .rank_output import STDIN, RankOutput
+from .rank_ports import RankPorts
+from .run_progress import RunProgress
 from .snapshot_store import SnapshotStore
 from .standbys import StandbyRole
 from .worker_process import WorkerProcess
 
-_LISTEN_BACKLOG = 4096
 # One stack is not enough, because the rank that waits least may only be rank 0 in an evaluation.
 _STACKS_PER_HEARTBEAT = 2
 
@@ -70,7 +68,7 @@ _STACKS_PER_HEARTBEAT = 2
 class Ranks:
     """Manages the rank processes of one node in restart mode.
 
-    A process passes through `reserve_port`, `add` (idle), `start` (running the script), optionally
+    A process passes through `ports.reserve`, `add` (idle), `start` (running the script), optionally
     `stop`, and `on_exit`. Its control messages update its `RankProcess`, and may become reducer
     inputs or events. A rank is *attached* once its script uses ``reknit.State``.
 
@@ -103,16 +101,13 @@ class Ranks:
 
         # This node's processes and resources.
         self._processes: dict[str, RankProcess] = {}
-        self._master_port: socket.socket | None = None
+        self.ports = RankPorts(context)
         self._cpus_by_gpu: list[tuple[int, ...]] = []
 
         # What the ranks of later attempts must know about the run.
-        self._first_run: str | None = None  # The start of the lineage that `_reached_step` is in.
-        self._reached_step = 0  # The highest step that a rank has reported at its exit.
+        self._run_progress = RunProgress(context.run)
         self._event_log = ""
-        self._history = History()
-        self._latest_checkpoint: tuple[int, int] | None = None  # Its generation and step.
-        self._reduction_servers: dict[str, ReductionServerJoined] = {}
+        self._servers: dict[str, ReductionServerJoined] = {}
         self._resume_tests: dict[str, agent_channel.ResumeTestProgress] = {}  # By worker.
 
         # The latest attempt. `start` resets these values.
@@ -127,18 +122,6 @@ class Ranks:
 
     def __contains__(self, worker: str) -> bool:
         return worker in self._processes
-
-    def reserve_port(self, worker: str) -> socket.socket:
-        """Return the listening socket that reserves a port for a new rank process.
-
-        Raises:
-            OSError: If the port cannot be bound.
-        """
-        if self._options.master_port and worker == f"{self._context.node}-0":
-            if self._master_port is None:
-                self._master_port = self.listen(self._options.master_port)
-            return self._master_port.dup()
-        return self.listen(0)
 
     async def find_cpus(self) -> None:
         """Determine the CPUs of each local rank, if ``--numa-binding`` is set.
@@ -171,22 +154,14 @@ class Ranks:
         process.channel.setblocking(False)
         asyncio.get_running_loop().add_reader(process.channel, self._receive, worker)
 
+    # --- Events of the job ---
+
     def on_event(self, event: Event) -> None:
         """Track the progress of the run, and forward the events that concern the ranks."""
-        self._history = history.with_event(self._history, self._context.run, event)
+        self._run_progress.on_event(event)
         run = self._context.run
         match event:
-            case JobSubmitted():
-                first_run = event.first_run or event.run
-                if first_run != self._first_run:
-                    self._first_run = first_run
-                    self._reached_step = 0
-            case HistoryChanged() if event.request.rollback_to is not None:
-                self._reached_step = event.request.rollback_to
-            case LastStepReported() if event.step is not None:
-                self._reached_step = max(self._reached_step, event.step)
             case CheckpointCommitted() if run_of(event.checkpoint) == run:
-                self._latest_checkpoint = generation_of(event.checkpoint), event.step
                 self._release_superseded(generation_of(event.checkpoint))
             case CheckpointRequested():
                 self._send_to_attached(agent_channel.SaveRequested(event.at_step))
@@ -215,9 +190,9 @@ class Ranks:
 
     def _on_server_event(self, event: ReductionServerJoined | ReductionServerLeft) -> None:
         if isinstance(event, ReductionServerJoined):
-            self._reduction_servers[event.server] = event
-        elif event.server in self._reduction_servers and self._reduction_servers[event.server].address == event.address:
-            del self._reduction_servers[event.server]
+            self._servers[event.server] = event
+        elif event.server in self._servers and self._servers[event.server].address == event.address:
+            del self._servers[event.server]
         self._send_to_attached(agent_channel.ServerChanged(event))
 
     @property
@@ -246,6 +221,8 @@ class Ranks:
                 # The rank has died, or no longer reads messages because its loop has ended.
                 with suppress(OSError):
                     agent_channel.send(process.channel, message)
+
+    # --- Starting and stopping ---
 
     def store_socket(self, world: WorldChanged) -> socket.socket | None:
         """Return a duplicate of the TCPStore's listening socket, if this node hosts the store."""
@@ -282,9 +259,8 @@ class Ranks:
         if not keep_ports:
             for worker in self._local_workers:
                 self._processes[worker].port.close()
-            if self._master_port is not None and not uses_agent_store(world):
-                self._master_port.close()
-                self._master_port = None
+            if not uses_agent_store(world):
+                self.ports.release_master_port()
         for local_rank, rank in enumerate(ranks):
             self._start_rank(world, rank, local_rank)
 
@@ -403,6 +379,19 @@ class Ranks:
             idle_seconds=idle_seconds,
         )
 
+    def _remove(self, worker: str) -> RankProcess:
+        process = self._processes.pop(worker)
+        asyncio.get_running_loop().remove_reader(process.channel)
+        process.close()
+        return process
+
+    async def close(self) -> None:
+        """Stop serving snapshots to other nodes, and wait until the ranks' output is written."""
+        await asyncio.to_thread(self._snapshots.close)
+        await self.output.flush()
+
+    # --- Heartbeats ---
+
     def heartbeats(self) -> tuple[WorkerHeartbeat, ...]:
         """Return a heartbeat for each rank that is running."""
         heartbeats = []
@@ -425,11 +414,6 @@ class Ranks:
             running[0].training.observe_counter(step_counter.read(running[0].step_counter))
         return node_progress([process.training for process in running])
 
-    async def close(self) -> None:
-        """Stop serving snapshots to other nodes, and wait until the ranks' output is written."""
-        await asyncio.to_thread(self._snapshots.close)
-        await self.output.flush()
-
     def _waits(self) -> dict[str, Waits]:
         """Return each worker's time in collectives.
 
@@ -447,17 +431,7 @@ class Ranks:
             waits[worker] = Waits(waits[worker].windows)
         return waits
 
-    def listen(self, port: int) -> socket.socket:
-        """Return a listening socket for a TCPStore. Port 0 selects a free port."""
-        host = self._context.host
-        family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        return socket.create_server((host, port), family=family, backlog=_LISTEN_BACKLOG)
-
-    def _remove(self, worker: str) -> RankProcess:
-        process = self._processes.pop(worker)
-        asyncio.get_running_loop().remove_reader(process.channel)
-        process.close()
-        return process
+    # --- Control messages ---
 
     def _receive_all(self, worker: str) -> None:
         while self._receive(worker):
@@ -581,7 +555,9 @@ class Ranks:
             self._context.run, self._generation, message.source, message.usable
         )
         message_id = f"sizes-{report.run}-{report.generation}"
-        is_rank_zero = self._node_of_rank[0] == self._context.node and worker == self._local_workers[0]
+        is_rank_zero = (
+            self._node_of_rank[0] == self._context.node and worker == self._local_workers[0]
+        )
         if message.ends_attempt:
             # The broker stores only the first message with this ID.
             self._post(Post(report, message_id))
@@ -635,13 +611,13 @@ class Ranks:
             address=self._snapshots.listen(),
             checkpoint_steps=self._spec.checkpoint_every_steps,
             checkpoint_seconds=self._spec.checkpoint_every_seconds,
-            servers=tuple(self._reduction_servers.values()),
+            servers=tuple(self._servers.values()),
             on_resume_mismatch=self._spec.on_resume_mismatch,
             test_resume=self._spec.test_resume,
-            reached_step=self._reached_step,
+            reached_step=self._run_progress.reached_step,
             event_log=self._event_log,
-            latest_checkpoint=self._latest_checkpoint,
-            history=self._history,
+            latest_checkpoint=self._run_progress.latest_checkpoint,
+            history=self._run_progress.history,
             test_resume_at=self._spec.test_resume_at or None,
             allow_dataset_change=self._spec.allow_dataset_change,
             on_numerical_fault=self._spec.on_numerical_fault,

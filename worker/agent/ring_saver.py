@@ -8,6 +8,8 @@ from reknit.config.child_process_env import AgentContext
 from reknit.events import Event, Terms, WorkerHeartbeat, WorkerRegistered, WorldChanged
 from reknit.worker.state.save_requests import RingSave
 
+from .decision.actions import Post
+from .decision.inputs import SnapshotsChanged
 from .decision.ring_snapshot import (
     RingSaveStatus,
     are_workers_saving,
@@ -15,7 +17,6 @@ from .decision.ring_snapshot import (
     observe,
     would_lose_steps,
 )
-from .decision.state import Post, SnapshotsChanged
 from .saver import ForkSaver, Saver
 from .snapshot_store import SnapshotStore
 

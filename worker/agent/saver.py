@@ -21,7 +21,8 @@ from reknit.worker.process import agent_channel
 from reknit.worker.state.save_requests import SaveRequest
 
 from . import saver_process
-from .decision.state import Post, SnapshotsChanged
+from .decision.actions import Post
+from .decision.inputs import SnapshotsChanged
 from .snapshot_store import SnapshotStore
 
 _RETRY_PAUSES = (1.0, 3.0, 8.0)

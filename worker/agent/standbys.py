@@ -318,7 +318,10 @@ class Standbys:
 
         The initial cache key, ``[None]``, equals the sources while there are no records.
         """
-        sources = [self._published_record, *(recording.record for recording in self._recordings.values())]
+        sources = [
+            self._published_record,
+            *(recording.record for recording in self._recordings.values()),
+        ]
         if sources != self._common_cache_key:
             records = [
                 record.for_any_rank(recording.record) for recording in self._recordings.values()

@@ -16,7 +16,7 @@ from reknit.bus.bus import Bus
 from reknit.events import Event, JobFinished, WorkerDying, WorkerExited, WorldChanged
 from reknit.job.status.exit_status import describe_exit_code
 
-from .decision.state import Post
+from .decision.actions import Post
 
 
 class _Process(NamedTuple):

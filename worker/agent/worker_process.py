@@ -23,7 +23,8 @@ from reknit.worker.process.liveness_lock import LivenessLock
 from reknit.worker.process.script_runner import WorkerSpec
 
 from . import procfs
-from .decision.state import Exited, Fork
+from .decision.actions import Fork
+from .decision.inputs import Exited
 from .forkserver import ProcessHandle
 from .output import Console, OutputPipe, SeenTracebacks
 from .worker_logs import WorkerLogs

@@ -55,7 +55,8 @@ class ProgressReporter:
     """A thread that reports a rank's Python stack and stalled collectives to the agent.
 
     The main thread calls only :meth:`start` and :meth:`stop`, and the reporting thread owns all
-    observations. It runs ``_report`` every ``_OBSERVATION_INTERVAL`` seconds, and ``_sample`` in between.
+    observations. It runs ``_report`` every ``_OBSERVATION_INTERVAL`` seconds, and ``_sample`` in
+    between.
 
     A rank is *stalled* if its collectives have not advanced for ``stall_after`` seconds, or for
     half of torch's shortest timeout. It is *blocked* if it waits in a collective while the agent is

@@ -6,22 +6,19 @@ from dataclasses import replace
 from typing import TypeVar
 
 from reknit.events import Event, Member, TargetsSet, Terms, WorkerRegistered, WorldChanged
+from reknit.worker.agent.decision.actions import Action, Post
 from reknit.worker.agent.decision.decide import decide
 from reknit.worker.agent.decision.frozen_process import ProcessSample
-from reknit.worker.agent.decision.state import (
-    Action,
+from reknit.worker.agent.decision.inputs import (
     Dying,
     EventReceived,
     Exited,
     Forked,
     Input,
-    Post,
     StartupCompleted,
     Ticked,
-    WorkerRecord,
-    initial_state,
-    next_incarnation,
 )
+from reknit.worker.agent.decision.state import WorkerRecord, initial_state, next_incarnation
 
 T = TypeVar("T")
 JOINED = 10
@@ -50,7 +47,9 @@ class Node:
         self.did.extend(decision.actions)
         return list(decision.actions)
 
-    def receive(self, event: Event, seq: int | None = None, broker_clock_offset: float = 0.0) -> list[Action]:
+    def receive(
+        self, event: Event, seq: int | None = None, broker_clock_offset: float = 0.0
+    ) -> list[Action]:
         self.seq += 1
         return self.feed(EventReceived(event, seq or self.seq, self.now, broker_clock_offset))  # type: ignore[arg-type]
 

@@ -33,24 +33,19 @@ from reknit.events import (
 )
 
 from . import exits, health, membership, ranks, registration, resize, saving, shutdown
+from .actions import Action, Fork, Post, PrintMessage
 from .devices import lease_device
 from .frozen_process import StallState, StuckReport, update_stall
-from .state import (
-    Action,
-    AgentState,
+from .inputs import (
     Blocked,
-    Decision,
     Dying,
     EventReceived,
     Exited,
-    Fork,
     Forked,
     ForkFailed,
     HealthChecked,
     Input,
-    Post,
     Preloaded,
-    PrintMessage,
     RankConnecting,
     Registered,
     RestartRequested,
@@ -60,8 +55,8 @@ from .state import (
     StandbysChecked,
     StartupCompleted,
     Ticked,
-    WorkerRecord,
 )
+from .state import AgentState, Decision, WorkerRecord
 
 _SIGNAL_REASON = "requested by a signal"
 """The reason that is recorded when a node leaves the job because its agent received a signal."""

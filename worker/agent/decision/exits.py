@@ -13,7 +13,9 @@ from reknit._utils.errors import EXTERNAL_EXIT_CODES
 from reknit.events import WorkerDying, WorkerExited
 from reknit.job.status.exit_status import describe_exit_code, signal_name
 
-from .state import AgentState, Decision, Dying, Exited, ForkFailed, Post, PrintMessage, WorkerRecord
+from .actions import Post, PrintMessage
+from .inputs import Dying, Exited, ForkFailed
+from .state import AgentState, Decision, WorkerRecord
 
 # --- Restart backoff ---
 
@@ -239,7 +241,9 @@ def _describe_exit(record: WorkerRecord, trigger: Exited) -> str:
         cause = "died because the forkserver, the parent process of this node's workers, was killed"
     else:
         cause = describe_exit_code(
-            trigger.code, out_of_memory=trigger.out_of_memory, machine_short=trigger.machine_out_of_memory
+            trigger.code,
+            out_of_memory=trigger.out_of_memory,
+            machine_short=trigger.machine_out_of_memory,
         )
     return f"{record.worker} {cause} (alive for {trigger.now - record.forked_at:.1f} s)"
 
@@ -268,7 +272,9 @@ def _retire(state: AgentState, record: WorkerRecord, trigger: Exited) -> Decisio
 
     description = _describe_exit(record, trigger)
     state = state.with_root_cause(_with_log(_with_error(description, record), trigger))
-    return Decision(replace(state, exit_code=1), (PrintMessage(f"{description} after its last step"),))
+    return Decision(
+        replace(state, exit_code=1), (PrintMessage(f"{description} after its last step"),)
+    )
 
 
 def _restart(

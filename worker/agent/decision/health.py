@@ -13,7 +13,9 @@ from dataclasses import replace
 from reknit.events import Event, NodeUnhealthy, NumericalFaultReported, WorkerFailed, WorldChanged
 
 from . import ranks
-from .state import AgentState, CheckHealth, Decision, HealthChecked, Post, PrintMessage
+from .actions import CheckHealth, Post, PrintMessage
+from .inputs import HealthChecked
+from .state import AgentState, Decision
 
 RETRY_SECONDS = 60.0
 """Seconds from the end of a failed check to the start of the next one."""
@@ -75,7 +77,12 @@ def on_checked(state: AgentState, checked: HealthChecked) -> Decision:
     if not state.in_attempt:
         state = replace(state, announced_members=())
     if checked.error is None:
-        health = replace(health, passed_generation=health.running_generation, running_generation=None, retry_at=None)
+        health = replace(
+            health,
+            passed_generation=health.running_generation,
+            running_generation=None,
+            retry_at=None,
+        )
         return Decision(replace(state, health=health), (PrintMessage("the health check passed"),))
     event = NodeUnhealthy(
         node=state.node, run=state.run, error=checked.error, output=checked.output

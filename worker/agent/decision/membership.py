@@ -19,8 +19,9 @@ from reknit.events import (
     WorldChanged,
 )
 
+from .actions import PrintMessage, Watch
 from .shutdown import kill, request_exit, request_exit_all
-from .state import AgentState, Decision, PrintMessage, Watch, WorkerRecord, add_worker
+from .state import AgentState, Decision, WorkerRecord, add_worker
 
 # --- Admission, eviction and scaling ---
 
@@ -234,12 +235,14 @@ def advance_replacements(state: AgentState, now: float) -> Decision:
 # it.
 
 
-def on_quarantined(state: AgentState, event: NodeQuarantined, broker_clock_offset: float, now: float) -> Decision:
+def on_quarantined(
+    state: AgentState, event: NodeQuarantined, broker_clock_offset: float, now: float
+) -> Decision:
     """Start no workers while this node is quarantined for repeated failures.
 
-    `broker_clock_offset` is the broker's clock minus the agent's monotonic clock, in seconds. A quarantine for an
-    unstable connection (cause `flapping`) is ignored, because the node's workers are healthy and
-    can sync state in the meantime.
+    `broker_clock_offset` is the broker's clock minus the agent's monotonic clock, in seconds. A
+    quarantine for an unstable connection (cause `flapping`) is ignored, because the node's workers
+    are healthy and can sync state in the meantime.
     """
     is_for_this_node = event.node == state.node and event.run == state.run
     if not is_for_this_node or event.cause != "failing":

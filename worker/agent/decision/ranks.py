@@ -25,18 +25,9 @@ from reknit.events import (
 from reknit.job.status.exit_status import signal_name
 
 from . import shutdown
-from .state import (
-    NO_ATTEMPT,
-    AgentState,
-    Blocked,
-    Decision,
-    Exited,
-    Post,
-    RankConnecting,
-    RestartRequested,
-    StartRanks,
-    WorkerRecord,
-)
+from .actions import Post, StartRanks
+from .inputs import Blocked, Exited, RankConnecting, RestartRequested
+from .state import NO_ATTEMPT, AgentState, Decision, WorkerRecord
 
 _RESTART_REASON = "the ranks restart"
 _RESPAWN_PAUSE = 0.5  # Seconds before an idle process that died is replaced.
@@ -60,7 +51,9 @@ def on_world(state: AgentState, world: WorldChanged, now: float) -> Decision:
         assert record is not None
         state = state.with_record(replace(record, rank=rank, member=True))
     spans_hosts = len({split(member.address)[0] for member in world.members}) > 1
-    state = replace(state, attempt_generation=world.generation, are_ranks_stopping=False, attempt_failed=False)
+    state = replace(
+        state, attempt_generation=world.generation, are_ranks_stopping=False, attempt_failed=False
+    )
     state = replace(state, has_untrusted_links=spans_hosts and not state.allow_remote)
     return Decision(state, (StartRanks(world, serve_store=not state.has_untrusted_links),))
 
@@ -234,7 +227,9 @@ def _announce_idle_processes(state: AgentState) -> Decision:
         depends_on_rank=state.depends_on_rank,
         checked=checked,
     )
-    state = replace(state, announced_members=members, announcement_count=state.announcement_count + 1)
+    state = replace(
+        state, announced_members=members, announcement_count=state.announcement_count + 1
+    )
     message_id = f"ready/{state.node}/{state.joined_seq}/{state.announcement_count}"
     return Decision(state, (Post(ready, message_id),))
 
@@ -272,7 +267,9 @@ def _end_attempt_if_stopped(state: AgentState, now: float) -> Decision:
 
 
 def _resize_reason(state: AgentState, rank_count: int) -> str:
-    has_new_target = rank_count == state.target_workers and rank_count != len(state.announced_members)
+    has_new_target = rank_count == state.target_workers and rank_count != len(
+        state.announced_members
+    )
     if has_new_target and state.target_reason:
         return state.target_reason
     return f"the number of ranks on node {state.node} changed to {rank_count}"

@@ -6,7 +6,9 @@ from dataclasses import replace
 
 from reknit.events import WorkerStarted
 
-from .state import AgentState, Decision, Post, Registered, WorkerRecord
+from .actions import Post
+from .inputs import Registered
+from .state import AgentState, Decision, WorkerRecord
 
 
 def started(state: AgentState, record: WorkerRecord) -> Post:
@@ -24,8 +26,9 @@ def started(state: AgentState, record: WorkerRecord) -> Post:
 def on_registered(state: AgentState, registered: Registered) -> Decision:
     """Announce the node's processes, its readiness and its health.
 
-    Only the processes are published here. Clearing `announced_members` makes `ranks.reconcile` repeat
-    `node.ready`, and a failing health check is rerun so that the new log receives its result.
+    Only the processes are published here. Clearing `announced_members` makes `ranks.reconcile`
+    repeat `node.ready`, and a failing health check is rerun so that the new log receives its
+    result.
     """
     state = replace(state, joined_seq=registered.seq)
     if not state.in_attempt:

@@ -6,7 +6,7 @@ If the script's packages may read the rank, the agent postpones a drain or a new
 nodes have standbys for their future ranks. It postpones nothing after a signal, a failure or an
 alert.
 
-1. The agent holds the event in `Resize.postponed_events`, and publishes `NodeResizing`.
+1. The agent holds the event in `Resize.held_events`, and publishes `NodeResizing`.
 2. `ResizePlanned` arrives with the future layout, and the standbys start (stage `importing`).
 3. The standbys become ready, or `PREPARE_TIMEOUT` expires (stage `imported`).
 4. The agent publishes `NodePrepared` (stage `reported`).
@@ -29,16 +29,9 @@ from reknit.events import (
 )
 
 from . import ranks
-from .state import (
-    AgentState,
-    Decision,
-    EventReceived,
-    Post,
-    PrepareStandbys,
-    PrintMessage,
-    Resize,
-    StandbysChecked,
-)
+from .actions import Post, PrepareStandbys, PrintMessage
+from .inputs import EventReceived, StandbysChecked
+from .state import AgentState, Decision, Resize
 
 # Seconds after which a node reports itself as prepared, although its standbys are still importing.
 PREPARE_TIMEOUT = 300.0
@@ -72,14 +65,14 @@ def _may_wait(event: Event) -> bool:
 
 def _postpone(state: AgentState, received: EventReceived, handle: Handler) -> Decision:
     """Postpone an event if it changes the node's workers or follows a postponed event."""
-    held = (*state.resize.postponed_events, received)
-    before = _future_workers(state, state.resize.postponed_events, handle)
+    held = (*state.resize.held_events, received)
+    before = _future_workers(state, state.resize.held_events, handle)
     after = _future_workers(state, held, handle)
-    resize = replace(state.resize, postponed_events=held)
-    if not state.resize.postponed_events:
+    resize = replace(state.resize, held_events=held)
+    if not state.resize.held_events:
         if before == after:
             return handle(state, received)
-        resize = replace(resize, postponed_until=received.now + _HOLD_TIMEOUT)
+        resize = replace(resize, held_until=received.now + _HOLD_TIMEOUT)
 
     decision = Decision(replace(state, resize=resize))
     if before == after:
@@ -117,8 +110,8 @@ def _end_imports(state: AgentState, now: float) -> Decision:
 def reconcile(state: AgentState, now: float, handle: Handler) -> Decision:
     """Handle the postponed events that can no longer wait, or report that the node is prepared."""
     resize = state.resize
-    may_hold = _is_training(state) and now < resize.postponed_until
-    if resize.postponed_events and not may_hold:
+    may_hold = _is_training(state) and now < resize.held_until
+    if resize.held_events and not may_hold:
         return _handle_held_events(state, now, handle)
 
     plan = resize.plan
@@ -134,7 +127,9 @@ def reconcile(state: AgentState, now: float, handle: Handler) -> Decision:
         node=state.node, run=state.run, generation=plan.generation, layout=plan.layout
     )
     decision = Decision(replace(state, resize=replace(resize, stage="reported")))
-    return decision.then(Post(prepared, f"prepared/{state.node}/{state.joined_seq}/{resize.deadline}"))
+    return decision.then(
+        Post(prepared, f"prepared/{state.node}/{state.joined_seq}/{resize.deadline}")
+    )
 
 
 def _on_planned(state: AgentState, plan: ResizePlanned, now: float, handle: Handler) -> Decision:
@@ -146,15 +141,15 @@ def _on_planned(state: AgentState, plan: ResizePlanned, now: float, handle: Hand
 
     nodes = tuple(node for node, count in plan.layout for _ in range(count))
     resize = Resize(
-        postponed_events=state.resize.postponed_events,
-        postponed_until=state.resize.postponed_until,
+        held_events=state.resize.held_events,
+        held_until=state.resize.held_until,
         deadline=now + PREPARE_TIMEOUT,
         is_joining=not state.in_attempt,
     )
     workers: tuple[str, ...] = ()
     if state.node in nodes:
         resize = replace(resize, plan=plan)
-        workers = _future_workers(state, resize.postponed_events, handle)
+        workers = _future_workers(state, resize.held_events, handle)
     return Decision(replace(state, resize=resize), (PrepareStandbys(nodes, workers),))
 
 
@@ -177,7 +172,7 @@ def _future_workers(
 
 
 def _handle_held_events(state: AgentState, now: float, handle: Handler) -> Decision:
-    decision = Decision(replace(state, resize=replace(state.resize, postponed_events=())))
-    for received in state.resize.postponed_events:
+    decision = Decision(replace(state, resize=replace(state.resize, held_events=())))
+    for received in state.resize.held_events:
         decision = decision.chain(handle, replace(received, now=now))
     return decision

@@ -10,7 +10,9 @@ from dataclasses import replace
 from reknit.events import CheckpointCommitted, Event, JobFinished, ResumeChecked, WorldChanged
 from reknit.job.run.grace import saver_delay
 
-from .state import AgentState, Decision, PrintMessage, SaveSnapshot, SnapshotsChanged
+from .actions import PrintMessage, SaveSnapshot
+from .inputs import SnapshotsChanged
+from .state import AgentState, Decision
 
 SAVE_TIMEOUT = 1800.0
 """Seconds for which a finished run may try to write its latest snapshot, for example to a file

@@ -12,17 +12,9 @@ from reknit._utils.formatting import exception_line
 from reknit.events import AgentLeft, JobFinished
 
 from . import saving
-from .state import (
-    AgentState,
-    Decision,
-    End,
-    Kill,
-    Post,
-    PrintMessage,
-    RequestExit,
-    Ticked,
-    WorkerRecord,
-)
+from .actions import End, Kill, Post, PrintMessage, RequestExit
+from .inputs import Ticked
+from .state import AgentState, Decision, WorkerRecord
 
 REAP_SECONDS = 120.0
 """Seconds after SIGKILL before a process is considered stuck in the kernel.
@@ -162,7 +154,9 @@ def finish(state: AgentState, event: JobFinished, now: float) -> Decision:
 def _has_training_ended(state: AgentState) -> bool:
     if not any(record.finished for record in state.records):
         return False
-    members = [record for record in state.records if record.member and record.is_living_or_scheduled]
+    members = [
+        record for record in state.records if record.member and record.is_living_or_scheduled
+    ]
     return all(record.finished for record in members)
 
 
@@ -254,13 +248,17 @@ def _give_up(state: AgentState, record: WorkerRecord, now: float) -> Decision:
 def _end(state: AgentState) -> Decision:
     """Publish `node.left` and exit.
 
-    An agent that is still in phase `running` was never stopped, so code 1 means that it has given up
-    on its workers.
+    An agent that is still in phase `running` was never stopped, so code 1 means that it has given
+    up on its workers.
     """
     done = state.phase != "draining" and state.exit_code == 0
     gave_up = state.phase == "running" and state.exit_code == 1
     left = AgentLeft(
-        node=state.node, reason=state.exit_reason, joined=state.joined_seq, done=done, gave_up=gave_up
+        node=state.node,
+        reason=state.exit_reason,
+        joined=state.joined_seq,
+        done=done,
+        gave_up=gave_up,
     )
     summary = state.root_cause if state.exit_code == 1 else None
     return Decision(

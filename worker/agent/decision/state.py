@@ -1,4 +1,4 @@
-"""The state of the agent's reducer, the inputs that it receives, and the actions that it returns.
+"""The state of the agent's reducer, and the decision that pairs a new state with actions.
 
 All values are immutable. Times are seconds on the agent's monotonic clock.
 """
@@ -7,21 +7,20 @@ from __future__ import annotations
 
 import dataclasses
 import signal
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Concatenate, Literal, ParamSpec
 
 from reknit import events
-from reknit.events import Event, RankError, Stall, WorldChanged
 
-from .frozen_process import ProcessSample, StallState
+from .actions import Action
+from .frozen_process import StallState
+from .inputs import EventReceived
 
 _P = ParamSpec("_P")
 
 NO_ATTEMPT = 0
 """A generation that precedes those of all attempts."""
-
-# --- State ---
 
 
 WorkerPhase = Literal["waiting", "forking", "alive", "ending", "killed", "empty"]
@@ -51,7 +50,6 @@ class WorkerRecord:
         deadline: Monotonic time of the next escalation, in phases `forking` and `ending`.
         killed_at: Monotonic time of the SIGKILL, in phase `killed`.
         fork_count: Number of processes forked so far.
-        consecutive_failures: Number of consecutive failures.
         incarnation: Incarnation of the current or most recent process.
         pid: PID of the current or most recent process.
         device: The device index that the process leases while it is living.
@@ -138,16 +136,16 @@ class Resize:
     """The node's preparations for a planned resize in restart mode. See `resize.py`.
 
     Attributes:
-        postponed_events: The events that would resize this node, and have been postponed.
-        postponed_until: When the postponed events are handled even if the plan is not ready.
+        held_events: The events that would resize this node, which wait for the plan.
+        held_until: When the held events are handled even if the plan is not ready.
         plan: The latest plan, if it includes this node.
         stage: The progress of the standbys. It is meaningful only if `plan` is set.
         deadline: When the node stops waiting for its standbys.
         is_joining: Whether the node had no ranks when the plan arrived.
     """
 
-    postponed_events: tuple[EventReceived, ...] = ()
-    postponed_until: float = 0.0
+    held_events: tuple[EventReceived, ...] = ()
+    held_until: float = 0.0
     plan: events.ResizePlanned | None = None
     stage: Literal["importing", "imported", "reported"] = "importing"
     deadline: float = 0.0
@@ -163,7 +161,8 @@ class Health:
     Attributes:
         latest_attempt: The generation of the job's latest attempt, even if this node is not in it.
         required_generation: The latest attempt whose failure this node has caused.
-        passed_generation: The generation of the last successful check. The initial -1 makes the first check due.
+        passed_generation: The generation of the last successful check. The initial -1 makes the
+            first check due.
         running_generation: The generation of the check that is running.
         retry_at: When the check is repeated, if the latest one has failed.
     """
@@ -234,7 +233,8 @@ class AgentState:
         submitted: Whether the run's submission has been read from the event log.
         host: Address of this agent, used to detect a second agent with the same node name.
         pid: PID of this agent.
-        is_ring_training: Ring mode: whether the latest membership has the status `running_generation`.
+        is_ring_training: Ring mode: whether the latest membership has the status
+            `running_generation`.
         quarantined_until: When the node's quarantine ends.
         target_workers: The latest worker count that was set for this node.
         target_reason: Why that count was set.
@@ -257,7 +257,7 @@ class AgentState:
         are_ranks_stopping: The ranks of that attempt have been asked to stop.
         attempt_failed: A rank or a node of that attempt has failed.
         has_untrusted_links: That attempt spans hosts, although `allow_remote` is not set.
-        is_job_running: Whether the latest membership has the status `running_generation`.
+        is_job_running: Whether the latest membership has the status `running`.
         depends_on_rank: Whether the standbys may have read their rank or the world size.
         unresponsive_timeout: Seconds for which a rank may be suspended.
         failure_grace: Replaces `grace` after a failure.
@@ -416,7 +416,9 @@ def initial_state(
 ) -> AgentState:
     """Return the initial state of an agent's reducer."""
     records = tuple(WorkerRecord(_worker_id(node, i)) for i in range(nproc))
-    return AgentState(node, job, run, grace, evict_grace, records, host=host, pid=pid, target_workers=nproc)
+    return AgentState(
+        node, job, run, grace, evict_grace, records, host=host, pid=pid, target_workers=nproc
+    )
 
 
 def add_worker(state: AgentState, now: float) -> tuple[AgentState, str]:
@@ -447,343 +449,6 @@ def next_incarnation(wall_ms: int, fork_count: int, last: int) -> int:
     The number is `wall_ms << 8 | fork_count & 255`, or `last + 1` if the wall clock was set back.
     """
     return max((wall_ms << 8) | (fork_count & 255), last + 1)
-
-
-# --- Inputs ---
-
-
-@dataclass(frozen=True, slots=True)
-class EventReceived:
-    """Reducer input: an event of the job was received from the event log.
-
-    Attributes:
-        seq: Sequence number in the event log.
-        now: Monotonic time of receipt, in seconds.
-        broker_clock_offset: The broker's clock (Unix time) minus the agent's monotonic clock, in seconds.
-    """
-
-    event: Event
-    seq: int
-    now: float
-    broker_clock_offset: float = 0.0
-
-
-@dataclass(frozen=True, slots=True)
-class Registered:
-    """Reducer input: a new event log continues the run, and has this agent's `node.joined`."""
-
-    seq: int
-    now: float
-
-
-@dataclass(frozen=True, slots=True)
-class StartupCompleted:
-    """Reducer input: the agent has caught up with the event log, so workers may start."""
-
-    now: float
-
-
-@dataclass(frozen=True, slots=True)
-class Forked:
-    """Reducer input: a worker process was forked."""
-
-    worker: str
-    incarnation: int
-    pid: int
-    now: float
-    address: str = ""  # The port reserved for a rank process; empty for a ring worker.
-
-
-@dataclass(frozen=True, slots=True)
-class ForkFailed:
-    """Reducer input: a worker process could not be forked."""
-
-    worker: str
-    error: str
-    now: float
-
-
-@dataclass(frozen=True, slots=True)
-class Dying:
-    """Reducer input: a worker process is terminating.
-
-    An `Exited` input follows once it has been reaped.
-    """
-
-    worker: str
-    pid: int
-    now: float  # Monotonic time in seconds.
-    also_dying: tuple[str, ...] = ()  # Other local workers that were also sent SIGKILL.
-
-
-@dataclass(frozen=True, slots=True)
-class Exited:
-    """Reducer input: a worker process has exited and was reaped.
-
-    Attributes:
-        code: Exit status, or the negated signal number.
-        now: Monotonic time at which the exit was detected.
-        out_of_memory: Whether the OOM kill counter of the agent's cgroup increased.
-        machine_out_of_memory: Whether the machine-wide OOM kill counter increased.
-        orphaned: Whether the worker died because the forkserver was killed.
-        stderr_tail: The last lines that the process wrote to stderr.
-        step: Latest step in the worker's heartbeats, or in a rank's step counter; -1 if there is
-            none.
-        log: Path of the worker's log file.
-        error: The exception that a rank reported.
-        stack: The latest Python stack that a rank reported.
-        idle_seconds: See `WorkerExited`, which also describes `in_first_accumulation`,
-            `queued_steps`, `worked_seconds` and `stall`.
-        unsaved_result: Why the final checkpoint of `reknit.State` is not durable.
-    """
-
-    worker: str
-    pid: int
-    code: int
-    now: float
-    out_of_memory: bool = False
-    machine_out_of_memory: bool = False
-    orphaned: bool = False
-    stderr_tail: str = ""
-    step: int = -1
-    log: str = ""
-    error: RankError | None = None
-    stack: str = ""
-    idle_seconds: float | None = None
-    in_first_accumulation: bool = False
-    queued_steps: int = 0
-    worked_seconds: float = 0.0
-    stall: Stall | None = None
-    unsaved_result: str | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class RankConnecting:
-    """Reducer input: a rank has started to use the connections of ``torch.distributed``."""
-
-    worker: str
-    now: float
-
-
-@dataclass(frozen=True, slots=True)
-class Blocked:
-    """Reducer input: a rank that was asked to stop is blocked in a collective."""
-
-    worker: str
-    now: float
-
-
-@dataclass(frozen=True, slots=True)
-class HealthChecked:
-    """Reducer input: the command of `--health-check` has ended."""
-
-    now: float
-    error: str | None = None  # How the command failed.
-    output: str = ""
-
-
-@dataclass(frozen=True, slots=True)
-class RestartRequested:
-    """Reducer input: a rank has asked for a planned restart of all ranks."""
-
-    reason: str
-    now: float
-
-
-@dataclass(frozen=True, slots=True)
-class Preloaded:
-    """Reducer input: new worker processes are now forked with torch already loaded."""
-
-    now: float
-
-
-@dataclass(frozen=True, slots=True)
-class StandbysChecked:
-    """Reducer input: the agent has updated its standbys."""
-
-    now: float
-    depends_on_rank: bool
-    are_ready: bool  # This is also true if they are turned off.
-
-
-@dataclass(frozen=True, slots=True)
-class SnapshotsChanged:
-    """Reducer input: a snapshot may need to be saved.
-
-    Either the ranks have started to take snapshots, or a save that the reducer did not start has
-    advanced.
-    """
-
-    now: float
-    ranks_are_saving: bool = False  # Whether the ranks are writing a final checkpoint themselves.
-
-
-@dataclass(frozen=True, slots=True)
-class SaveEnded:
-    """Reducer input: a `SaveSnapshot` action has succeeded or failed."""
-
-    now: float
-
-
-@dataclass(frozen=True, slots=True)
-class Ticked:
-    """Reducer input: the periodic timer fired.
-
-    Includes a sample of the process state of each running worker.
-
-    Attributes:
-        connected: Whether the broker is reachable.
-        ring_step: The number of steps that the local ring workers have committed, if it is known.
-    """
-
-    now: float
-    samples: Mapping[str, ProcessSample]
-    connected: bool = True
-    ring_step: int | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class Signaled:
-    """Reducer input: the agent received a stop signal, such as SIGTERM."""
-
-    number: int
-    now: float
-
-
-Input = (
-    EventReceived
-    | Registered
-    | StartupCompleted
-    | Forked
-    | ForkFailed
-    | Dying
-    | Exited
-    | Ticked
-    | Signaled
-    | RankConnecting
-    | Blocked
-    | HealthChecked
-    | Preloaded
-    | StandbysChecked
-    | RestartRequested
-    | SnapshotsChanged
-    | SaveEnded
-)
-
-
-# --- Actions ---
-
-
-@dataclass(frozen=True, slots=True)
-class Fork:
-    """Action: fork a worker's process once the children of its previous process have exited.
-
-    Attributes:
-        fork_count: The number of earlier processes of this worker.
-        device: The device index that the process leases.
-        low_priority: Whether to run at lower CPU priority until admitted, because other workers are
-            already training.
-    """
-
-    worker: str
-    fork_count: int
-    last_incarnation: int
-    device: int
-    low_priority: bool = False
-
-
-@dataclass(frozen=True, slots=True)
-class StartRanks:
-    """Action: start the training script in this node's idle rank processes."""
-
-    world: WorldChanged
-    serve_store: bool = True
-
-
-@dataclass(frozen=True, slots=True)
-class PrepareStandbys:
-    """Action: prepare standbys for a planned layout, or without `workers` for the current one."""
-
-    nodes: tuple[str, ...]  # The node of each rank.
-    workers: tuple[str, ...]  # This node's workers, in rank order.
-
-
-@dataclass(frozen=True, slots=True)
-class CheckHealth:
-    """Action: run the command of `--health-check`. A `HealthChecked` input follows."""
-
-
-@dataclass(frozen=True, slots=True)
-class SaveSnapshot:
-    """Action: write the latest snapshot as a checkpoint, unless one already has it.
-
-    A `SaveEnded` input follows.
-    """
-
-    after_failure: bool = False
-
-
-@dataclass(frozen=True, slots=True)
-class RequestExit:
-    """Action: ask a worker process to exit gracefully.
-
-    A ring worker receives SIGTERM. In restart mode, the rank's process group receives the node's
-    stop signal.
-    """
-
-    worker: str
-
-
-@dataclass(frozen=True, slots=True)
-class Kill:
-    """Action: send SIGKILL to a worker and its process group."""
-
-    worker: str
-
-
-@dataclass(frozen=True, slots=True)
-class Watch:
-    """Action: monitor a worker process, to detect its termination before it is reaped."""
-
-    worker: str
-
-
-@dataclass(frozen=True, slots=True)
-class Post:
-    """Action: queue an event for publishing to the job's event log."""
-
-    event: Event
-    id: str
-
-
-@dataclass(frozen=True, slots=True)
-class PrintMessage:
-    """Action: print a message on stderr."""
-
-    text: str
-
-
-@dataclass(frozen=True, slots=True)
-class End:
-    """Action: exit the agent with a code and an optional final message."""
-
-    code: int
-    final_message: str | None = None
-
-
-Action = (
-    Fork
-    | StartRanks
-    | PrepareStandbys
-    | CheckHealth
-    | SaveSnapshot
-    | RequestExit
-    | Kill
-    | Watch
-    | Post
-    | PrintMessage
-    | End
-)
 
 
 @dataclass(frozen=True, slots=True)

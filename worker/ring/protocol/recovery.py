@@ -333,7 +333,9 @@ class Recovery:
             return None
         if plan.result_sender == self._config.worker:
             return op.SendResult(self._log.results[plan.furthest_step])
-        return op.ReceiveResult(plan.furthest_step, forward=self._membership.neighbor(1) != plan.result_sender)
+        return op.ReceiveResult(
+            plan.furthest_step, forward=self._membership.neighbor(1) != plan.result_sender
+        )
 
     def on_result_sent(self, _: ev.ResultSent) -> None:
         """Finish the recovery."""

@@ -213,7 +213,9 @@ def _describe(plan: RecoveryPlan, size: int) -> str:
 
     if plan.result_receivers:
         receivers = ", ".join(plan.result_receivers)
-        parts.append(f"{plan.result_sender} resends the result of step {plan.furthest_step} to {receivers}")
+        parts.append(
+            f"{plan.result_sender} resends the result of step {plan.furthest_step} to {receivers}"
+        )
     if plan.reassigned_slots:
         parts.append(f"{plan.reassigned_slots} slots are recomputed, {plan.kept_slots} are kept")
     if plan.syncing:

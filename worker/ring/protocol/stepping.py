@@ -355,5 +355,8 @@ class Stepping:
         """End the ring once the generation that the members have agreed on has arrived."""
         # A member without slots takes no part in the agreement, so it may not have received the
         # generation yet.
-        if self._membership.interrupted or self._membership.latest_generation >= self._switch_generation:
+        if (
+            self._membership.interrupted
+            or self._membership.latest_generation >= self._switch_generation
+        ):
             self._stages.end_ring()

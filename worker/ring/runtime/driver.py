@@ -78,8 +78,9 @@ class RingDriver:
     """The thread-safe wrapper of one worker's `RingProtocol`.
 
     At most one operation is outstanding. It waits in `_next_operation` for the ring thread, or in
-    `_lent_operation` for the training thread, which sets `_borrower_thread_id` while it runs it. If the training thread
-    has to wait, or the links are aborted, a lent operation moves to `_next_operation`.
+    `_lent_operation` for the training thread, which sets `_borrower_thread_id` while it runs it. If
+    the training thread has to wait, or the links are aborted, a lent operation moves to
+    `_next_operation`.
 
     Args:
         shape: The shape of the flat buffer for the parameters that the script trains at the start.
@@ -209,7 +210,9 @@ class RingDriver:
         """Wait for the next network operation that the ring thread must perform, and return it."""
         with self.lock:
             while True:
-                self._loan_ended.wait_for(lambda: self._lent_operation is None and self._borrower_thread_id is None)
+                self._loan_ended.wait_for(
+                    lambda: self._lent_operation is None and self._borrower_thread_id is None
+                )
                 if self._next_operation is None:
                     self._issue_operation()
                 if (operation := self._next_operation) is not None:

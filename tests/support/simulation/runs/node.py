@@ -17,6 +17,7 @@ from reknit._utils.errors import UsageError
 from reknit.job.run import lifecycle, resume, terms
 from reknit.job.run.exit_code import NodeEnd, exit_code
 from reknit.job.run.memory import remember
+from reknit.worker.agent.decision import actions, inputs
 from reknit.worker.agent.decision import state as agent
 from reknit.worker.agent.decision.decide import decide
 
@@ -106,7 +107,7 @@ class Node:
         if self.agent is None:
             self._exit(NodeEnd("stopped", stop_signal=signal.SIGTERM))
         else:
-            self.dispatch(agent.Signaled(signal.SIGTERM, self.history.now))
+            self.dispatch(inputs.Signaled(signal.SIGTERM, self.history.now))
 
     def kill(self) -> None:
         self.is_alive = False
@@ -203,7 +204,7 @@ class Node:
         self.agent = dataclasses.replace(
             state, training_mode="restart", joined_seq=self._announce(log, again=False)
         )
-        self.dispatch(agent.StartupCompleted(now))
+        self.dispatch(inputs.StartupCompleted(now))
 
     def _keep_lease(self, run: str) -> Generator[str | None]:
         storage = self.history.storage
@@ -274,7 +275,7 @@ class Node:
             case "completed" if self.active_run is not None:
                 history.seen.add("missed completion")
                 self._is_refused = True
-                self.dispatch(agent.Signaled(signal.SIGTERM, history.now))
+                self.dispatch(inputs.Signaled(signal.SIGTERM, history.now))
 
     def _on_event(self, log: Log, event: events.Event, seq: int) -> None:
         now = self.history.now
@@ -282,12 +283,12 @@ class Node:
         if isinstance(event, events.RunRefused) and event.run == run:
             self.history.seen.add("refused survivor")
             self._is_refused = True
-            self.dispatch(agent.Signaled(signal.SIGTERM, now))
+            self.dispatch(inputs.Signaled(signal.SIGTERM, now))
         if isinstance(event, events.JobSubmitted) and event.run == run and self._finished is None:
             self.history.seen.add("continued")
             self.registered_with = log
             self.renewed_at = None
-            self.dispatch(agent.Registered(self._announce(log, again=True), now))
+            self.dispatch(inputs.Registered(self._announce(log, again=True), now))
         if log.name != self.registered_with.name or self._finished is not None:
             return
         self.memory = remember(self.memory, event)
@@ -296,7 +297,7 @@ class Node:
         if event is self.world:
             self.commits_for = log
         if isinstance(event, _AGENT_EVENTS):
-            self.dispatch(agent.EventReceived(event, seq, now))
+            self.dispatch(inputs.EventReceived(event, seq, now))
 
     def _on_agent_exit(self) -> None:
         finished = self._finished
@@ -347,33 +348,33 @@ class Node:
         )
         return log.append(joined, self.history.now)
 
-    def dispatch(self, trigger: agent.Input) -> None:
+    def dispatch(self, trigger: inputs.Input) -> None:
         decision = decide(self.agent, trigger)
         self.agent = decision.state
         self._unsent += [
-            action.event for action in decision.actions if isinstance(action, agent.Post)
+            action.event for action in decision.actions if isinstance(action, actions.Post)
         ]
         for action in decision.actions:
             match action:
-                case agent.Fork():
+                case actions.Fork():
                     pid = self.history.unique()
                     self.dispatch(
-                        agent.Forked(action.worker, pid, pid, trigger.now, f"{self.name}:1")
+                        inputs.Forked(action.worker, pid, pid, trigger.now, f"{self.name}:1")
                     )
-                case agent.StartRanks():
+                case actions.StartRanks():
                     self.world = action.world
                     self.commits_for = self.log
                     if action.world.members[0].node == self.name:
                         self.history.spawn(self, self._train(action.world))
-                case agent.RequestExit() | agent.Kill():
+                case actions.RequestExit() | actions.Kill():
                     self.end_rank(-signal.SIGTERM)
-                case agent.End():
+                case actions.End():
                     self._agent_code = action.code
 
     def end_rank(self, code: int) -> None:
         self.world = None
         (record,) = self.agent.records
-        self.dispatch(agent.Exited(record.worker, record.pid, code, self.history.now))
+        self.dispatch(inputs.Exited(record.worker, record.pid, code, self.history.now))
 
     # Rank 0, which acts for all ranks
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from reknit.worker.agent.decision.state import AgentState, AgentPhase, WorkerRecord
+from reknit.worker.agent.decision.state import AgentPhase, AgentState, WorkerRecord
 from reknit.worker.agent.endpoints import probe_response
 
 MEMBER = WorkerRecord("n-0", phase="alive", registered=True, member=True)

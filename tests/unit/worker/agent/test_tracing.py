@@ -8,7 +8,7 @@ import pytest
 
 from reknit import telemetry
 from reknit.events import Event, JobFinished, Member, WorkerDying, WorkerExited, WorldChanged
-from reknit.worker.agent.decision.state import Post
+from reknit.worker.agent.decision.actions import Post
 from reknit.worker.agent.tracing import TracingPublisher
 
 

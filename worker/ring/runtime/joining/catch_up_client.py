@@ -297,8 +297,12 @@ class CatchUpClient:
                 )
                 return _StreamTask([], self._generation, is_admitted=False)
 
-            sources = peer_connection.spread(self._members, self._driver.worker, self._source_rotation)
-            return _StreamTask(sources, self._generation, is_admitted=admitting_generation > _NO_GENERATION)
+            sources = peer_connection.spread(
+                self._members, self._driver.worker, self._source_rotation
+            )
+            return _StreamTask(
+                sources, self._generation, is_admitted=admitting_generation > _NO_GENERATION
+            )
 
     def _is_idle(self) -> bool:
         """Return whether there is no member to contact, or all needed results have arrived."""
@@ -452,7 +456,9 @@ class CatchUpClient:
             cause = "the state has not arrived yet"
         else:
             cause = "this worker applies results more slowly than the run produces them"
-        raise _BacklogExceeded(f"{waiting} results are queued ({waiting * size / 1e6:.1f} MB): {cause}")
+        raise _BacklogExceeded(
+            f"{waiting} results are queued ({waiting * size / 1e6:.1f} MB): {cause}"
+        )
 
     # ------------------------------------------------------------------------------- Error handling
 
@@ -485,7 +491,10 @@ class CatchUpClient:
             generations = (self._generation, self._admitting_generation)
 
             def has_changed() -> bool:
-                return self._is_stopped() or (self._generation, self._admitting_generation) != generations
+                return (
+                    self._is_stopped()
+                    or (self._generation, self._admitting_generation) != generations
+                )
 
             self._condition.wait_for(has_changed, seconds)
 

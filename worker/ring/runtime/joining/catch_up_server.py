@@ -191,8 +191,8 @@ class _Stream:
 
     The driver's lock guards the queue and the end of the stream. Only the stream's thread sends.
 
-    The stream accepts results once `_choose_first_step` has chosen its first step. It ends normally through
-    `end_if_member`, after which the queued results are still sent, or prematurely through
+    The stream accepts results once `_choose_first_step` has chosen its first step. It ends normally
+    through `end_if_member`, after which the queued results are still sent, or prematurely through
     `terminate`, which drops them. Each queued result counts in `Result.holds` until it is sent or
     dropped.
     """

@@ -181,9 +181,9 @@ class StateFetcher:
     """Fetches the training state in the background, trying each peer until a copy is accepted.
 
     The thread works from `fetch` until a copy is accepted or `cancel` is called. If `fetch` was
-    given a rolling hash, the copy must match the hashes that `record_chain_after` supplies. A copy that is
-    ahead of them waits in `_early_copy`. `_condition` guards the state, and is acquired before the
-    driver's lock.
+    given a rolling hash, the copy must match the hashes that `record_chain_after` supplies. A copy
+    that is ahead of them waits in `_early_copy`. `_condition` guards the state, and is acquired
+    before the driver's lock.
 
     Args:
         on_mismatch: Called if a copy does not match the rolling hash. Locks are held, so it must

@@ -12,7 +12,7 @@ import torch
 
 from reknit.checkpoint.manifest import list_manifests
 from reknit.config.child_process_env import AgentContext, Endpoint, WorkerContext
-from reknit.worker.agent.decision.state import Fork
+from reknit.worker.agent.decision.actions import Fork
 from reknit.worker.agent.snapshot_store import SnapshotStore
 from reknit.worker.agent.worker_process import worker_spec
 from reknit.worker.ring.collective.step_agreement import Committed, StepDecision

@@ -18,18 +18,16 @@ from reknit.events import (
     WorkerStuck,
     WorldChanged,
 )
-from reknit.worker.agent.decision.state import (
-    Dying,
+from reknit.worker.agent.decision.actions import (
     End,
-    Exited,
     Fork,
-    ForkFailed,
     Kill,
     Post,
     PrintMessage,
     RequestExit,
     Watch,
 )
+from reknit.worker.agent.decision.inputs import Dying, Exited, ForkFailed
 from support.worker.nodes import TERMS, Node
 
 

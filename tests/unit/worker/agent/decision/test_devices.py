@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from reknit.events import DrainRequested
-from reknit.worker.agent.decision.state import Fork
+from reknit.worker.agent.decision.actions import Fork
 from support.worker.nodes import Node
 
 

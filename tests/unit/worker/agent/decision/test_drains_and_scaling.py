@@ -14,7 +14,8 @@ from reknit.events import (
     WorkerExited,
     WorkerFailed,
 )
-from reknit.worker.agent.decision.state import End, Fork, Kill, PrintMessage, RequestExit, Signaled
+from reknit.worker.agent.decision.actions import End, Fork, Kill, PrintMessage, RequestExit
+from reknit.worker.agent.decision.inputs import Signaled
 from support.worker.nodes import JOINED, Node
 
 

@@ -6,8 +6,9 @@ from dataclasses import replace
 
 import pytest
 
+from reknit.worker.agent.decision.inputs import Ticked
 from reknit.worker.agent.decision.shutdown import leave_if_stalled
-from reknit.worker.agent.decision.state import Ticked, initial_state
+from reknit.worker.agent.decision.state import initial_state
 
 
 @pytest.mark.parametrize(

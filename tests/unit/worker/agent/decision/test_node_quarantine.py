@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from reknit.events import NodeQuarantined
-from reknit.worker.agent.decision.state import Fork, PrintMessage
+from reknit.worker.agent.decision.actions import Fork, PrintMessage
 from support.worker.nodes import Node
 
 AHEAD = 1.7e9

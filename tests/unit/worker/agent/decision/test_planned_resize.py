@@ -6,19 +6,11 @@ import signal
 from dataclasses import replace
 
 from reknit.events import DrainRequested, Event, Member, NodePrepared, NodeResizing, ResizePlanned
+from reknit.worker.agent.decision.actions import Post, PrepareStandbys
 from reknit.worker.agent.decision.decide import decide
+from reknit.worker.agent.decision.inputs import EventReceived, Signaled, StandbysChecked, Ticked
 from reknit.worker.agent.decision.resize import PREPARE_TIMEOUT
-from reknit.worker.agent.decision.state import (
-    AgentState,
-    Decision,
-    EventReceived,
-    Post,
-    PrepareStandbys,
-    Signaled,
-    StandbysChecked,
-    Ticked,
-    WorkerRecord,
-)
+from reknit.worker.agent.decision.state import AgentState, Decision, WorkerRecord
 
 MEMBERS = tuple(
     Member(worker=f"a-{index}", incarnation=1, node="a", pid=index + 1, address="")
@@ -68,7 +60,9 @@ def test_drain_waits_until_all_nodes_are_prepared() -> None:
 
 def test_drain_does_not_wait_for_a_plain_script_or_after_an_alert() -> None:
     assert receive(TRAINING, DrainRequested(target="a")).state.are_ranks_stopping
-    assert receive(DEPENDENT, DrainRequested(target="a", alert="straggler/1")).state.are_ranks_stopping
+    assert receive(
+        DEPENDENT, DrainRequested(target="a", alert="straggler/1")
+    ).state.are_ranks_stopping
 
 
 def test_signal_ends_the_wait() -> None:

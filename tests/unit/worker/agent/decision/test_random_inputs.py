@@ -17,7 +17,8 @@ from reknit.events import (
     WorkerRefused,
     WorkerStarted,
 )
-from reknit.worker.agent.decision.state import Action, End, Fork, ForkFailed, Signaled
+from reknit.worker.agent.decision.actions import Action, End, Fork
+from reknit.worker.agent.decision.inputs import ForkFailed, Signaled
 from support.worker.nodes import Node
 
 

@@ -19,18 +19,11 @@ from reknit.events import (
     WorkerFailed,
     WorldChanged,
 )
+from reknit.worker.agent.decision.actions import CheckHealth, End, Fork, Kill
 from reknit.worker.agent.decision.health import RETRY_SECONDS
+from reknit.worker.agent.decision.inputs import Blocked, HealthChecked, Signaled
 from reknit.worker.agent.decision.shutdown import REAP_SECONDS
-from reknit.worker.agent.decision.state import (
-    Blocked,
-    CheckHealth,
-    End,
-    Fork,
-    Health,
-    HealthChecked,
-    Kill,
-    Signaled,
-)
+from reknit.worker.agent.decision.state import Health
 from support.worker.nodes import Node
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from reknit.events import DrainRequested
-from reknit.worker.agent.decision.state import End, Fork, PrintMessage, RequestExit
+from reknit.worker.agent.decision.actions import End, Fork, PrintMessage, RequestExit
 from support.worker.nodes import Node
 
 REQUEST = DrainRequested(target="w0-0", reason="it leaks", replace=True)

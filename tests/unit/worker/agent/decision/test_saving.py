@@ -19,15 +19,9 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.job.run.grace import pending_checkpoint_timeout
+from reknit.worker.agent.decision.actions import End, Kill, SaveSnapshot
+from reknit.worker.agent.decision.inputs import SaveEnded, Signaled, SnapshotsChanged
 from reknit.worker.agent.decision.saving import SAVE_TIMEOUT
-from reknit.worker.agent.decision.state import (
-    End,
-    Kill,
-    SaveEnded,
-    SaveSnapshot,
-    Signaled,
-    SnapshotsChanged,
-)
 from reknit.worker.state.snapshots.parts import Part, PartCopy, assign_writers
 from support.worker.nodes import Node
 

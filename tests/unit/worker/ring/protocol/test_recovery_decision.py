@@ -80,7 +80,15 @@ def test_nothing_is_resent_when_all_workers_are_at_same_step():
     d = plan_recovery(
         [entry("a", 6, owners=owners), entry("b", 6, owners=owners, computed=(4, 5))], 8, 3
     )
-    assert (d.furthest_step, d.step, d.result_sender, d.result_receivers, d.owners, d.reassigned_slots, d.kept_slots) == (
+    assert (
+        d.furthest_step,
+        d.step,
+        d.result_sender,
+        d.result_receivers,
+        d.owners,
+        d.reassigned_slots,
+        d.kept_slots,
+    ) == (
         6,
         7,
         None,
@@ -94,19 +102,34 @@ def test_nothing_is_resent_when_all_workers_are_at_same_step():
 def test_latest_result_is_resent_to_worker_that_lacks_it():
     owners = ranges("a:0-4 b:4-8")
     d = plan_recovery([entry("a", 6, owners=owners), entry("b", 5, owners=ranges("a:0-8"))], 8, 3)
-    assert (d.furthest_step, d.result_sender, d.result_receivers, d.owners) == (6, "a", ("b",), owners)
+    assert (d.furthest_step, d.result_sender, d.result_receivers, d.owners) == (
+        6,
+        "a",
+        ("b",),
+        owners,
+    )
 
 
 def test_state_is_synced_when_latest_result_is_no_longer_held():
     owners = ranges("a:0-4 b:4-8")
     d = plan_recovery([entry("a", 6, owners=owners, result=False), entry("b", 5)], 8, 3)
-    assert (d.result_sender, d.result_receivers, d.syncing, d.up_to_date) == (None, (), (("b", "a"),), {"a"})
+    assert (d.result_sender, d.result_receivers, d.syncing, d.up_to_date) == (
+        None,
+        (),
+        (("b", "a"),),
+        {"a"},
+    )
 
 
 def test_worker_two_results_behind_resyncs():
     owners = ranges("a:0-8")
     d = plan_recovery([entry("a", 6, owners=owners), entry("b", 4)], 8, 3)
-    assert (d.result_sender, d.result_receivers, d.syncing, d.up_to_date) == (None, (), (("b", "a"),), {"a"})
+    assert (d.result_sender, d.result_receivers, d.syncing, d.up_to_date) == (
+        None,
+        (),
+        (("b", "a"),),
+        {"a"},
+    )
 
 
 def test_dead_workers_slots_go_to_neighbors():
