@@ -108,7 +108,7 @@ def all_settings() -> Iterator[str]:
     for modes, title in MODE_SECTIONS.items():
         yield f"## {title}"
         yield from (
-            _setting(settings.about(name))
+            _setting(settings.field_of(name))
             for name in settings.NAMES
             if settings.modes_of(name) == modes
         )

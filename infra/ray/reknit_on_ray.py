@@ -85,7 +85,7 @@ def train(args: argparse.Namespace, endpoint: bytes, secret: str, stop: threadin
     ]
     flags += [f"--run-id=ray-{secrets.token_hex(4)}"]
     flags += ["--rdzv-conf=join_timeout=0"]  # An actor may wait hours for its resources.
-    max_nodes = convert(args.nnodes, NodeRange).most
+    max_nodes = convert(args.nnodes, NodeRange).maximum
     # `pending` maps poll results to actors, `placed` holds the scheduled actors, and `codes` the
     # nodes' exit codes.
     pending, placed, codes = {}, set(), []
@@ -149,7 +149,7 @@ def main() -> int:
     # A separate state directory gives the job its own control plane, so stopping it affects no
     # other job.
     home = Home(Home.at(os.environ.get("REKNIT_HOME", "")).root / "ray" / args.job)
-    if home.up.controlled:
+    if home.up.is_broker_locked:
         parser.error(
             f"job {args.job} is already running on this machine; stop it or choose a different name"
         )

@@ -25,7 +25,9 @@ async def expire_periodically(bus: Bus) -> None:
     is_first_check = True
     while True:
         try:
-            await expire_jobs(bus, time.monotonic() + bus.ahead, may_begin=not is_first_check)
+            await expire_jobs(
+                bus, time.monotonic() + bus.clock_offset, may_begin=not is_first_check
+            )
         except ReknitError as error:
             _log.warning(
                 "failed to delete the events of finished jobs; will retry", reason=str(error)

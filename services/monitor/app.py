@@ -68,7 +68,9 @@ async def _run() -> None:
 
         def active_alerts() -> Iterator[Notification]:
             for status in statuses(runner).values():
-                yield from notification.active_notifications(status, time.monotonic() + bus.ahead)
+                yield from notification.active_notifications(
+                    status, time.monotonic() + bus.clock_offset
+                )
 
         poller = ProcessStatsPoller()
         collector = MetricsCollector(

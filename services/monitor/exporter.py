@@ -46,7 +46,7 @@ class ProcessStatsPoller:
         while True:
             try:
                 self.services = services_in((await bus.micro.ask(REPLY_TIMEOUT, "STATS")).values())
-                self.brokers = await bus.brokers(REPLY_TIMEOUT)
+                self.brokers = await bus.broker_statistics(REPLY_TIMEOUT)
             except ReknitError:
                 pass  # The next iteration retries.
             except Exception as error:  # noqa: BLE001 - One malformed reply must not stop the polling.

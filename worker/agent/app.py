@@ -364,7 +364,7 @@ class Agent:
         self._ranks.on_event(event)
         self._publisher.on_event(event, received.trace)
         self._dispatch(
-            EventReceived(received.event, received.seq, time.monotonic(), self._bus.ahead)
+            EventReceived(received.event, received.seq, time.monotonic(), self._bus.clock_offset)
         )
 
     async def _subscribe_heartbeats(self, worker: str) -> None:

@@ -130,7 +130,7 @@ async def check_name_is_free(bus: Bus, job: str, node: str, report: Callable[[st
 
 async def _owner(bus: Bus, job: str, node: str) -> Owner | None:
     try:
-        reply = await bus.ask(_service(job), node, timeout=OWNER_TIMEOUT)
+        reply = await bus.request_once(_service(job), node, timeout=OWNER_TIMEOUT)
         if reply is None:
             return None
         return msgspec.json.decode(reply, type=Owner)

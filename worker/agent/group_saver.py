@@ -21,7 +21,7 @@ from reknit._utils import msgpack_codec
 from reknit._utils.errors import ReknitError
 from reknit.config.address import join
 from reknit.config.child_process_env import AgentContext
-from reknit.network.links.peer_connection import SILENCE
+from reknit.network.links.peer_connection import IDLE_TIMEOUT
 from reknit.worker.state.save_requests import GroupSave, SaverGroup
 from reknit.worker.state.snapshots import transfer
 
@@ -110,7 +110,7 @@ class GroupSaver(Saver):
         addresses = {node: peers.addresses[node] for node in generations}
         leader = min(addresses)
         request = _Lead(addresses, after_failure)
-        if not await self._request_all({leader: addresses[leader]}, request, SILENCE):
+        if not await self._request_all({leader: addresses[leader]}, request, IDLE_TIMEOUT):
             return f"node {leader} failed to start the save on all nodes"
         if self._saver is None and self._snapshots.is_unsaved(after_failure=after_failure):
             return "the save has failed, or has started without this node"
@@ -153,7 +153,7 @@ class GroupSaver(Saver):
         reply = asyncio.run_coroutine_threadsafe(
             self._handle(msgpack_codec.decode(data, _Request)), self._loop
         )
-        return msgpack_codec.encode(reply.result(SILENCE))
+        return msgpack_codec.encode(reply.result(IDLE_TIMEOUT))
 
     async def _handle(self, request: _Request) -> _Reply:
         """Perform a request of any agent, including this one. See `_Reply` for the result."""

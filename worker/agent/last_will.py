@@ -168,6 +168,4 @@ class WillPublisher:
             node=node, reason=f"its agent (pid {self._agent}) died", arrival=joined, swept=True
         )
         with suppress(ReknitError):
-            bus.publish(
-                self._will.job, event, id=f"left/{node}/{joined}", deadline=_PUBLISH_TIMEOUT
-            )
+            bus.publish(self._will.job, event, id=f"left/{node}/{joined}", timeout=_PUBLISH_TIMEOUT)

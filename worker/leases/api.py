@@ -160,7 +160,7 @@ class Lease:
             assert bus is not None
             log = bus.call(
                 lambda bus: bus.backlog(
-                    job=context.job, areas=RESULT_AREAS, deadline=_RESULTS_TIMEOUT
+                    job=context.job, areas=RESULT_AREAS, timeout=_RESULTS_TIMEOUT
                 ),
                 _RESULTS_TIMEOUT,
             )

@@ -19,7 +19,7 @@ import xxhash
 from reknit._utils import msgpack_codec
 from reknit._utils.errors import MALFORMED, ReknitError, WireError
 from reknit._utils.large_buffers import Buffer, anonymous
-from reknit.network.links.frames import LARGE, LARGE_PIECE, PIECE
+from reknit.network.links.frames import LARGE_BUFFER_BYTES, LARGE_PIECE, PIECE
 from reknit.network.reduction.addition import ITEM_SIZES, Dtype, add
 
 _DTYPES: dict[str, Dtype] = {dtype: dtype for dtype in ITEM_SIZES}
@@ -78,7 +78,7 @@ class Shape:
     def chunks(self, size: int | None = None) -> tuple[BufferChunk, ...]:
         """Split the buffer into chunks of at most `size` bytes, which must be a multiple of 8."""
         if size is None:
-            size = PIECE if self.nbytes < LARGE else LARGE_PIECE
+            size = PIECE if self.nbytes < LARGE_BUFFER_BYTES else LARGE_PIECE
         return _split(self.sections, size)
 
     def ring_chunks(self, workers: int) -> tuple[BufferChunk, ...]:

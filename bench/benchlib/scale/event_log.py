@@ -101,7 +101,7 @@ async def _wait_for_service(bus: Bus, name: str, **expected: bool) -> None:
             await asyncio.sleep(_POLL_INTERVAL)
             # The previous instance may have had the request.
             with contextlib.suppress(ControlPlaneUnreachable):
-                reply |= json.loads(await bus.ask(name, "ping") or b"{}")
+                reply |= json.loads(await bus.request_once(name, "ping") or b"{}")
     if reply["errors"]:
         raise RuntimeError(f"the {name} service failed to process {reply['errors']} events")
 

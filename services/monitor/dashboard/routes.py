@@ -236,7 +236,7 @@ async def worker_output(bus: Bus | None, view: View, worker: str) -> str:
     output: bytes | None = None
     if bus is not None and worker_status.node:
         try:
-            output = await bus.ask(
+            output = await bus.request_once(
                 service_of(view.job), worker_status.node, worker.encode(), timeout=AGENT_TIMEOUT
             )
         except ReknitError:

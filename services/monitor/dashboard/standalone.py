@@ -49,7 +49,7 @@ async def _run(job: str, exited: list[str], *, live: bool) -> None:
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, stopped.set)
     bus = await Bus.connect(from_env(ENDPOINT, Endpoint), source="dashboard")
-    views = {job: View(Status(job), clock_offset=bus.ahead)}
+    views = {job: View(Status(job), clock_offset=bus.clock_offset)}
 
     def on_event(received: Received) -> None:
         reducer_input = to_reducer_input(received, time.monotonic(), live=False)
@@ -58,7 +58,9 @@ async def _run(job: str, exited: list[str], *, live: bool) -> None:
     def on_heartbeat(_job: str, heartbeat: AnyHeartbeat) -> None:
         views[job] = flush_heartbeats(with_heartbeat(views[job], heartbeat, time.monotonic()))
 
-    bus.on_new_log.append(lambda: views.update({job: View(Status(job), clock_offset=bus.ahead)}))
+    bus.on_new_log.append(
+        lambda: views.update({job: View(Status(job), clock_offset=bus.clock_offset)})
+    )
     await bus.follow(on_event, job=job)
     if live:
         await bus.subscribe_heartbeats(on_heartbeat, job=job)

@@ -44,7 +44,7 @@ _OPEN_ENDED_CALLS = (
     "new_group",
     "split_group",
 )
-# The default, which DDP does not expose.
+# DDP's default sample rate, which it does not expose.
 _DDP_LOGGING_SAMPLE_RATE = 100
 _DTENSOR_RANDOM_MODULE = "torch.distributed.tensor._random"
 

@@ -19,9 +19,9 @@ from .non_utf8_text import BYTES
 
 T = TypeVar("T")
 # Minimum size in bytes at which a message is compressed.
-LARGE = 4096
+MIN_DEFLATE_BYTES = 4096
 # Maximum size in bytes of a decompressed message.
-LARGEST = 64 * 1024 * 1024
+MAX_INFLATED_BYTES = 64 * 1024 * 1024
 # First byte of zlib data. In msgpack it is the integer 120, so no struct starts with it.
 _DEFLATED = b"\x78"
 
@@ -98,7 +98,7 @@ def deflate(data: bytes) -> bytes:
     A membership event lists all workers and goes to all of them, and its repetitive entries
     compress well.
     """
-    if not LARGE <= len(data) <= LARGEST:
+    if not MIN_DEFLATE_BYTES <= len(data) <= MAX_INFLATED_BYTES:
         return data
     smaller = zlib.compress(data, 1)
     return smaller if len(smaller) < len(data) else data
@@ -113,11 +113,11 @@ def inflate(data: bytes) -> bytes:
         return data
     decompressor = zlib.decompressobj()
     try:
-        inflated = decompressor.decompress(data, LARGEST)
+        inflated = decompressor.decompress(data, MAX_INFLATED_BYTES)
     except zlib.error as error:
         raise WireError(f"failed to decompress a message ({error})") from error
     if not decompressor.eof or decompressor.unused_data:
         raise WireError(
-            f"a compressed message is malformed or expands to more than {LARGEST} bytes"
+            f"a compressed message is malformed or expands to more than {MAX_INFLATED_BYTES} bytes"
         )
     return inflated

@@ -172,17 +172,18 @@ class Screen:
     A background thread does the writing, so a blocked terminal (Ctrl-S, a pager) never blocks the
     run. If more than 100,000 lines are queued, the oldest are dropped and counted.
 
-    Callers add lines to `_waiting` and set the desired `_status` while holding `_changed`. Only the
-    background thread uses `_shown`, the status line that is currently on the terminal.
+    Callers add lines to `_queued_lines` and set the desired `_status` while holding `_changed`.
+    Only the background thread uses `_drawn_status`, the status line that is currently on the
+    terminal.
     """
 
     def __init__(self) -> None:
         # With `reknit run | tee`, another process writes to the terminal, and would corrupt the
         # status line.
         self._on_terminal = is_terminal(sys.stderr) and not _is_pipe(sys.stdout)
-        self._waiting: collections.deque[tuple[TextIO, str]] = collections.deque()
+        self._queued_lines: collections.deque[tuple[TextIO, str]] = collections.deque()
         self._status = ""
-        self._shown = ""
+        self._drawn_status = ""
         self._dropped = 0
         self._changed = threading.Condition()
         self._closing = False
@@ -240,23 +241,25 @@ class Screen:
 
     def _put(self, stream: TextIO, text: str) -> None:
         with self._changed:
-            if len(self._waiting) >= _MAX_QUEUED_LINES:
-                self._waiting.popleft()
+            if len(self._queued_lines) >= _MAX_QUEUED_LINES:
+                self._queued_lines.popleft()
                 self._dropped += 1
-            self._waiting.append((stream, text))
+            self._queued_lines.append((stream, text))
             self._changed.notify()
 
     def _work(self) -> None:
         while True:
             with self._changed:
-                while not (self._waiting or self._status != self._shown or self._closing):
+                while not (
+                    self._queued_lines or self._status != self._drawn_status or self._closing
+                ):
                     self._changed.wait()
-                count = min(len(self._waiting), _MAX_BATCH_LINES)
-                batch = [self._waiting.popleft() for _ in range(count)]
+                count = min(len(self._queued_lines), _MAX_BATCH_LINES)
+                batch = [self._queued_lines.popleft() for _ in range(count)]
                 status = self._status
                 dropped = self._dropped
                 self._dropped = 0
-                finished = self._closing and not self._waiting
+                finished = self._closing and not self._queued_lines
 
             if dropped:
                 notice = f"dropped {dropped} lines because the output was blocked"
@@ -267,16 +270,16 @@ class Screen:
 
     def _show(self, batch: list[tuple[TextIO, str]], status: str) -> None:
         """Erase the status line if necessary, print a batch of lines, and draw `status` below."""
-        must_redraw = bool(batch) or status != self._shown
-        if self._shown and must_redraw:
+        must_redraw = bool(batch) or status != self._drawn_status
+        if self._drawn_status and must_redraw:
             _write(sys.stderr, _ERASE_LINE)
-            self._shown = ""
+            self._drawn_status = ""
         for stream, lines in itertools.groupby(batch, key=lambda entry: entry[0]):
             _write(stream, "".join(text + "\n" for _, text in lines))
-        if status and status != self._shown:
+        if status and status != self._drawn_status:
             width = min(cell_len(status), self.width)
             _write(sys.stderr, set_cell_size(status, width))
-        self._shown = status
+        self._drawn_status = status
 
 
 def _is_pipe(stream: TextIO) -> bool:

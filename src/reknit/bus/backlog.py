@@ -27,7 +27,7 @@ from .event_log import EventLog
 from .jetstream import StoredMessage
 from .streams import belongs_to, precedes
 
-RECENT = 256
+RECENT_MESSAGES = 256
 """The number of messages at the end of each stream from which an abridged read omits nothing."""
 
 
@@ -79,7 +79,7 @@ class Backlog:
 
     async def _end_of(self, stream: EventLog) -> StreamPosition:
         state = await stream.ensure(self._deadline)
-        return StreamPosition(stream.name, state.last)
+        return StreamPosition(stream.name, state.last_seq)
 
     async def read(self, sink: Callable[[StoredMessage], None], *, abridged: bool) -> None:
         """Call `sink` with the messages in order.
@@ -185,7 +185,7 @@ class Backlog:
 
     async def _find_cut(self, world_filters: Sequence[str]) -> Cut | None:
         """Search backward from the end of the event log for a job's last settled attempt."""
-        length = RECENT
+        length = RECENT_MESSAGES
         cut = None
         while cut is None and length < self.log_end.seq:
             length *= 8
@@ -234,7 +234,7 @@ class Backlog:
 
 
 def _first_recent(end: StreamPosition) -> int:
-    return max(1, end.seq - RECENT + 1)
+    return max(1, end.seq - RECENT_MESSAGES + 1)
 
 
 def _kind(event: StoredMessage) -> str:

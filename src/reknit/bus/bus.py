@@ -98,7 +98,7 @@ class Bus:
         self._request_server = RequestServer(connection)
         # Responds to NATS service discovery requests.
         self.micro = ServiceDiscovery(connection, self._request_server)
-        self._checking: asyncio.Task[None] | None = None
+        self._stream_check: asyncio.Task[None] | None = None
         # Called when the broker has a new event log. Subscriptions then deliver that log from its
         # beginning.
         self.on_new_log = self._event_log.on_replaced
@@ -127,7 +127,7 @@ class Bus:
         )
         bus = cls(connection, endpoint, source)
         try:
-            await bus._advisories.elections(bus._event_log.reads.interrupt, bus._read_again)
+            await bus._advisories.elections(bus._event_log.reads.interrupt, bus._request_replays)
             await bus._ensure_streams(deadline)
         except BaseException:
             await bus.close()
@@ -161,9 +161,9 @@ class Bus:
         return dict(self._outbox.dropped + self._connection.dropped)
 
     @property
-    def ahead(self) -> float:
+    def clock_offset(self) -> float:
         """The seconds to add to `time.monotonic()` to get the broker's Unix time."""
-        return self._event_log.ahead
+        return self._event_log.clock_offset
 
     @property
     def event_log_id(self) -> str:
@@ -173,9 +173,9 @@ class Bus:
         """
         return self._event_log.name
 
-    async def measure(self, deadline: float = 5.0) -> None:
+    async def measure_clock_offset(self, timeout: float = 5.0) -> None:
         """Measure the offset between the broker's clock and the local clock, which can drift."""
-        await self._event_log.ensure(time.monotonic() + deadline)
+        await self._event_log.ensure(time.monotonic() + timeout)
 
     @property
     def unsent(self) -> int:
@@ -192,9 +192,9 @@ class Bus:
         self._subscriptions.clear()
         await self._outbox.stop()
         await self._request_server.tasks.stop()
-        if self._checking is not None:
-            self._checking.cancel()
-            await asyncio.wait({self._checking})
+        if self._stream_check is not None:
+            self._stream_check.cancel()
+            await asyncio.wait({self._stream_check})
         await self._advisories.close()
         await self._connection.close()
 
@@ -208,7 +208,7 @@ class Bus:
         id: str | None = None,  # noqa: A002 - the CloudEvents attribute name
         expect_last: int | None = None,
         trace: str = "",
-        deadline: float = 10.0,
+        timeout: float = 10.0,
     ) -> int:
         """Append an event to the event log and return its sequence number.
 
@@ -223,7 +223,7 @@ class Bus:
             expect_last: For compare-and-set, the expected sequence number of the job's latest event
                 of this type, or 0 if there should be none.
             trace: The W3C `traceparent` to attach.
-            deadline: Timeout in seconds.
+            timeout: Timeout in seconds.
 
         Raises:
             StaleWorld: If the latest event does not match `expect_last`.
@@ -236,13 +236,15 @@ class Bus:
                 large.
         """
         message = encode_event(job, event, source=self.source, id=id, trace=trace)
-        until = time.monotonic() + deadline
+        deadline = time.monotonic() + timeout
         event_log = self.event_log_id
         while True:
             try:
-                return await self._append(message, expect_last, until)
+                return await self._append(message, expect_last, deadline)
             except StaleWorld:
-                expect_last = await self._last_of_skipped(message.subject, expect_last or 0, until)
+                expect_last = await self._last_of_skipped(
+                    message.subject, expect_last or 0, deadline
+                )
                 if expect_last is None or self.event_log_id != event_log:
                     raise
 
@@ -257,11 +259,11 @@ class Bus:
         stream = self._stream_of(message.subject)
         headers = message.headers
         if stream is self._ledger:
-            await self._event_log.confirm(deadline)
+            await self._event_log.ensure_if_unverified(deadline)
             headers = {
                 **headers,
                 LOG_NAME: self._event_log.name,
-                LOG_SEQUENCE: str(self._event_log.latest),
+                LOG_SEQUENCE: str(self._event_log.last_seen_seq),
             }
         return await stream.append(
             message.subject, message.data, headers, expect_last=expect_last, deadline=deadline
@@ -334,16 +336,16 @@ class Bus:
     # Deleting events
 
     async def delete_events(
-        self, job: str, through: int, event_log: str, deadline: float = 60.0
+        self, job: str, through: int, event_log: str, timeout: float = 60.0
     ) -> None:
         """Delete a job's events up to a sequence number in a given incarnation of the event log."""
         subject = f"{ROOT}.{valid_name(job, 'job')}.>"
-        await self._event_log.purge(subject, through, event_log, time.monotonic() + deadline)
+        await self._event_log.purge(subject, through, event_log, time.monotonic() + timeout)
 
-    async def delete_records(self, job: str, through: int, deadline: float = 60.0) -> None:
+    async def delete_records(self, job: str, through: int, timeout: float = 60.0) -> None:
         """Delete a job's records up to a sequence number in the sample ledger."""
         subject = f"{ROOT}.{valid_name(job, 'job')}.{LEDGER_KIND}"
-        await self._ledger.purge(subject, through, self._ledger.name, time.monotonic() + deadline)
+        await self._ledger.purge(subject, through, self._ledger.name, time.monotonic() + timeout)
 
     # Receiving events
 
@@ -355,7 +357,7 @@ class Bus:
         areas: Sequence[str] | None = None,
         from_seq: int = 1,
         abridged: bool = False,
-        deadline: float = 10.0,
+        timeout: float = 10.0,
     ) -> LogSubscription:
         """Subscribe to events, and return once all stored events have been delivered.
 
@@ -372,7 +374,7 @@ class Bus:
                 stored ledger records.
             abridged: Whether to omit old ledger records, old periodic events and the settled
                 attempts of restart mode.
-            deadline: Timeout in seconds for finding the end of the event log if `from_seq` is 0.
+            timeout: Timeout in seconds for finding the end of the event log if `from_seq` is 0.
         """
         filters = self._filters(job, areas)
 
@@ -390,8 +392,8 @@ class Bus:
                     )
 
         has_records = bool(narrow(filters, [LEDGER_KIND]))
-        until = time.monotonic() + deadline if from_seq == 0 else math.inf
-        backlog = Backlog(self._event_log, self._ledger, filters, until)
+        deadline = time.monotonic() + timeout if from_seq == 0 else math.inf
+        backlog = Backlog(self._event_log, self._ledger, filters, deadline)
         if from_seq != 1:
             await backlog.find_end()
         elif has_records or abridged:
@@ -422,15 +424,15 @@ class Bus:
         return subscription
 
     async def backlog(
-        self, *, job: str = "*", areas: Sequence[str] | None = None, deadline: float = 10.0
+        self, *, job: str = "*", areas: Sequence[str] | None = None, timeout: float = 10.0
     ) -> list[Received]:
         """Return all stored events of the given job and categories, in order.
 
         Raises:
-            ControlPlaneUnreachable: If the broker is unavailable for `deadline` seconds.
+            ControlPlaneUnreachable: If the broker is unavailable for `timeout` seconds.
         """
         events: list[Received] = []
-        await self.read(events.append, job=job, areas=areas, deadline=deadline)
+        await self.read(events.append, job=job, areas=areas, timeout=timeout)
         return events
 
     async def read(
@@ -440,7 +442,7 @@ class Bus:
         job: str = "*",
         areas: Sequence[str] | None = None,
         abridged: bool = False,
-        deadline: float = 10.0,
+        timeout: float = 10.0,
     ) -> bool:
         """Call `sink` with each stored event in order, without loading the whole sample ledger.
 
@@ -454,12 +456,12 @@ class Bus:
                 sink(received)
 
         backlog = Backlog(
-            self._event_log, self._ledger, self._filters(job, areas), time.monotonic() + deadline
+            self._event_log, self._ledger, self._filters(job, areas), time.monotonic() + timeout
         )
         await backlog.read(deliver, abridged=abridged)
         return backlog.is_abridged
 
-    async def last(self, job: str, kind: type[Event], deadline: float = 10.0) -> Received | None:
+    async def last(self, job: str, kind: type[Event], timeout: float = 10.0) -> Received | None:
         """Return the job's latest event of the given type, or None if there is none."""
         subject = f"{ROOT}.{valid_name(job, 'job')}.{kind_of(kind)}"
         stream = self._stream_of(subject)
@@ -471,13 +473,13 @@ class Bus:
             if received is not None:
                 latest = received
 
-        stored = await stream.last(subject, time.monotonic() + deadline)
+        stored = await stream.last(subject, time.monotonic() + timeout)
         if stored is None:
             return None
         keep_if_valid(stored)
         if latest is None:
             # Look for a valid event before the undecodable one.
-            await stream.read([subject], keep_if_valid, time.monotonic() + deadline)
+            await stream.read([subject], keep_if_valid, time.monotonic() + timeout)
         return latest
 
     async def subscribe_heartbeats(
@@ -507,7 +509,7 @@ class Bus:
             heartbeat_subject(_job_filter(job), member), on_message
         )
 
-    async def disconnects(self, callback: Callable[[int, str], None]) -> bool:
+    async def subscribe_disconnects(self, callback: Callable[[int, str], None]) -> bool:
         """Call `callback` with the ID and name of each client that disconnects from the broker.
 
         Returns:
@@ -516,7 +518,7 @@ class Bus:
         """
         return await self._advisories.disconnects(self.endpoint, self.source, callback)
 
-    async def brokers(self, within: float) -> list[dict[str, Any]]:
+    async def broker_statistics(self, timeout: float) -> list[dict[str, Any]]:
         """Return the NATS statistics, such as `mem`, of the brokers that reply in time.
 
         The list is empty if the endpoint has no system account.
@@ -524,7 +526,7 @@ class Bus:
         Raises:
             ControlPlaneUnreachable: If the system account cannot be reached.
         """
-        return await self._advisories.statistics(self.endpoint, self.source, within)
+        return await self._advisories.statistics(self.endpoint, self.source, timeout)
 
     def _filters(self, job: str, areas: Sequence[str] | None) -> list[str]:
         if areas is None:
@@ -582,23 +584,26 @@ class Bus:
         """
         return await request(self._connection, service, operation, payload, timeout)
 
-    async def ask(
+    async def request_once(
         self, service: str, operation: str, payload: bytes = b"", timeout: float = 2.0
     ) -> bytes | None:
-        """Send one request, and return the reply, or None if the service is not running."""
+        """Send one request, and return the reply, or None if the service is not running.
+
+        Unlike `request`, this returns an empty reply if the handler of the service raises.
+        """
         return await request_once(self._connection, service, operation, payload, timeout)
 
     # Reconnecting
 
     def _on_reconnect(self) -> None:
-        if self._checking is None or self._checking.done():
-            self._checking = asyncio.create_task(self._check_event_log())
+        if self._stream_check is None or self._stream_check.done():
+            self._stream_check = asyncio.create_task(self._check_streams())
 
-    def _read_again(self) -> None:
+    def _request_replays(self) -> None:
         for subscription in self._subscriptions:
-            subscription.read_again()
+            subscription.request_replay()
 
-    async def _check_event_log(self) -> None:
+    async def _check_streams(self) -> None:
         """Verify both streams after a reconnect, because the broker may have lost its store."""
         while True:
             try:

@@ -34,7 +34,7 @@ from .bus import Bus, Received
 from .follow import LogSubscription
 
 # Extra seconds to wait beyond a call's own timeout before the bus thread is considered hung.
-_MARGIN = 5.0
+_TIMEOUT_MARGIN = 5.0
 _log = log.get("bus")
 T = TypeVar("T")
 
@@ -131,7 +131,7 @@ class BusThread:
         id: str | None = None,  # noqa: A002 - the CloudEvents attribute name
         expect_last: int | None = None,
         trace: str = "",
-        deadline: float = 10.0,
+        timeout: float = 10.0,
     ) -> int:
         """Append an event to the event log and return its sequence number.
 
@@ -139,9 +139,9 @@ class BusThread:
         """
         return self.call(
             lambda bus: bus.publish(
-                job, event, id=id, expect_last=expect_last, trace=trace, deadline=deadline
+                job, event, id=id, expect_last=expect_last, trace=trace, timeout=timeout
             ),
-            timeout=deadline,
+            timeout=timeout,
         )
 
     def follow(
@@ -159,16 +159,16 @@ class BusThread:
         return self.call(lambda bus: bus.follow(callback, job=job, areas=areas, from_seq=from_seq))
 
     def call(
-        self, make: Callable[[Bus], Coroutine[Any, Any, T]], timeout: float | None = None
+        self, make_coroutine: Callable[[Bus], Coroutine[Any, Any, T]], timeout: float | None = None
     ) -> T:
-        """Run the coroutine `make(bus)` on the background thread, and return its result.
+        """Run the coroutine `make_coroutine(bus)` on the background thread, and return its result.
 
         Exceptions are propagated to the caller. The call waits for `timeout` seconds plus a small
         margin, or indefinitely if `timeout` is None.
         """
         if self._bus is None:
             raise ControlPlaneUnreachable("the bus thread is not running")
-        return self._wait(make(self._bus), timeout)
+        return self._wait(make_coroutine(self._bus), timeout)
 
     def close(self, flush_seconds: float = 2.0) -> bool:
         """Publish queued events for up to `flush_seconds`, then disconnect and stop the thread.
@@ -222,7 +222,7 @@ class BusThread:
             coroutine.close()
             raise ControlPlaneUnreachable("the bus thread has stopped") from None
 
-        limit = None if timeout is None else timeout + _MARGIN
+        limit = None if timeout is None else timeout + _TIMEOUT_MARGIN
         try:
             return future.result(limit)
         except concurrent.futures.CancelledError:
@@ -250,5 +250,5 @@ class BusThread:
             with contextlib.suppress(RuntimeError):
                 loop.call_soon_threadsafe(loop.stop)
             if threading.current_thread() is not thread:
-                thread.join(_MARGIN)
+                thread.join(_TIMEOUT_MARGIN)
         self._loop = None

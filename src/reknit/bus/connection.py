@@ -23,7 +23,7 @@ import secrets
 import time
 import zlib
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from typing import Any, Literal
 from urllib.parse import urlsplit
 
@@ -37,19 +37,20 @@ from reknit._utils.background_tasks import Tasks
 from reknit._utils.errors import ControlPlaneUnreachable, ReknitError, Unauthorized
 
 from ._compat import server_info
+from .inbox import Inbox
 from .key_login import KeyLogin, Refusal, refusal
 
 # Approximate seconds between two connection attempts.
 RECONNECT_WAIT = 0.1
-PENDING_MESSAGES = 64 * 1024
 # A bounded subscription drops messages beyond these two limits.
+PENDING_MESSAGES = 64 * 1024
 PENDING_BYTES = 64 * 1024 * 1024
 CONNECT_TIMEOUT = 2
 PING_INTERVAL = 2
 PINGS_OUTSTANDING = 2
 # Seconds without a reconnect attempt after which nats-py's reconnect task is presumed dead.
 _RECONNECT_STALL_TIMEOUT = 15.0
-_DENIED = re.compile(r'permissions violation for (publish|subscription) to "([^"]+)"')
+_PERMISSION_VIOLATION = re.compile(r'permissions violation for (publish|subscription) to "([^"]+)"')
 
 _log = log.get("bus")
 
@@ -76,16 +77,16 @@ class Connection:
 
     Use it only on the event loop that opened it.
 
-    `_up` is set while the connection is usable. After a disconnect, nats-py normally reconnects by
-    itself. If it closes its client or stops trying, `_recreate_client` takes over. Both paths end
-    by setting `_up` and calling `on_reconnect`. If the broker rejects the credentials, `_refused`
-    holds the reason for `wait_connected` to raise. `close` is final.
+    `_usable` is set while the connection is usable. After a disconnect, nats-py normally reconnects
+    by itself. If it closes its client or stops trying, `_recreate_client` takes over. Both paths
+    end by setting `_usable` and calling `on_reconnect`. If the broker rejects the credentials,
+    `_login_refusal` holds the reason for `wait_connected` to raise. `close` is final.
     """
 
     def __init__(
         self, url: str, user: str, password: str, name: str, login: KeyLogin | None = None
     ) -> None:
-        self.url = shown(url)
+        self.url = redact_url(url)
         self.name = name
         # Messages dropped by slow subscribers, by subject.
         self.dropped: Counter[str] = Counter()
@@ -104,14 +105,14 @@ class Connection:
         self._subscribers: set[Subscriber] = set()
         # Lowercase subjects that the broker has denied, until `subscribe` reports them.
         self._denied_subscriptions: set[str] = set()
-        self._up = asyncio.Event()
+        self._usable = asyncio.Event()
         self._closing = False
         self._last_error = ""
         # Monotonic time of the latest sign that nats-py is still trying to reconnect.
-        self._last_attempt = 0.0
-        self._refused: asyncio.Future[Refusal] = asyncio.get_running_loop().create_future()
+        self._last_attempt_at = 0.0
+        self._login_refusal: asyncio.Future[Refusal] = asyncio.get_running_loop().create_future()
         self._tasks = Tasks()
-        self._watching: asyncio.Task[None] | None = None
+        self._reconnect_watchdog: asyncio.Task[None] | None = None
 
     # Connecting and closing
 
@@ -133,7 +134,9 @@ class Connection:
         connection = cls(url, user, password, name, login)
         inbox = connection._inbox
         connection._subscribers.add(
-            Subscriber(inbox.subject, inbox.take, connection._subscribers.discard, bounded=False)
+            Subscriber(
+                inbox.subject, inbox.on_reply, connection._subscribers.discard, bounded=False
+            )
         )
         try:
             await connection._connect(timeout)
@@ -143,16 +146,16 @@ class Connection:
         return connection
 
     async def _connect(self, timeout: float) -> None:
-        """Connect the current client, activate all subscriptions on it, and set `_up`."""
+        """Connect the current client, activate all subscriptions on it, and set `_usable`."""
         client = self._client
         deadline = time.monotonic() + timeout
-        self._refused = asyncio.get_running_loop().create_future()
+        self._login_refusal = asyncio.get_running_loop().create_future()
         connecting = asyncio.create_task(self._connect_client(client))
-        outcomes: set[asyncio.Future[Any]] = {connecting, self._refused}
+        outcomes: set[asyncio.Future[Any]] = {connecting, self._login_refusal}
         try:
             await asyncio.wait(outcomes, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
-            if self._refused.done():
-                reason, hint = self._refused.result()
+            if self._login_refusal.done():
+                reason, hint = self._login_refusal.result()
                 raise Unauthorized(
                     f"the broker at {self.url} rejected the credentials: {reason}", hint=hint
                 )
@@ -171,7 +174,7 @@ class Connection:
             await self._confirm_connected(deadline)
         except RequestError as error:
             raise self._unreachable(str(error)) from error
-        self._up.set()  # Set last, because waiters rely on all subscriptions being active.
+        self._usable.set()  # Set last, because waiters rely on all subscriptions being active.
 
     async def _confirm_connected(self, deadline: float) -> None:
         """Wait for a round trip, because nats-py reports an interrupted handshake as a success."""
@@ -216,7 +219,7 @@ class Connection:
     async def close(self) -> None:
         """Close the connection and fail all pending requests."""
         self._closing = True
-        self._up.clear()
+        self._usable.clear()
         self._tasks.cancel()
         self._fail_requests("the connection was closed")
         await _close_client(self._client)
@@ -224,7 +227,7 @@ class Connection:
     @property
     def connected(self) -> bool:
         """Whether the client is currently connected to the broker."""
-        return self._up.is_set() and self._client.is_connected
+        return self._usable.is_set() and self._client.is_connected
 
     @property
     def client_id(self) -> int:
@@ -234,17 +237,17 @@ class Connection:
     @property
     def server_id(self) -> str:
         """The ID of the connected broker, which changes whenever the broker restarts."""
-        return str(self._server.get("server_id", ""))
+        return str(self._server_info.get("server_id", ""))
 
     @property
     def clustered(self) -> bool:
         """Whether the connected broker is part of a cluster."""
-        return bool(self._server.get("cluster"))
+        return bool(self._server_info.get("cluster"))
 
     @property
     def version(self) -> tuple[int, ...]:
         """The connected broker's version as a tuple of up to three integers."""
-        parts = re.findall(r"\d+", str(self._server.get("version", "")))
+        parts = re.findall(r"\d+", str(self._server_info.get("version", "")))
         return tuple(int(part) for part in parts[:3])
 
     @property
@@ -253,10 +256,10 @@ class Connection:
 
         Other brokers in its cluster may differ.
         """
-        return bool(self._server.get("jetstream"))
+        return bool(self._server_info.get("jetstream"))
 
     @property
-    def _server(self) -> dict[str, Any]:
+    def _server_info(self) -> dict[str, Any]:
         return server_info(self._client)
 
     async def wait_connected(self, deadline: float) -> None:
@@ -267,15 +270,15 @@ class Connection:
         while not self.connected:
             if self._closing:
                 raise self._unreachable("the connection was closed")
-            if self._refused.done():
-                reason = self._refused.result().reason
+            if self._login_refusal.done():
+                reason = self._login_refusal.result().reason
                 raise Unauthorized(f"the broker at {self.url} rejected the credentials: {reason}")
             remaining = deadline - time.monotonic()
             if remaining <= 0:
                 raise self._unreachable("the connection is down")
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._up.wait(), min(remaining, 0.25))
-            if self._up.is_set() and not self._client.is_connected:
+                await asyncio.wait_for(self._usable.wait(), min(remaining, 0.25))
+            if self._usable.is_set() and not self._client.is_connected:
                 # nats-py has seen the disconnect, and its callback is about to run.
                 await asyncio.sleep(0.005)
 
@@ -388,16 +391,16 @@ class Connection:
 
     async def _on_error(self, error: Exception) -> None:
         """Route an error that nats-py reports asynchronously to the operation that it concerns."""
-        self._last_attempt = time.monotonic()
+        self._last_attempt_at = time.monotonic()
         text = str(error)
-        denied = _DENIED.search(text.lower())
+        denied = _PERMISSION_VIOLATION.search(text.lower())
         if isinstance(error, nats.errors.SlowConsumerError):
             self._count_drop(error.sub)
         elif denied:
             self._deny(operation=denied[1], subject=denied[2])
         elif rejection := refusal(error, with_key=self.login is not None):
-            if not self._refused.done():
-                self._refused.set_result(rejection)
+            if not self._login_refusal.done():
+                self._login_refusal.set_result(rejection)
         elif text:
             self._last_error = f"{type(error).__name__}: {error}"
         else:
@@ -409,7 +412,7 @@ class Connection:
             self._denied_subscriptions.add(subject)
         else:
             error = f"the broker at {self.url} denied permission to publish to {subject}"
-            self._inbox.fail(lambda: Forbidden(error), about=subject)
+            self._inbox.fail(lambda: Forbidden(error), request_subject=subject)
 
     def _count_drop(self, subscription: Subscription) -> None:
         self.dropped[subscription.subject] += 1
@@ -424,21 +427,21 @@ class Connection:
                     subscriber.on_drop()
 
     async def _on_disconnected(self) -> None:
-        self._last_attempt = time.monotonic()
-        was_up = self._up.is_set()
-        self._up.clear()
+        self._last_attempt_at = time.monotonic()
+        was_up = self._usable.is_set()
+        self._usable.clear()
         self._fail_requests("the connection was lost")
         if was_up and not self._closing:
-            if self._watching is None or self._watching.done():
-                self._watching = self._tasks.start(self._watch())
+            if self._reconnect_watchdog is None or self._reconnect_watchdog.done():
+                self._reconnect_watchdog = self._tasks.start(self._watch_reconnect())
             for call in self.on_lost:
                 call()
 
     async def _on_reconnected(self) -> None:
         if self._closing:
             return
-        self._refused = asyncio.get_running_loop().create_future()
-        self._up.set()
+        self._login_refusal = asyncio.get_running_loop().create_future()
+        self._usable.set()
         for call in self.on_reconnect:
             call()
 
@@ -446,13 +449,13 @@ class Connection:
         if not self._closing:
             self._tasks.start(self._recreate_client("the client library closed the connection"))
 
-    async def _watch(self) -> None:
+    async def _watch_reconnect(self) -> None:
         """Replace the nats-py client if it stops trying to restore a broken connection."""
-        while not self._up.is_set() and not self._closing:
+        while not self._usable.is_set() and not self._closing:
             await asyncio.sleep(1.0)
-            if self._up.is_set():
+            if self._usable.is_set():
                 return
-            if time.monotonic() - self._last_attempt > _RECONNECT_STALL_TIMEOUT:
+            if time.monotonic() - self._last_attempt_at > _RECONNECT_STALL_TIMEOUT:
                 await self._recreate_client("the client library stopped reconnecting")
                 return
 
@@ -464,7 +467,7 @@ class Connection:
             reason=reason,
             error=self._last_error,
         )
-        self._last_attempt = time.monotonic()
+        self._last_attempt_at = time.monotonic()
         await self._replace_client()
 
         pause = RECONNECT_WAIT
@@ -472,7 +475,7 @@ class Connection:
             try:
                 await self._connect(30.0)
             except ControlPlaneUnreachable as error:
-                self._up.clear()
+                self._usable.clear()
                 self._last_error = str(error)
                 await self._replace_client()
                 await asyncio.sleep(pause * random.uniform(0.5, 1.5))
@@ -515,7 +518,7 @@ class Subscriber:
         self,
         subject: str,
         callback: Callable[[Msg], None],
-        forget: Callable[[Subscriber], None],
+        on_stop: Callable[[Subscriber], None],
         *,
         queue: str = "",
         bounded: bool = True,
@@ -523,7 +526,7 @@ class Subscriber:
         self.subject = subject
         self.on_drop: Callable[[], None] | None = None
         self._callback = callback
-        self._forget = forget
+        self._on_stop = on_stop
         self._queue = queue
         self._bounded = bounded
         self._subscription: Subscription | None = None
@@ -555,7 +558,7 @@ class Subscriber:
 
     async def stop(self) -> None:
         """Cancel the NATS subscription. Its callback receives no further messages."""
-        self._forget(self)
+        self._on_stop(self)
         subscription = self._subscription
         self._subscription = None
         if subscription is not None:
@@ -573,52 +576,7 @@ class Subscriber:
             _log.error("subscription callback failed", subject=message.subject, exc_info=error)
 
 
-class Inbox:
-    """Matches NATS replies to pending requests."""
-
-    def __init__(self, prefix: str) -> None:
-        self._prefix = prefix
-        self.subject = f"{self._prefix}.*"  # The owner subscribes to this subject and calls `take`.
-        self._open: dict[str, tuple[str, asyncio.Future[Msg]]] = {}
-
-    @contextlib.contextmanager
-    def pending_request(self, about: str) -> Iterator[tuple[str, asyncio.Future[Msg]]]:
-        """Register a pending NATS request, and yield its reply subject and a future for the reply.
-
-        `about` is the subject to which the request is sent.
-        """
-        # Random, so that a responder cannot forge replies to other requests.
-        token = secrets.token_hex(8)
-        future: asyncio.Future[Msg] = asyncio.get_running_loop().create_future()
-        self._open[token] = (about.lower(), future)
-        try:
-            yield f"{self._prefix}.{token}", future
-        finally:
-            del self._open[token]
-            if future.done() and not future.cancelled():
-                # Mark the exception as retrieved, in case the request was cancelled.
-                future.exception()
-
-    def take(self, message: Msg) -> None:
-        """Deliver a NATS reply to the request that is waiting for it. Late replies are ignored."""
-        _, _, token = message.subject.rpartition(".")
-        if token not in self._open:
-            return
-        _subject, future = self._open[token]
-        if not future.done():
-            future.set_result(message)
-
-    def fail(self, make_error: Callable[[], Exception], about: str | None = None) -> None:
-        """Fail pending NATS requests with the exception that `make_error` returns.
-
-        If `about` is given, only the requests to that subject (in lowercase) fail.
-        """
-        for subject, future in self._open.values():
-            if not future.done() and about in (None, subject):
-                future.set_exception(make_error())
-
-
-def shown(url: str) -> str:
+def redact_url(url: str) -> str:
     """Return a URL, or a comma-separated list of URLs, with the user and password removed."""
     return ",".join(_without_credentials(part.strip()) for part in url.split(","))
 

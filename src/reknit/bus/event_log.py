@@ -5,7 +5,7 @@ The sample ledger is a second stream, for which a second instance of the same cl
 The name of the stream contains a random *incarnation*. A lost log is never repaired: a client
 creates a new stream, and the broker rejects all appends that expect the old one.
 
-This module works around four behaviors that were observed in nats-server 2.15:
+This module and `stream_setup` work around four behaviors that were observed in nats-server 2.15:
 
 * If a compare-and-set publish is resent after its acknowledgment was lost, the broker rejects it as
   stale before it checks for a duplicate message ID.
@@ -19,8 +19,6 @@ from __future__ import annotations
 import asyncio
 import base64
 import contextlib
-import itertools
-import secrets
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
@@ -33,20 +31,15 @@ from reknit._utils.errors import (
     ReknitError,
     StaleWorld,
     Unauthorized,
-    UsageError,
 )
-from reknit.events.subjects import LIVE, ROOT
+from reknit.events.subjects import LIVE
 
 from .connection import Connection, RequestError
 from .jetstream import (
     EXPECT_LAST,
-    NAME_IN_USE,
-    NO_PEERS,
-    NO_STORAGE,
     NO_STREAM,
     NOT_FOUND,
     STALE,
-    SUBJECTS_IN_USE,
     WRONG_STREAM,
     JetStreamError,
     StoredMessage,
@@ -58,23 +51,16 @@ from .jetstream import (
     unsupported_broker_error,
 )
 from .replay import PendingReads, is_restricted, replay
+from .stream_setup import StreamSetup
 from .streams import EVENT_LOG, Stream
 
 MSG_ID = "Nats-Msg-Id"
-# Default replica count in a cluster, which tolerates the loss of one broker.
-REPLICAS = 3
 # Seconds for which the broker deduplicates IDs. Later retries search the log instead.
 DUPLICATE_WINDOW = 120.0
-# The key of the requested replica count in the metadata.
-_REPLICAS_KEY = "reknit-replicas"
-# Its value if no count was requested.
-_AUTO = "auto"
 _REPLY_TIMEOUT = 5.0
-# JetStream's value for a stream without a size limit.
-_UNLIMITED = -1
 # Seconds to wait for an acknowledgment. The wait doubles with each attempt.
-_FIRST_WAIT = 1.0
-_LONGEST_WAIT = 5.0
+_FIRST_ACK_TIMEOUT = 1.0
+_MAX_ACK_TIMEOUT = 5.0
 # A newly elected leader may report an outdated last sequence number for some seconds.
 _LEADER_SETTLE_CHECKS = 10
 
@@ -86,8 +72,9 @@ T = TypeVar("T")
 class StreamState:
     """A snapshot of the event log's metadata."""
 
-    last: int  # The latest sequence number.
-    ahead: float = 0.0  # The broker's Unix time minus the local monotonic clock, in seconds.
+    last_seq: int  # The latest sequence number.
+    # The broker's Unix time minus the local monotonic clock, in seconds.
+    clock_offset: float = 0.0
 
 
 class _Witness(NamedTuple):
@@ -121,47 +108,49 @@ class EventLog:
     ) -> None:
         self._connection = connection
         self._stream = stream
-        self._requested_replicas = replicas
-        self._window = duplicate_window
+        self._setup = StreamSetup(
+            connection,
+            stream,
+            requested_replicas=replicas,
+            duplicate_window=duplicate_window,
+            known_name=lambda: self.name,
+            call=self._call,
+            fetch_info=self._info,
+        )
+        self._duplicate_window = duplicate_window
         # The name of the stream, which is empty until the stream has been opened.
         self.name = ""
         # Called before anything is read from a new incarnation.
         self.on_replaced: list[Callable[[], object]] = []
-        # The latest value of `StreamState.ahead`.
-        self.ahead = 0.0
+        # The latest value of `StreamState.clock_offset`.
+        self.clock_offset = 0.0
         self.reads = PendingReads()
         # The highest sequence number that this client has seen in this incarnation.
-        self._latest = 0
+        self._last_seen_seq = 0
         # Set after a disconnect, because the broker may have lost its store.
         self._needs_check = True
         self._witness: _Witness | None = None
         # The name of an outdated copy that this client could not replace.
-        self._rejected: str | None = None
+        self._outdated_stream: str | None = None
         self._has_opened = False
         # Serializes `_open`, so that a delayed reply cannot restore an earlier incarnation's name.
-        self._checking = asyncio.Lock()
+        self._open_lock = asyncio.Lock()
         self._started = time.monotonic()
         connection.on_lost.append(self.mark_for_check)
 
-    def note(self, seq: int, stored_at: float = 0.0) -> None:
+    def record_seen(self, seq: int, stored_at: float = 0.0) -> None:
         """Record that the log has reached `seq`, so that an outdated copy can be recognized."""
         # An event from an outdated copy must not replace the evidence against that copy.
-        is_verified = not (self._needs_check or self._checking.locked())
+        is_verified = not (self._needs_check or self._open_lock.locked())
         is_newer = self._witness is None or seq > self._witness.seq
         if stored_at and is_verified and is_newer:
             self._witness = _Witness(seq, stored_at)
-        self._latest = max(self._latest, seq)
+        self._last_seen_seq = max(self._last_seen_seq, seq)
 
     @property
-    def latest(self) -> int:
+    def last_seen_seq(self) -> int:
         """The highest sequence number that this client has seen in this incarnation."""
-        return self._latest
-
-    @property
-    def _replicas(self) -> int:
-        if self._requested_replicas:
-            return self._requested_replicas
-        return REPLICAS if self._connection.clustered else 1
+        return self._last_seen_seq
 
     # Stream management
 
@@ -178,33 +167,33 @@ class EventLog:
         """
         return await self._retry(deadline, self._ensure)
 
-    async def confirm(self, deadline: float) -> None:
+    async def ensure_if_unverified(self, deadline: float) -> None:
         """Call `ensure` if the broker may have lost the stream since the last check."""
         await self._retry(deadline, self._ensure_if_needed)
 
     async def _ensure(self) -> StreamState:
-        async with self._checking:
+        async with self._open_lock:
             return await self._open()
 
     async def _ensure_if_needed(self) -> None:
-        async with self._checking:
+        async with self._open_lock:
             if self._needs_check:
                 await self._open()
 
     async def _open(self) -> StreamState:
-        """Find or create the stream, verify it and adopt it. The caller holds `_checking`."""
-        # Do this before the request, during which the connection may break again and more events
-        # may arrive.
+        """Find or create the stream, verify it and adopt it. The caller holds `_open_lock`."""
+        # Reset the flag and read the position before the request, during which the connection may
+        # break again and more events may arrive.
         self._needs_check = False
-        known_seq = self._latest
+        known_seq = self._last_seen_seq
         try:
-            info = await self._find_stream()
+            info = await self._setup.find()
             if info is None:
-                info = await self._create()
-            self._check_version(info)
+                info = await self._setup.create()
+            self._setup.check_version(info)
             if await self._has_lost_events(info, known_seq):
                 info = await self._replace()
-            info = await self._upgrade(info)
+            info = await self._setup.upgrade(info)
             self._has_opened = True
             return self._adopt(info)
         except BaseException as error:
@@ -216,23 +205,12 @@ class EventLog:
                     raise unsupported from error
             raise
 
-    async def _find_stream(self) -> dict[str, Any] | None:
-        if self.name:
-            info = await self._info(self.name)
-            if info is not None:
-                return info
-
-        reply = await self._call("STREAM.NAMES", {"subject": self._stream.lookup_subject})
-        if not reply["streams"]:
-            return None
-        return await self._info(min(reply["streams"]))
-
     async def _has_lost_events(self, info: dict[str, Any], known_seq: int) -> bool:
         """Return whether the broker has started from an outdated copy of the known log."""
         if info["config"]["name"] != self.name:
             return False
         # Only a cluster can regain events.
-        if self._rejected == self.name and not self._connection.clustered:
+        if self._outdated_stream == self.name and not self._connection.clustered:
             return True
         if info["state"]["last_seq"] >= known_seq:
             return await self._has_reused_numbers()
@@ -268,9 +246,9 @@ class EventLog:
         if is_restricted(self._connection) or self._connection.clustered:
             problem = f"the stream {self.name} lacks acknowledged events"
             advice = "if this persists, delete the stream to start a new event log"
-            if self._rejected != self.name:
+            if self._outdated_stream != self.name:
                 _log.warning(f"{problem}; {advice}")
-            self._rejected = self.name
+            self._outdated_stream = self.name
             raise RequestError(f"{problem}; {advice}", "no_responders")
 
         _log.warning(
@@ -282,143 +260,11 @@ class EventLog:
             raise RequestError(
                 f"failed to delete the stream {self.name}: {refused}", "no_responders"
             ) from refused
-        return await self._create()
+        return await self._setup.create()
 
     def mark_for_check(self) -> None:
         """Make the next operation check that the broker still has the same incarnation."""
         self._needs_check = True
-
-    async def _create(self) -> dict[str, Any]:
-        """Create a new incarnation, and return its info, even if another client was faster."""
-        if is_restricted(self._connection):
-            raise RequestError(
-                "the event log does not exist yet; it is created when a service starts",
-                "no_responders",
-            )
-
-        replicas = str(self._requested_replicas) if self._requested_replicas else _AUTO
-        config = {
-            "name": await self._agree_on_name(),
-            "description": self._stream.description,
-            "subjects": list(self._stream.subjects),
-            "storage": "file",
-            "retention": "limits",
-            "discard": self._stream.discard,
-            "duplicate_window": int(self._window * 1e9),
-            "republish": {"src": ">", "dest": f"{LIVE}.>"},
-            "allow_direct": True,
-            "metadata": {_REPLICAS_KEY: replicas},
-        }
-        await self._create_stream(config, self._stream.byte_limits)
-
-        # From now on, the broker rejects any other name, because the subjects are in use.
-        with contextlib.suppress(JetStreamError):
-            await self._call(f"STREAM.DELETE.{self._stream.proposal}")
-        if (info := await self._find_stream()) is None:
-            raise RequestError(
-                "another stream stores some subjects of the event log", "no_responders"
-            )
-        return info
-
-    async def _agree_on_name(self) -> str:
-        """Return a new name, which is the same for all clients that are creating the log now.
-
-        Each client tries to create a proposal stream with a fixed name and its own candidate as the
-        description. Only one succeeds, and all clients use that description.
-        """
-        name = f"{self._stream.prefix}-{secrets.token_hex(8)}"
-        await self._create_stream({"name": self._stream.proposal, "description": name})
-        if (proposal := await self._info(self._stream.proposal)) is None:
-            raise RequestError("another client has just created the event log", "no_responders")
-        # A proposal with the name of the lost log is a leftover from the creation of that log.
-        if proposal["config"]["description"] == self.name:
-            with contextlib.suppress(JetStreamError):
-                await self._call(f"STREAM.DELETE.{self._stream.proposal}")
-            raise RequestError(
-                "the proposed name of the event log was already used", "no_responders"
-            )
-        return str(proposal["config"]["description"])
-
-    async def _create_stream(
-        self, config: dict[str, Any], byte_limits: Sequence[int | None] = (None,)
-    ) -> None:
-        """Create a stream, unless its name or its subjects are in use."""
-        # `_upgrade` adds the missing replicas later. A cluster without enough storage also reports
-        # missing peers.
-        replica_counts = [self._replicas]
-        if not self._requested_replicas:
-            replica_counts.append(1)
-
-        choices = list(itertools.product(replica_counts, byte_limits))
-        for replicas, limit in choices:
-            max_bytes = _UNLIMITED if limit is None else limit
-            sizes = {"num_replicas": replicas, "max_bytes": max_bytes}
-            try:
-                await self._call(f"STREAM.CREATE.{config['name']}", config | sizes)
-            except JetStreamError as refused:
-                if refused.code in (NO_PEERS, NO_STORAGE) and (replicas, limit) != choices[-1]:
-                    continue
-                if refused.code in (NAME_IN_USE, SUBJECTS_IN_USE):
-                    return
-                if await self._find_stream() is None:
-                    raise
-            return
-
-    def _check_version(self, info: dict[str, Any]) -> None:
-        config = info["config"]
-        # Older versions stored the sample ledger in the event log.
-        if f"{ROOT}.*.shards.>" in config.get("subjects", ()):
-            raise UsageError(
-                f"the broker at {self._connection.url} has the event log of an older version of "
-                "reknit",
-                hint=(
-                    "once its jobs have stopped, delete the `broker` directory of the job or of "
-                    f"`reknit up` in REKNIT_HOME, or the stream {config['name']} on an external "
-                    "broker; this deletes no checkpoints"
-                ),
-            )
-
-    async def _upgrade(self, info: dict[str, Any]) -> dict[str, Any]:
-        """Add any missing NATS subjects and replicas to the configuration of an existing event log.
-
-        The event log may have been created by an older version of reknit, or when the cluster had
-        fewer brokers. Replicas are never removed; that is left to the cluster's operator.
-        """
-        if is_restricted(self._connection):
-            return info
-        config = info["config"]
-        if config.get("description") != self._stream.description:
-            return info
-
-        existing = set(config.get("subjects", ()))
-        replicas = int(config.get("num_replicas", 1))
-        lacks_replicas = self._manages_replicas(config) and replicas < self._replicas
-        if existing >= set(self._stream.subjects) and not lacks_replicas:
-            return info
-
-        changes = {
-            "subjects": sorted(existing | set(self._stream.subjects)),
-            "num_replicas": max(replicas, self._replicas),
-        }
-        try:
-            return await self._call(f"STREAM.UPDATE.{config['name']}", config | changes)
-        except JetStreamError as refused:
-            if existing < set(self._stream.subjects):
-                raise
-            _log.debug(
-                "the event log has fewer replicas than requested",
-                have=replicas,
-                want=self._replicas,
-                reason=str(refused),
-            )
-            return info
-
-    def _manages_replicas(self, config: dict[str, Any]) -> bool:
-        """Return whether this client requests a replica count, or the creator left it automatic."""
-        if self._requested_replicas:
-            return True
-        metadata = config.get("metadata") or {}
-        return metadata.get(_REPLICAS_KEY) == _AUTO
 
     def _adopt(self, info: dict[str, Any]) -> StreamState:
         """Validate a stream's configuration, and make it the current incarnation."""
@@ -436,21 +282,21 @@ class EventLog:
                 hint="use a broker on which reknit can create this stream itself",
             )
 
-        self.ahead = parse_timestamp(str(info.get("ts", ""))) - time.monotonic()
-        state = StreamState(last=int(info["state"]["last_seq"]), ahead=self.ahead)
+        self.clock_offset = parse_timestamp(str(info.get("ts", ""))) - time.monotonic()
+        state = StreamState(last_seq=int(info["state"]["last_seq"]), clock_offset=self.clock_offset)
         is_replaced = self.name not in ("", config["name"])
         self.name = config["name"]
         if not is_replaced:
-            self._latest = max(self._latest, state.last)
+            self._last_seen_seq = max(self._last_seen_seq, state.last_seq)
         else:
-            self._latest = state.last
+            self._last_seen_seq = state.last_seq
             self._witness = None
             _log.debug("the broker has a new event log", stream=self.name)
             for callback in self.on_replaced:
                 callback()
         return state
 
-    async def _expect(self, name: str) -> None:
+    async def _require_incarnation(self, name: str) -> None:
         """Raise `LogReplaced` unless `name` is still the current incarnation."""
         await self._ensure_if_needed()
         if name != self.name:
@@ -483,18 +329,20 @@ class EventLog:
         if expect_last is not None:
             headers[EXPECT_LAST] = str(expect_last)
 
-        latest_before = self._latest
+        latest_before = self._last_seen_seq
         first_sent = time.monotonic()
         may_be_stored = False
-        wait = _FIRST_WAIT
+        ack_timeout = _FIRST_ACK_TIMEOUT
 
         async def attempt() -> int:
-            nonlocal may_be_stored, wait
-            await self._expect(name)
+            nonlocal may_be_stored, ack_timeout
+            await self._require_incarnation(name)
             # Once the broker has forgotten the message ID, it would store a duplicate.
-            is_id_expiring = time.monotonic() - first_sent > 0.75 * self._window
+            is_id_expiring = time.monotonic() - first_sent > 0.75 * self._duplicate_window
             if may_be_stored and expect_last is None and is_id_expiring:
-                stored_seq = await self._find(subject, latest_before + 1, headers[MSG_ID])
+                stored_seq = await self._find_message_id(
+                    subject, latest_before + 1, headers[MSG_ID]
+                )
                 if stored_seq is not None:
                     return stored_seq
                 may_be_stored = False
@@ -502,12 +350,12 @@ class EventLog:
             try:
                 remaining = max(deadline - time.monotonic(), 0.01)
                 reply = await self._connection.request(
-                    subject, data, headers=headers, timeout=min(wait, remaining)
+                    subject, data, headers=headers, timeout=min(ack_timeout, remaining)
                 )
             except RequestError as problem:
-                wait = min(2 * wait, _LONGEST_WAIT)
+                ack_timeout = min(2 * ack_timeout, _MAX_ACK_TIMEOUT)
                 if problem.cause == "no_responders":
-                    await self._ensure_soon(deadline)
+                    await self._try_ensure(deadline)
                 else:
                     may_be_stored = True
                 raise
@@ -528,10 +376,10 @@ class EventLog:
 
         seq = await self._retry(deadline, attempt)
         if name == self.name:
-            self.note(seq)
+            self.record_seen(seq)
         return seq
 
-    async def _ensure_soon(self, deadline: float) -> None:
+    async def _try_ensure(self, deadline: float) -> None:
         """Try for up to one second to create the event log if it is missing.
 
         This fails during a leader election.
@@ -543,7 +391,7 @@ class EventLog:
         except ControlPlaneUnreachable as error:
             _log.debug("the event log is temporarily unavailable", reason=str(error))
 
-    async def _find(self, subject: str, from_seq: int, msg_id: str) -> int | None:
+    async def _find_message_id(self, subject: str, from_seq: int, msg_id: str) -> int | None:
         """Return the sequence number of the message with the given ID, if it is stored."""
         seq: int | None = None
 
@@ -591,7 +439,7 @@ class EventLog:
         last = 0
         name = self.name
 
-        def note(stored: StoredMessage) -> None:
+        def deliver(stored: StoredMessage) -> None:
             nonlocal last, name
             name = self.name
             last = stored.seq
@@ -599,8 +447,8 @@ class EventLog:
 
         async def resume() -> None:
             if last:
-                await self._expect(name)
-            await self.replay(filters, max(last + 1, from_seq), note)
+                await self._require_incarnation(name)
+            await self.replay(filters, max(last + 1, from_seq), deliver)
 
         await self._retry(deadline, resume)
 
@@ -655,13 +503,15 @@ class EventLog:
         await self._ensure_if_needed()
         name = self.name
 
-        def note(stored: StoredMessage) -> None:
+        def deliver(stored: StoredMessage) -> None:
             if name == self.name:
-                self.note(stored.seq, stored.time)
+                self.record_seen(stored.seq, stored.time)
                 sink(stored)
 
         async with self._reading():
-            await replay(self._connection, name, filters, from_seq, note, headers_only=headers_only)
+            await replay(
+                self._connection, name, filters, from_seq, deliver, headers_only=headers_only
+            )
 
     # Internals
 

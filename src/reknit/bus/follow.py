@@ -39,9 +39,9 @@ from .streams import belongs_to, precedes
 
 # Maximum number of live messages to buffer during a replay. On overflow, they are read from the
 # event log instead.
-_BUFFER = 20_000
-_PAUSE = 0.05
-_LONGEST_PAUSE = 2.0
+_MAX_BUFFERED_MESSAGES = 20_000
+_MIN_RETRY_PAUSE = 0.05
+_MAX_RETRY_PAUSE = 2.0
 # Seconds between periodic replays in a cluster.
 _REPLAY_INTERVAL = 60.0
 # Seconds for which missed events wait for the missed ledger records that may precede them.
@@ -70,9 +70,9 @@ class LogSubscription:
     """A subscription to the event log, created by `Bus.follow`.
 
     Between `start` and `stop`, the subscription alternates between two phases on one event loop. It
-    starts in the replay phase (`_reading`), in which `_run` delivers stored events and live
+    starts in the replay phase (`_is_replaying`), in which `_run` delivers stored events and live
     messages accumulate in `_live_buffer`. When no further replay is requested, it enters the live
-    phase, in which `_drain` delivers those messages. `read_again` returns to the replay phase.
+    phase, in which `_drain` delivers those messages. `request_replay` returns to the replay phase.
     """
 
     def __init__(
@@ -95,7 +95,7 @@ class LogSubscription:
         # Whether old periodic events may have been omitted.
         self.is_abridged = False
         # Number of times that the event log has been replayed.
-        self.readings = 0
+        self.replay_count = 0
         # Set once the stored events of the current incarnation have been delivered.
         self.caught_up = asyncio.Event()
 
@@ -112,7 +112,7 @@ class LogSubscription:
         # A heap of undelivered live messages: (sequence number, tiebreaker, message).
         self._live_buffer: list[tuple[int, int, StoredMessage]] = []
         self._drain_is_due = False
-        self._reading = True
+        self._is_replaying = True
         self._replay_requested = asyncio.Event()
         # Counts the calls of `restart`, so that a replay of a replaced log can be ignored.
         self._restarts = 0
@@ -126,8 +126,8 @@ class LogSubscription:
         """Subscribe, and return once the stored events from `from_seq` have been delivered."""
         self._seek(max(from_seq - 1, 0))
         self._replay_requested.set()
-        self._connection.on_lost.append(self.read_again)
-        self._connection.on_reconnect.append(self.read_again)
+        self._connection.on_lost.append(self.request_replay)
+        self._connection.on_reconnect.append(self.request_replay)
         try:
             await self._subscribe()
             self._task = asyncio.create_task(self._run(), name="follow")
@@ -145,15 +145,15 @@ class LogSubscription:
     async def _subscribe(self) -> None:
         for subject in self._filters:
             subscriber = await self._connection.subscribe(f"{LIVE}.{subject}", self._on_live)
-            subscriber.on_drop = self.read_again
+            subscriber.on_drop = self.request_replay
             self._subscribers.append(subscriber)
 
     async def stop(self) -> None:
         """Cancel the subscription to the event log. Its callback receives no further events."""
         self._stopped = True
         for callbacks in (self._connection.on_lost, self._connection.on_reconnect):
-            if self.read_again in callbacks:
-                callbacks.remove(self.read_again)
+            if self.request_replay in callbacks:
+                callbacks.remove(self.request_replay)
         if self._task is not None:
             self._task.cancel()
         if not self._first_replay.done():
@@ -163,9 +163,9 @@ class LogSubscription:
         self._subscribers.clear()
         self._live_buffer.clear()
 
-    def read_again(self) -> None:
+    def request_replay(self) -> None:
         """Pause the delivery of new events, and replay the event log to find missed events."""
-        self._reading = True
+        self._is_replaying = True
         self._replay_requested.set()
 
     def restart(self) -> None:
@@ -175,7 +175,7 @@ class LogSubscription:
         self.caught_up.clear()
         self._delivered.clear()
         self._live_buffer.clear()
-        self.read_again()
+        self.request_replay()
 
     # Live messages
 
@@ -186,14 +186,14 @@ class LogSubscription:
             self._warn_foreign(message.subject)
         elif stored.headers.get("Nats-Stream", self._event_log.name) != self._event_log.name:
             self._event_log.mark_for_check()
-            self.read_again()
+            self.request_replay()
         elif not self._stopped:
             # A restricted client could forge a number to get the log replaced.
             if self._connection.login is None:
-                self._event_log.note(stored.seq, stored.time)
-            if len(self._live_buffer) >= _BUFFER:
+                self._event_log.record_seen(stored.seq, stored.time)
+            if len(self._live_buffer) >= _MAX_BUFFERED_MESSAGES:
                 self._live_buffer.clear()
-                self.read_again()
+                self.request_replay()
                 return
             heapq.heappush(self._live_buffer, (stored.seq, id(stored), stored))
             self._schedule_drain()
@@ -201,7 +201,7 @@ class LogSubscription:
     def _schedule_drain(self) -> None:
         # nats-py has a separate queue for each filter. It delivers all messages of one packet
         # before a callback scheduled here runs, so the heap can sort them.
-        if not self._reading and not self._drain_is_due:
+        if not self._is_replaying and not self._drain_is_due:
             self._drain_is_due = True
             asyncio.get_running_loop().call_soon(self._drain)
 
@@ -219,7 +219,7 @@ class LogSubscription:
     def _drain(self) -> None:
         """Deliver the buffered live messages in order, until a gap requires a replay."""
         self._drain_is_due = False
-        while self._live_buffer and not self._reading and not self._stopped:
+        while self._live_buffer and not self._is_replaying and not self._stopped:
             _, _, stored = self._live_buffer[0]
             if self._is_delivered(stored):
                 heapq.heappop(self._live_buffer)
@@ -231,7 +231,7 @@ class LogSubscription:
                     missing=stored.previous,
                 )
                 self._complete_through = self._replayed_through
-                self.read_again()
+                self.request_replay()
             else:
                 if stored.seq < self.last:
                     _log.warning(
@@ -243,7 +243,7 @@ class LogSubscription:
                 heapq.heappop(self._live_buffer)
                 self._deliver(stored)
 
-        if self._reading or self._connection.clustered:
+        if self._is_replaying or self._connection.clustered:
             return
         # If no message from this connection is still queued, no event before `last` is missing.
         if not any(subscriber.pending for subscriber in self._subscribers):
@@ -270,15 +270,15 @@ class LogSubscription:
 
         Only an authorization error in the first replay is fatal, and `start` raises it.
         """
-        pause = _PAUSE
+        pause = _MIN_RETRY_PAUSE
         last_error: str | None = None
         while True:
             await self._wait_for_replay()
             try:
                 await self._connection.wait_connected(float("inf"))
-                await self._read()
+                await self._catch_up()
                 if not self._replay_requested.is_set():
-                    pause = _PAUSE
+                    pause = _MIN_RETRY_PAUSE
                     last_error = None
                     continue
                 # The replica is lagging.
@@ -299,9 +299,9 @@ class LogSubscription:
             except Exception as error:  # noqa: BLE001 - the subscription must survive any error
                 _log.error("unexpected error while reading the event log; retrying", exc_info=error)
 
-            self.read_again()
+            self.request_replay()
             await asyncio.sleep(random.uniform(0.5, 1.5) * pause)
-            pause = min(2 * pause, _LONGEST_PAUSE)
+            pause = min(2 * pause, _MAX_RETRY_PAUSE)
 
     async def _wait_for_replay(self) -> None:
         while not self._replay_requested.is_set():
@@ -310,14 +310,14 @@ class LogSubscription:
                     await self._replay_requested.wait()
             except TimeoutError:
                 if self._connection.clustered:
-                    self.read_again()
+                    self.request_replay()
 
-    async def _read(self) -> None:
+    async def _catch_up(self) -> None:
         """Replay until no further replay is requested, and then enter the live phase."""
         while self._replay_requested.is_set():
-            self._reading = True
+            self._is_replaying = True
             self._replay_requested.clear()
-            self.readings += 1
+            self.replay_count += 1
             self._replay_position = self._complete_through
             restarts = self._restarts
             await self._event_log.replay(
@@ -333,7 +333,7 @@ class LogSubscription:
                 if seq > self._replayed_through
             }
 
-        self._reading = False
+        self._is_replaying = False
         self._drain()
         self.caught_up.set()
         if not self._first_replay.done():
@@ -359,10 +359,10 @@ class RecordSubscription(LogSubscription):
             self._event_log.on_replaced.remove(self.restart)
         await super().stop()
 
-    def read_again(self) -> None:
+    def request_replay(self) -> None:
         """Reread the sample ledger, and clear `caught_up` until that has finished."""
         self.caught_up.clear()
-        super().read_again()
+        super().request_replay()
 
     def receive(self, message: Msg) -> None:
         """Deliver a live message without delay, so that no later event overtakes it."""
@@ -387,20 +387,20 @@ class MergedSubscription(LogSubscription):
     ) -> None:
         super().__init__(connection, event_log, filters, sink)
         self.records = RecordSubscription(
-            connection, ledger, narrow(filters, [LEDGER_KIND]), self._hold
+            connection, ledger, narrow(filters, [LEDGER_KIND]), self._queue_record
         )
-        self._held: deque[StoredMessage] = deque()
+        self._pending_records: deque[StoredMessage] = deque()
 
     async def stop(self) -> None:
         """Cancel the subscriptions to both streams."""
         await self.records.stop()
-        self._held.clear()
+        self._pending_records.clear()
         await super().stop()
 
-    def read_again(self) -> None:
+    def request_replay(self) -> None:
         """Reread both streams to deliver any messages that were missed."""
-        self.records.read_again()
-        super().read_again()
+        self.records.request_replay()
+        super().request_replay()
 
     def _on_live(self, message: Msg) -> None:
         if message.subject.endswith(LEDGER_KIND):
@@ -408,30 +408,30 @@ class MergedSubscription(LogSubscription):
         else:
             super()._on_live(message)
 
-    def _hold(self, record: StoredMessage) -> None:
-        self._held.append(record)
+    def _queue_record(self, record: StoredMessage) -> None:
+        self._pending_records.append(record)
         self._schedule_drain()
 
-    def _release(self) -> None:
-        """Deliver the oldest held record, or drop it if it belongs to another event log."""
-        record = self._held.popleft()
+    def _deliver_record(self) -> None:
+        """Deliver the oldest pending record, or drop it if it belongs to another event log."""
+        record = self._pending_records.popleft()
         if belongs_to(record, self._event_log.name):
             self._sink(record)
 
     def _deliver(self, stored: StoredMessage) -> None:
-        while self._held and not precedes(stored, self._held[0]):
-            self._release()
+        while self._pending_records and not precedes(stored, self._pending_records[0]):
+            self._deliver_record()
         super()._deliver(stored)
 
     def _drain(self) -> None:
         super()._drain()
-        while self._held and not self._reading:
-            self._release()
+        while self._pending_records and not self._is_replaying:
+            self._deliver_record()
 
-    async def _read(self) -> None:
+    async def _catch_up(self) -> None:
         # In a cluster, the election of the ledger's leader must not delay a membership change.
         if self._first_replay.done() and not self._connection.clustered:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_LEDGER_WAIT):
                     await self.records.caught_up.wait()
-        await super()._read()
+        await super()._catch_up()

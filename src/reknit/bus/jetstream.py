@@ -15,9 +15,9 @@ from reknit.events.subjects import LIVE
 from .connection import Connection, RequestError
 
 # The oldest supported version of nats-server.
-OLDEST = (2, 10, 0)
+MIN_SERVER_VERSION = (2, 10, 0)
 # Seconds that a broker may take to open its store after it starts.
-OPENS_WITHIN = 2.0
+STARTUP_SECONDS = 2.0
 API = "$JS.API"
 # Compare-and-set header: the expected latest sequence number on the subject, or 0 if there should
 # be none.
@@ -39,7 +39,8 @@ NO_JETSTREAM = frozenset({10039, 10076})
 NO_STORAGE = 10047
 # The cluster currently has fewer brokers than the requested replicas.
 NO_PEERS = 10005
-TRANSIENT = frozenset(  # Error codes of temporary failures whose status is not `NOT_NOW`.
+# Error codes of temporary failures whose status is not `UNAVAILABLE_STATUS`.
+TRANSIENT = frozenset(
     {
         10026,  # The stream is at its consumer limit.
         10118,  # All brokers that store the stream are offline.
@@ -48,7 +49,7 @@ TRANSIENT = frozenset(  # Error codes of temporary failures whose status is not 
     }
 )
 # Status of a temporary failure: no leader, no disk space, or the stream is not open yet.
-NOT_NOW = 503
+UNAVAILABLE_STATUS = 503
 # The length of a `$JS.ACK` subject without a domain and an account hash.
 _SHORT_ACK_TOKENS = 9
 
@@ -64,7 +65,7 @@ class JetStreamError(ReknitError):
     @property
     def transient(self) -> bool:
         """Whether the same request may succeed later."""
-        return self.status == NOT_NOW or self.code in TRANSIENT
+        return self.status == UNAVAILABLE_STATUS or self.code in TRANSIENT
 
 
 async def call(
@@ -107,9 +108,9 @@ def unsupported_broker_error(
     """Return an error if the broker is too old or lacks JetStream, and None otherwise."""
     url = connection.url
     version = connection.version
-    if version and version < OLDEST:
+    if version and version < MIN_SERVER_VERSION:
         actual = ".".join(map(str, version))
-        wanted = ".".join(map(str, OLDEST))
+        wanted = ".".join(map(str, MIN_SERVER_VERSION))
         return UsageError(
             f"the broker at {url} runs nats-server {actual}, but {wanted} or newer is required"
         )
@@ -118,7 +119,7 @@ def unsupported_broker_error(
         has_jetstream = connection.has_jetstream
     else:
         has_jetstream = error.code not in NO_JETSTREAM
-    if has_jetstream or elapsed < OPENS_WITHIN:
+    if has_jetstream or elapsed < STARTUP_SECONDS:
         return None
     return UsageError(
         f"the broker at {url} cannot store events: JetStream is disabled for the server or for "

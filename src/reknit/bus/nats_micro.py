@@ -87,37 +87,41 @@ class ServiceDiscovery:
             }
             return {**identity, "metadata": metadata}
 
-        def endpoint(served: RequestStats) -> dict[str, Any]:
+        def endpoint(stats: RequestStats) -> dict[str, Any]:
             return {
-                "name": served.operation,
-                "subject": served.subject,
-                "queue_group": served.service,
+                "name": stats.operation,
+                "subject": stats.subject,
+                "queue_group": stats.service,
             }
 
         def info() -> Any:
             endpoints = [
-                EndpointInfo(**endpoint(served), metadata={})
-                for served in self._request_server.served
+                EndpointInfo(**endpoint(stats), metadata={})
+                for stats in self._request_server.endpoint_stats
             ]
             return ServiceInfo(**common_fields(), description=description, endpoints=endpoints)
 
-        def stats() -> Any:
+        def service_stats() -> Any:
             usage = {"rss": process.memory_info().rss, "cpu_seconds": time.process_time()}
             endpoints = [
                 EndpointStats(
-                    **endpoint(served),
-                    num_requests=served.requests,
-                    num_errors=served.failures,
-                    last_error=served.last_failure,
-                    processing_time=int(served.seconds * 1e9),
-                    average_processing_time=int(served.average_seconds * 1e9),
+                    **endpoint(stats),
+                    num_requests=stats.requests,
+                    num_errors=stats.failures,
+                    last_error=stats.last_failure,
+                    processing_time=int(stats.seconds * 1e9),
+                    average_processing_time=int(stats.average_seconds * 1e9),
                     data={**about, **usage},
                 )
-                for served in self._request_server.served
+                for stats in self._request_server.endpoint_stats
             ]
             return ServiceStats(**common_fields(), started=started, endpoints=endpoints)
 
-        handlers = {"PING": lambda: ServicePing(**common_fields()), "INFO": info, "STATS": stats}
+        handlers = {
+            "PING": lambda: ServicePing(**common_fields()),
+            "INFO": info,
+            "STATS": service_stats,
+        }
         self._request_server.tasks.start(
             self._subscribe(identity["name"], identity["id"], handlers)
         )

@@ -21,11 +21,11 @@ _REPLY_TIMEOUT = 5.0
 _STALL_TIMEOUT = 5.0
 # Attempts to place a consumer on the stream's leader. With three replicas, all of them miss the
 # leader once in 200,000 reads, and the caller then retries.
-_ATTEMPTS = 30
+_PLACEMENT_ATTEMPTS = 30
 # Seconds without a reply before the next attempt to create a consumer starts.
-_NEXT_ATTEMPT = 0.2
-_BACKOFF = 1.2
-_BATCH = 500
+_PLACEMENT_DELAY = 0.2
+_PLACEMENT_BACKOFF = 1.2
+_BATCH_MESSAGES = 500
 # Above the largest message size, and below the broker's slow consumer limit.
 _BATCH_BYTES = 16 * 1024 * 1024
 
@@ -117,16 +117,16 @@ async def _create_on_leader(
     """
     leader, since = await _leadership(connection, stream)
     attempts: dict[asyncio.Task[dict[str, Any]], str] = {}
-    delay = _NEXT_ATTEMPT
+    delay = _PLACEMENT_DELAY
     try:
-        for _ in range(_ATTEMPTS):
+        for _ in range(_PLACEMENT_ATTEMPTS):
             name = _new_name()
             attempts[asyncio.create_task(create(name))] = name
             done, _ = await asyncio.wait(
                 attempts, timeout=delay, return_when=asyncio.FIRST_COMPLETED
             )
             if not done:
-                delay *= _BACKOFF
+                delay *= _PLACEMENT_BACKOFF
             for attempt in done:
                 consumer = attempt.result()
                 if consumer["cluster"].get("leader") == leader:
@@ -174,7 +174,7 @@ class PendingReads:
     """Tracks reads of the event log, so that they can be aborted when their broker fails."""
 
     def __init__(self) -> None:
-        self._open: set[asyncio.Timeout] = set()
+        self._timeouts: set[asyncio.Timeout] = set()
 
     @contextlib.asynccontextmanager
     async def track(self) -> AsyncIterator[None]:
@@ -182,17 +182,17 @@ class PendingReads:
         limit = asyncio.timeout(None)
         try:
             async with limit:
-                self._open.add(limit)
+                self._timeouts.add(limit)
                 yield
         except TimeoutError:
             raise RequestError("the event log's leader changed", "disconnected") from None
         finally:
-            self._open.discard(limit)
+            self._timeouts.discard(limit)
 
     def interrupt(self) -> None:
         """Abort all pending reads of the event log, so that their callers retry them."""
-        while self._open:
-            self._open.pop().reschedule(0)
+        while self._timeouts:
+            self._timeouts.pop().reschedule(0)
 
 
 def is_restricted(connection: Connection) -> bool:
@@ -317,7 +317,7 @@ async def _pull(
             received = 0
             status = ""
             pull_number += 1
-            batch = min(_BATCH, count)
+            batch = min(_BATCH_MESSAGES, count)
             pull = json.dumps({"batch": batch, "max_bytes": _BATCH_BYTES, "no_wait": True}).encode()
             await connection.publish(
                 f"{API}.CONSUMER.MSG.NEXT.{consumer}", pull, reply=f"{inbox}.{pull_number}"

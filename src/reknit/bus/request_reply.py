@@ -50,7 +50,7 @@ class RequestServer:
     """Handles requests to services, each in its own asyncio task."""
 
     def __init__(self, connection: Connection) -> None:
-        self.served: list[RequestStats] = []
+        self.endpoint_stats: list[RequestStats] = []
         self._connection = connection
         self.tasks = Tasks()
 
@@ -59,7 +59,7 @@ class RequestServer:
     ) -> None:
         """Register a handler for an endpoint of a service. See `Bus.serve` for details."""
         stats = RequestStats(service, operation, service_subject(service, operation))
-        self.served.append(stats)
+        self.endpoint_stats.append(stats)
 
         async def reply_to(message: Msg) -> None:
             headers = None
@@ -97,7 +97,10 @@ class RequestServer:
 async def request_once(
     connection: Connection, service: str, operation: str, payload: bytes, timeout: float
 ) -> bytes | None:
-    """Send one request, and return the reply, or None if the service is not running."""
+    """Send one request, and return the reply, or None if the service is not running.
+
+    Unlike `request`, this returns an empty reply if the handler of the service raises.
+    """
     try:
         reply = await connection.request(
             service_subject(service, operation), payload, timeout=timeout

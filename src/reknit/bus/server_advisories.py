@@ -19,7 +19,7 @@ from .connection import Connection, connection_id
 from .key_login import KeyLogin
 
 # Seconds over which clients spread their replays of the event log after a leader election.
-SPREAD = 0.3
+MAX_JITTER = 0.3
 _ACCOUNT = "REKNIT"
 _DISCONNECTED = "$SYS.ACCOUNT.{}.DISCONNECT"
 _ELECTED = "$JS.EVENT.ADVISORY.STREAM.LEADER_ELECTED.*"
@@ -123,7 +123,7 @@ class ServerAdvisories:
         def on_message(_message: Msg) -> None:
             immediately()
             # The jitter keeps the clients of a large job from replaying simultaneously.
-            asyncio.get_running_loop().call_later(random.uniform(0.0, SPREAD), after_delay)
+            asyncio.get_running_loop().call_later(random.uniform(0.0, MAX_JITTER), after_delay)
 
         try:
             await self._connection.subscribe(_ELECTED, on_message)

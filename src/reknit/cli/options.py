@@ -14,7 +14,7 @@ import typer
 from reknit._utils.errors import UsageError
 from reknit.config.home import Home
 from reknit.config.resolve import resolve
-from reknit.config.settings import NAMES, Settings, about, get_help_text
+from reknit.config.settings import NAMES, Settings, field_of, get_help_text
 from reknit.config.value_types import InvalidValueError, convert
 
 _REPEATABLE_SETTINGS = ("labels",)
@@ -72,7 +72,7 @@ def with_settings(function: Callable[..., int]) -> Callable[..., int]:
 
     The command receives the resolved `Settings`.
     """
-    names = [name for name in NAMES if about(name).metadata["flags"] is not None]
+    names = [name for name in NAMES if field_of(name).metadata["flags"] is not None]
 
     @functools.wraps(function)
     def wrapper(**arguments: Any) -> int:
@@ -107,7 +107,7 @@ def expose_flags(
 
 def _annotation(name: str) -> Any:
     """Return the type annotation that declares a setting's flag to typer."""
-    field = about(name)
+    field = field_of(name)
     dashed_name = name.replace("_", "-")
     help_text = get_help_text(name)
     kind: Any

@@ -161,7 +161,7 @@ class ControlDirectory:
             yield acquired
 
     @property
-    def controlled(self) -> bool:
+    def is_broker_locked(self) -> bool:
         """Whether a process holds this directory's lock, so that its broker is running."""
         if not (self.path / "control.lock").is_file():
             return False
@@ -239,7 +239,7 @@ class JobDirectory(ControlDirectory):
         """Return the checkpoint directory of the job's latest run on this machine."""
         return self.runs().checkpoint_dir or str(self.checkpoints)
 
-    def note(
+    def update_run_file(
         self, node: NodeRun | None, name: str, checkpoint_dir: str = "", *, ended: str = ""
     ) -> None:
         """Record a node's processes in `run.json`, or remove the entry `name` if `node` is None.
@@ -263,7 +263,7 @@ class JobDirectory(ControlDirectory):
         return any(node.launcher.alive for node in self.runs().nodes.values())
 
     @property
-    def used(self) -> float:
+    def last_used_at(self) -> float:
         """The Unix time at which a run of this job last started or ended on this machine."""
         for file in (self.run_file, self.endpoint_file, self.path):
             with contextlib.suppress(OSError):
@@ -312,7 +312,7 @@ class Home:
             jobs = [JobDirectory(path) for path in (self.root / "jobs").iterdir() if path.is_dir()]
         except OSError:
             return []
-        return sorted(jobs, key=lambda job: (not job.running, -job.used, job.name))
+        return sorted(jobs, key=lambda job: (not job.running, -job.last_used_at, job.name))
 
 
 @contextlib.contextmanager

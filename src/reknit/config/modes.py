@@ -13,7 +13,7 @@ from typing import Any
 
 from reknit._utils.errors import UsageError
 
-from .settings import Settings, about, flag_of, modes_of
+from .settings import Settings, field_of, flag_of, modes_of
 from .value_types import split_list
 
 
@@ -42,7 +42,7 @@ class _Mismatch:
             if remaining:
                 source = settings.sources[self.name]
                 return settings.with_value(self.name, ",".join(remaining), source)
-        return settings.with_value(self.name, about(self.name).default, "default")
+        return settings.with_value(self.name, field_of(self.name).default, "default")
 
 
 def restrict_to_mode(settings: Settings) -> tuple[Settings, list[str]]:
@@ -78,7 +78,7 @@ def _find_mismatches(settings: Settings) -> Iterator[_Mismatch]:
             continue
         if settings.mode not in modes_of(name):
             yield _Mismatch(name, value)
-        elif value_modes := about(name).metadata["value_modes"]:
+        elif value_modes := field_of(name).metadata["value_modes"]:
             keys = {key for key, modes in value_modes.items() if settings.mode not in modes}
             items = tuple(item for item in split_list(value) if item.partition("=")[0] in keys)
             if items:

@@ -15,7 +15,7 @@ from typing import Any, TypeVar, get_type_hints
 from reknit._utils.errors import MALFORMED, UsageError
 from reknit._utils.formatting import closest_match, did_you_mean
 
-from .settings import GROUPS, NAMES, Settings, about, env_names, flag_of, get_help_text, masked
+from .settings import GROUPS, NAMES, Settings, env_names, field_of, flag_of, get_help_text, masked
 from .value_types import InvalidValueError, convert
 
 G = TypeVar("G")
@@ -44,7 +44,7 @@ INTERNAL_ENV = (
     "REKNIT_NODES_CURRENT",
 )
 
-_SECRET_NAMES = [name for name in NAMES if about(name).metadata["secret"]]
+_SECRET_NAMES = [name for name in NAMES if field_of(name).metadata["secret"]]
 # Environment variables that hold secrets. The agent, and therefore the user's script, must not
 # inherit them.
 SECRET_ENV = tuple(variable for name in _SECRET_NAMES for variable in env_names(name))
@@ -53,7 +53,7 @@ SECRET_ENV = tuple(variable for name in _SECRET_NAMES for variable in env_names(
 NOT_FOR_NEW_NODES = (
     *INTERNAL_ENV,
     *SECRET_ENV,
-    *(env_names(name)[0] for name in NAMES if about(name).metadata["exported"]),
+    *(env_names(name)[0] for name in NAMES if field_of(name).metadata["exported"]),
 )
 
 

@@ -74,7 +74,7 @@ def _setting(
     *,
     modes: Modes,
     value_modes: Mapping[str, Modes] | None = None,
-    also: tuple[str, ...] = (),
+    env_aliases: tuple[str, ...] = (),
     flags: str | None = "",
     metavar: str = "",
     hidden: bool = False,
@@ -89,7 +89,7 @@ def _setting(
         modes: The modes that use the setting: `RESTART`, `RING` or `BOTH`.
         value_modes: The modes of single values, if they differ. In a list, this refers to an item
             or to its key.
-        also: Environment variables besides `REKNIT_<NAME>`.
+        env_aliases: Environment variables besides `REKNIT_<NAME>`.
         flags: The flags, separated by spaces, if they differ from `--name`. With None, `reknit run`
             has no flag.
         metavar: The name of the value in the help. The default is N for integers and SECONDS for
@@ -104,7 +104,7 @@ def _setting(
         "doc": doc,
         "modes": modes,
         "value_modes": value_modes or {},
-        "also": also,
+        "env_aliases": env_aliases,
         "flags": flag_names,
         "metavar": metavar or _default_metavar(default),
         "hidden": hidden,
@@ -122,7 +122,7 @@ def _default_metavar(default: Any) -> str:
     return "TEXT"
 
 
-def _exported(default: Any, doc: str, *, modes: Modes, secret: bool = False) -> Any:
+def _exported_setting(default: Any, doc: str, *, modes: Modes, secret: bool = False) -> Any:
     """Declare a setting that has no flag, and that child processes receive as a variable."""
     return _setting(default, doc, modes=modes, flags=None, secret=secret, exported=True)
 
@@ -152,7 +152,7 @@ class JobSettings:
         "Number of nodes, or a range MIN:MAX for an elastic job. Restart mode also accepts "
         "MIN:MAX:STEP and a list such as 1,2,4, and keeps further nodes as spares.",
         modes=BOTH,
-        also=("PET_NNODES",),
+        env_aliases=("PET_NNODES",),
         metavar="MIN:MAX",
     )
     nproc_per_node: WorkerCount = _setting(
@@ -160,7 +160,7 @@ class JobSettings:
         "Number of workers on this node. `gpu`, `xpu` or `cpu` starts one worker per device of "
         "that type; `auto` uses accelerators if there are any, and CPUs otherwise.",
         modes=BOTH,
-        also=("PET_NPROC_PER_NODE",),
+        env_aliases=("PET_NPROC_PER_NODE",),
         metavar="N|auto|gpu|cpu",
     )
     slots: NonNegativeInt = _setting(
@@ -206,7 +206,7 @@ class JobSettings:
         "only restarts without progress in between, and also stops when the same failure repeats "
         "without progress.",
         modes=BOTH,
-        also=("PET_MAX_RESTARTS",),
+        env_aliases=("PET_MAX_RESTARTS",),
     )
     stuck_after: NonNegativeFloat = _setting(
         0.0,
@@ -303,7 +303,7 @@ class JobSettings:
         False,
         "Allow `reknit debug chaos` to inject faults into the workers.",
         modes=RING,
-        also=("REKNIT_CHAOS",),
+        env_aliases=("REKNIT_CHAOS",),
         hidden=True,
     )
     gossip: Literal["train", "off"] = _setting(
@@ -355,7 +355,7 @@ class NodeSettings:
         "Address at which other nodes can reach this node. Default: the local address on the "
         "route to the broker.",
         modes=BOTH,
-        also=("PET_LOCAL_ADDR",),
+        env_aliases=("PET_LOCAL_ADDR",),
         flags="--host --local-addr",
         metavar="ADDR",
     )
@@ -473,7 +473,7 @@ class NodeSettings:
         30.0,
         "Seconds that workers have to exit after a stop signal before they are killed.",
         modes=BOTH,
-        also=("PET_SHUTDOWN_TIMEOUT", "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"),
+        env_aliases=("PET_SHUTDOWN_TIMEOUT", "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"),
         flags="--grace --shutdown-timeout",
     )
     failure_grace: NonNegativeFloat = _setting(
@@ -641,7 +641,7 @@ class ControlSettings:
         flags=None,
         secret=True,
     )
-    nats_system_password: str = _exported(
+    nats_system_password: str = _exported_setting(
         "",
         "Password of the NATS user `system` on the broker given by --nats. reknit uses this "
         "account to be notified when a client disconnects.",
@@ -654,57 +654,57 @@ class ControlSettings:
 class MonitorSettings:
     """Settings of the monitor service. They apply to the command that starts the service."""
 
-    alert_webhook: HttpUrl = _exported(
+    alert_webhook: HttpUrl = _exported_setting(
         "", "URL to which alerts are posted.", modes=BOTH, secret=True
     )
     alert_format: Literal["auto", "json", "slack", "alertmanager", "alertmanager-webhook"] = (
-        _exported(
+        _exported_setting(
             "auto",
             "Payload format of the alert webhook: json, slack, alertmanager or "
             "alertmanager-webhook. `auto` infers the format from the URL.",
             modes=BOTH,
         )
     )
-    alert_command: str = _exported(
+    alert_command: str = _exported_setting(
         "",
         "Shell command to run for alerts. It receives the headline as $1, the text as $2, and "
         "JSON on stdin.",
         modes=BOTH,
         secret=True,
     )
-    alert_severity: Literal["info", "warning", "critical"] = _exported(
+    alert_severity: Literal["info", "warning", "critical"] = _exported_setting(
         "info",
         "Minimum severity of the alerts that are sent to the alert webhook or command: info, "
         "warning or critical.",
         modes=BOTH,
     )
-    provider: str = _exported(
+    provider: str = _exported_setting(
         "",
         "Backend that starts and stops nodes for --autoscale: local, slurm:SCRIPT, "
         "kubernetes:job/NAME, kubernetes:statefulset/NAME or command:PATH.",
         modes=BOTH,
     )
-    provider_jobs: Names = _exported(
+    provider_jobs: Names = _exported_setting(
         "",
         "In a secured cluster, the names of the jobs for which the autoscaler may start nodes.",
         modes=BOTH,
     )
-    monitor_host: str = _exported(
+    monitor_host: str = _exported_setting(
         "",
         "Address on which the dashboard and the metrics are served. Default: the loopback address.",
         modes=BOTH,
     )
-    monitor_allowed_hosts: str = _exported(
+    monitor_allowed_hosts: str = _exported_setting(
         "",
         "Comma-separated host names, without ports, under which browsers open the dashboard, "
         "such as that of a proxy. IP addresses, localhost and this machine's hostname are always "
         "allowed.",
         modes=BOTH,
     )
-    monitor_port: Port = _exported(
+    monitor_port: Port = _exported_setting(
         0, "Port of the dashboard and the metrics. 0 selects a free port.", modes=BOTH
     )
-    monitor_token_file: str = _exported(
+    monitor_token_file: str = _exported_setting(
         "",
         "File in which `reknit service monitor` stores the dashboard's access token. Default: "
         "monitor.token in the state directory.",
@@ -716,21 +716,21 @@ class MonitorSettings:
 class LogSettings:
     """Settings for the logs of reknit's own processes."""
 
-    log_level: LogLevel = _exported(
+    log_level: LogLevel = _exported_setting(
         "info", "Lowest level that reknit logs: debug, info, warning or error.", modes=BOTH
     )
-    log_format: LogFormat = _exported(
+    log_format: LogFormat = _exported_setting(
         "text", "Format of reknit's logs: text, or json for one object per line.", modes=BOTH
     )
 
 
-def _unused(flag: str, *variables: str) -> Any:
+def _ignored_flag(flag: str, *variables: str) -> Any:
     """Declare a torchrun flag that is accepted for compatibility but has no effect."""
     return _setting(
         "",
         f"Accepted for compatibility with torchrun's {flag}. Has no effect.",
         modes=BOTH,
-        also=variables,
+        env_aliases=variables,
         hidden=True,
     )
 
@@ -746,21 +746,21 @@ class TorchrunSettings:
         False,
         "Run SCRIPT as a module, like python -m.",
         modes=BOTH,
-        also=("PET_MODULE",),
+        env_aliases=("PET_MODULE",),
         flags="--module -m",
     )
     no_python: bool = _setting(
         False,
         "Execute SCRIPT directly, without the Python interpreter.",
         modes=RESTART,
-        also=("PET_NO_PYTHON",),
+        env_aliases=("PET_NO_PYTHON",),
         flags="--no-python",
     )
     run_path: bool = _setting(
         False,
         "Run SCRIPT as a Python file, even with --no-python or --module.",
         modes=BOTH,
-        also=("PET_RUN_PATH",),
+        env_aliases=("PET_RUN_PATH",),
         flags="--run-path",
         hidden=True,
     )
@@ -769,7 +769,7 @@ class TorchrunSettings:
         "Start a broker for this job, even if `reknit up` is running. Overrides --rdzv-backend, "
         "--rdzv-endpoint and --rdzv-id.",
         modes=BOTH,
-        also=("PET_STANDALONE",),
+        env_aliases=("PET_STANDALONE",),
         flags="--standalone",
     )
     rdzv_endpoint: str = _setting(
@@ -777,14 +777,14 @@ class TorchrunSettings:
         "Rendezvous address of the job. The node at HOST starts the broker on PORT (default "
         "29400). Set the same REKNIT_SECRET on all nodes.",
         modes=BOTH,
-        also=("PET_RDZV_ENDPOINT",),
+        env_aliases=("PET_RDZV_ENDPOINT",),
         metavar="HOST:PORT",
     )
     rdzv_id: str = _setting(
         "",
         "ID of the job, the same on all nodes. Ranks receive it as TORCHELASTIC_RUN_ID.",
         modes=BOTH,
-        also=("PET_RDZV_ID",),
+        env_aliases=("PET_RDZV_ID",),
         metavar="ID",
     )
     rdzv_backend: str = _setting(
@@ -792,7 +792,7 @@ class TorchrunSettings:
         "Rendezvous backend, as in torchrun. With `static`, --node-rank determines the order of "
         "the nodes. With any other value, reknit assigns the node ranks.",
         modes=BOTH,
-        also=("PET_RDZV_BACKEND",),
+        env_aliases=("PET_RDZV_BACKEND",),
         hidden=True,
     )
     rdzv_conf: KeyValues = _setting(
@@ -801,7 +801,7 @@ class TorchrunSettings:
         "join_timeout limits the wait for the broker and for missing nodes; its default is 600 "
         "seconds, and 0 means no limit.",
         modes=BOTH,
-        also=("PET_RDZV_CONF",),
+        env_aliases=("PET_RDZV_CONF",),
         hidden=True,
     )
     node_rank: OptionalIndex = _setting(
@@ -809,13 +809,13 @@ class TorchrunSettings:
         "Rank of this node in a static rendezvous. Node 0 starts the broker. With -1, reknit "
         "assigns the node ranks.",
         modes=BOTH,
-        also=("PET_NODE_RANK",),
+        env_aliases=("PET_NODE_RANK",),
     )
     master_addr: str = _setting(
         "127.0.0.1",
         "Address of node 0 in a static rendezvous.",
         modes=BOTH,
-        also=("PET_MASTER_ADDR",),
+        env_aliases=("PET_MASTER_ADDR",),
         metavar="HOST",
     )
     master_port: Port = _setting(
@@ -823,21 +823,21 @@ class TorchrunSettings:
         "Port of the broker on node 0 in a static rendezvous. In a single-node job in restart "
         "mode, this sets MASTER_PORT, which is otherwise a free port.",
         modes=BOTH,
-        also=("PET_MASTER_PORT",),
+        env_aliases=("PET_MASTER_PORT",),
         metavar="PORT",
     )
     role: str = _setting(
         "default",
         "Role name of the workers, as in torchrun. Sets ROLE_NAME and the line prefix of --tee.",
         modes=RESTART,
-        also=("PET_ROLE",),
+        env_aliases=("PET_ROLE",),
         hidden=True,
     )
     log_dir: str = _setting(
         "",
         "Base directory for the log files that --redirects and --tee write, and for error files.",
         modes=RESTART,
-        also=("PET_LOG_DIR",),
+        env_aliases=("PET_LOG_DIR",),
         metavar="DIR",
     )
     redirects: Streams = _setting(
@@ -845,7 +845,7 @@ class TorchrunSettings:
         "Redirect output to log files instead of the console: 1 for stdout, 2 for stderr, or 3 "
         "for both. To set a value per local rank, use a list such as 0:1,1:3.",
         modes=RESTART,
-        also=("PET_REDIRECTS",),
+        env_aliases=("PET_REDIRECTS",),
         flags="--redirects -r",
         metavar="STREAMS",
     )
@@ -854,7 +854,7 @@ class TorchrunSettings:
         "Write output to log files and, with a prefix, to the console. Takes the same values as "
         "--redirects.",
         modes=RESTART,
-        also=("PET_TEE",),
+        env_aliases=("PET_TEE",),
         flags="--tee -t",
         metavar="STREAMS",
     )
@@ -862,7 +862,7 @@ class TorchrunSettings:
         "",
         "Show only the output of these local ranks on the console.",
         modes=RESTART,
-        also=("PET_LOCAL_RANKS_FILTER",),
+        env_aliases=("PET_LOCAL_RANKS_FILTER",),
         metavar="RANKS",
     )
     duplicate_stdout_filters: str = _setting(
@@ -870,7 +870,7 @@ class TorchrunSettings:
         "Copy the stdout lines of --tee that contain one of these comma-separated strings to a "
         "separate file.",
         modes=RESTART,
-        also=("PET_DUPLICATE_STDOUT_FILTERS",),
+        env_aliases=("PET_DUPLICATE_STDOUT_FILTERS",),
         hidden=True,
     )
     duplicate_stderr_filters: str = _setting(
@@ -878,7 +878,7 @@ class TorchrunSettings:
         "Copy the stderr lines of --tee that contain one of these comma-separated strings to a "
         "separate file.",
         modes=RESTART,
-        also=("PET_DUPLICATE_STDERR_FILTERS",),
+        env_aliases=("PET_DUPLICATE_STDERR_FILTERS",),
         hidden=True,
     )
     signals_to_handle: SignalNames = _setting(
@@ -887,14 +887,14 @@ class TorchrunSettings:
         "always included. SIGHUP applies only to restart mode.",
         modes=BOTH,
         value_modes={"SIGHUP": RESTART},
-        also=("PET_SIGNALS_TO_HANDLE",),
+        env_aliases=("PET_SIGNALS_TO_HANDLE",),
         metavar="SIGNALS",
     )
     virtual_local_rank: bool = _setting(
         False,
         "Set LOCAL_RANK to 0 in every rank, and select the rank's GPU with CUDA_VISIBLE_DEVICES.",
         modes=RESTART,
-        also=("PET_VIRTUAL_LOCAL_RANK",),
+        env_aliases=("PET_VIRTUAL_LOCAL_RANK",),
         flags="--virtual-local-rank",
         hidden=True,
     )
@@ -905,10 +905,10 @@ class TorchrunSettings:
         modes=RESTART,
         metavar="MODE",
     )
-    monitor_interval: str = _unused("--monitor-interval", "PET_MONITOR_INTERVAL")
-    start_method: str = _unused("--start-method", "PET_START_METHOD")
-    event_log_handler: str = _unused("--event-log-handler", "PET_EVENT_LOG_HANDLER")
-    logs_specs: str = _unused("--logs-specs")
+    monitor_interval: str = _ignored_flag("--monitor-interval", "PET_MONITOR_INTERVAL")
+    start_method: str = _ignored_flag("--start-method", "PET_START_METHOD")
+    event_log_handler: str = _ignored_flag("--event-log-handler", "PET_EVENT_LOG_HANDLER")
+    logs_specs: str = _ignored_flag("--logs-specs")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -959,7 +959,7 @@ class Settings:
         return {
             env_names(name)[0]: str(value)
             for name, value, _source, _doc in self.items()
-            if about(name).metadata["exported"] and self.given(name)
+            if field_of(name).metadata["exported"] and self.given(name)
         }
 
 
@@ -984,7 +984,7 @@ def masked(name: str, value: Any) -> Any:
     return value
 
 
-def about(name: str) -> dataclasses.Field[Any]:
+def field_of(name: str) -> dataclasses.Field[Any]:
     """Return the dataclass field that declares a setting.
 
     Its metadata includes the help text and the flags.
@@ -1016,7 +1016,7 @@ def env_names(name: str) -> tuple[str, ...]:
 
     Empty variables count as unset.
     """
-    return (f"REKNIT_{name.upper()}", *_FIELDS[name].metadata["also"])
+    return (f"REKNIT_{name.upper()}", *_FIELDS[name].metadata["env_aliases"])
 
 
 def flag_of(name: str) -> str:

@@ -184,7 +184,7 @@ def _is_static(flags: TorchrunSettings) -> bool:
 
 
 def _is_static_single_node(settings: Settings) -> bool:
-    return settings.job.nnodes.most == 1 and _is_static(settings.torchrun)
+    return settings.job.nnodes.maximum == 1 and _is_static(settings.torchrun)
 
 
 def _generates_id(settings: Settings) -> bool:
@@ -211,7 +211,7 @@ def _rendezvous(settings: Settings, *, is_host: bool | None, timeout: float) -> 
     if address is None or settings.control.nats:
         return None
     host, port = address
-    if port == 0 or settings.job.nnodes.most == 1:
+    if port == 0 or settings.job.nnodes.maximum == 1:
         return None
     return Rendezvous(host, port, is_host, timeout)
 
@@ -225,7 +225,7 @@ def _address(settings: Settings) -> tuple[str, int] | None:
         return parse_endpoint(flags.rdzv_endpoint or "localhost")
     # Node 0 of a static rendezvous needs no flag except --nnodes. With --job, its nodes meet
     # through the job's name.
-    is_default_node = settings.job.nnodes.least > 1 and not settings.job.job
+    is_default_node = settings.job.nnodes.minimum > 1 and not settings.job.job
     static_flags = ("node_rank", "master_addr", "master_port")
     if is_default_node or any(settings.given(name) for name in static_flags):
         return flags.master_addr.strip("[]"), flags.master_port
@@ -301,7 +301,7 @@ def _notes(settings: Settings, unknown_conf_keys: list[str]) -> tuple[str, ...]:
             )
     elif flags.rdzv_endpoint:
         reasons |= dict.fromkeys(master, "--rdzv-endpoint overrides it")
-    if settings.control.nats and settings.job.nnodes.most > 1:
+    if settings.control.nats and settings.job.nnodes.maximum > 1:
         reasons |= dict.fromkeys(
             ("rdzv_endpoint", *master), "the nodes meet at the broker of --nats"
         )

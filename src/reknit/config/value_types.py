@@ -26,7 +26,7 @@ from .address import MAX_PORT
 from .host_discovery import source_of
 
 # The longest node name. A worker is called `<node>-<number>`, which must be a valid name too.
-MAX_NODE = 56
+MAX_NODE_NAME_LENGTH = 56
 _MAX_INT = 2**31 - 1
 # Excludes infinity.
 _MAX_FLOAT = sys.float_info.max
@@ -91,12 +91,12 @@ def split_list(value: Any) -> list[str]:
 class NodeSpan:
     """The numbers of nodes that a job may use, as specified by `--nnodes`."""
 
-    least: int = 1
-    most: int = 1
-    counts: tuple[int, ...] = ()  # Empty if all numbers from `least` to `most` are permitted.
+    minimum: int = 1
+    maximum: int = 1
+    counts: tuple[int, ...] = ()  # Empty if all numbers from `minimum` to `maximum` are permitted.
 
     def __str__(self) -> str:
-        return format_node_counts(self.least, self.most, self.counts)
+        return format_node_counts(self.minimum, self.maximum, self.counts)
 
 
 ONE_NODE = NodeSpan()
@@ -118,10 +118,10 @@ def _node_counts(text: str) -> Sequence[int]:
     if ":" not in text:
         return sorted({int(count) for count in text.split(",")})
     match [int(number) for number in text.split(":")]:
-        case [least, most]:
-            return range(least, most + 1)
-        case [least, most, step] if step > 0:
-            return range(least, most + 1, step)
+        case [minimum, maximum]:
+            return range(minimum, maximum + 1)
+        case [minimum, maximum, step] if step > 0:
+            return range(minimum, maximum + 1, step)
     raise ValueError(text)
 
 
@@ -193,8 +193,8 @@ def _lowercase(value: Any) -> str:
     return _stripped(value).lower()
 
 
-def _integer(least: int, most: int = _MAX_INT) -> Meta:
-    return Meta(ge=least, le=most, description=f"an integer from {least} to {most}")
+def _integer(minimum: int, maximum: int = _MAX_INT) -> Meta:
+    return Meta(ge=minimum, le=maximum, description=f"an integer from {minimum} to {maximum}")
 
 
 def _matching(pattern: str, description: str) -> Meta:
@@ -222,7 +222,7 @@ PositiveFloat = Annotated[float, Meta(gt=0, le=_MAX_FLOAT, description="a number
 Duration = Annotated[float, Meta(description="a duration such as 30s, 10m, 2h or 1d"), _duration]
 
 JobName = Annotated[str, _name(MAX_NAME)]
-NodeName = Annotated[str, _name(MAX_NODE)]
+NodeName = Annotated[str, _name(MAX_NODE_NAME_LENGTH)]
 Names = Annotated[str, Meta(description="a list of names"), _comma_separated]
 Directory = Annotated[str, Meta(description="a path or a URL"), _without_file_scheme]
 HttpUrl = Annotated[str, _matching(r"|https?://.+", "a URL that starts with http:// or https://")]

@@ -27,7 +27,7 @@ from .embedded_broker import Broker, BrokerCredentials
 
 DEFAULT_PORT = 4222
 # Lock holder name of read-only commands. They finish quickly, so other processes wait for them.
-READ = "read"
+READ_ONLY_HOLDER = "read"
 READER_TIMEOUT = 15.0  # Seconds to wait for a read-only command to release a broker's store.
 
 
@@ -229,7 +229,7 @@ def reading(home: Home, job: JobDirectory) -> Iterator[tuple[Endpoint, bool]]:
         return
 
     # The process that runs a broker holds this lock, so a free lock means that none is running.
-    with directory.control(READ, wait=0.3) as acquired:
+    with directory.control(READ_ONLY_HOLDER, wait=0.3) as acquired:
         if acquired:
             with _temporary_broker(directory) as endpoint:
                 yield endpoint, False
@@ -239,8 +239,8 @@ def reading(home: Home, job: JobDirectory) -> Iterator[tuple[Endpoint, bool]]:
     # instead of connecting. Any other holder runs a lasting broker, which can be shared.
     with contextlib.ExitStack() as stack:
         deadline = time.monotonic() + READER_TIMEOUT
-        while directory.holder().startswith(READ):
-            if stack.enter_context(directory.control(READ, wait=0.2)):
+        while directory.holder().startswith(READ_ONLY_HOLDER):
+            if stack.enter_context(directory.control(READ_ONLY_HOLDER, wait=0.2)):
                 yield stack.enter_context(_temporary_broker(directory)), False
                 return
             if time.monotonic() > deadline:

@@ -106,7 +106,7 @@ class BrokerStorage:
             self._writer.submit(self._copy_events)
             self._writer.submit(self._replace_reserve)
 
-    def free_space(self) -> bool:
+    def reclaim_space(self) -> bool:
         """Delete the reserve, and return whether a restarted nats-server would find space."""
         self._delete_reserve()
         return _has_space(self.directory) or _has_space(self._store)

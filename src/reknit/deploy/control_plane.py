@@ -141,7 +141,7 @@ class ControlPlane:
         self.directory = directory
         self.hosts_broker = False
         self.storage_problem: str | None = None
-        self._logs = logs
+        self._log_directory = logs
         self._supervisor = supervisor
         self._notify = notify
         self._endpoint: Endpoint | None = None
@@ -151,7 +151,7 @@ class ControlPlane:
         # The broker that this process may start.
         self._broker: Broker | None = None
         # Holds the lock on `directory` while the broker runs.
-        self._lock = contextlib.ExitStack()
+        self._directory_lock = contextlib.ExitStack()
         self._host = loopback()
         self._port = 0
         self._credentials: BrokerCredentials | None = None
@@ -182,9 +182,9 @@ class ControlPlane:
 
     @property
     def _dashboard_port_file(self) -> Path:
-        return self._logs.path / DASHBOARD_PORT_FILE
+        return self._log_directory.path / DASHBOARD_PORT_FILE
 
-    def dashboard_message(self) -> DashboardMessage | None:
+    def poll_dashboard_message(self) -> DashboardMessage | None:
         """Return the message about the dashboard, if this process runs the monitor service.
 
         Each call refreshes the message in the background.
@@ -195,7 +195,7 @@ class ControlPlane:
         return self._dashboard
 
     def _read_dashboard(self) -> None:
-        self._dashboard = read_dashboard_message(self._logs, self.endpoint)
+        self._dashboard = read_dashboard_message(self._log_directory, self.endpoint)
 
     def use(self, endpoint: Endpoint) -> None:
         """Select an existing NATS broker instead of starting one."""
@@ -221,11 +221,11 @@ class ControlPlane:
         if host:
             self._host = host
         timeout = _LOCK_TIMEOUT
-        if self.directory.holder().startswith(broker_lookup.READ):
+        if self.directory.holder().startswith(broker_lookup.READ_ONLY_HOLDER):
             # A read-only command releases the lock quickly, so wait for it.
             timeout = broker_lookup.READER_TIMEOUT
-        if not self._lock.enter_context(self.directory.control(holder, wait=timeout)):
-            self._lock.close()
+        if not self._directory_lock.enter_context(self.directory.control(holder, wait=timeout)):
+            self._directory_lock.close()
             return False
 
         try:
@@ -238,7 +238,7 @@ class ControlPlane:
                 ping_interval=self._broker_ping_interval,
             )
         except BaseException:
-            self._lock.close()
+            self._directory_lock.close()
             raise
 
         self.hosts_broker = True
@@ -271,7 +271,7 @@ class ControlPlane:
         """Start the services that are not running yet, if this process runs the broker."""
         for name in names:
             if self.hosts_broker and not self._supervisor.was_started(name):
-                await self._start(name)
+                await self._start_service(name)
 
     async def require_membership_service(self, bus: Bus, timeout: float | None) -> None:
         """Wait for an external membership service, which may start later than this node.
@@ -293,21 +293,21 @@ class ControlPlane:
                 has_warned = True
             await asyncio.sleep(PING_INTERVAL)
 
-    async def _start(self, name: str) -> None:
+    async def _start_service(self, name: str) -> None:
         env = {
             child_process_env.ENDPOINT: child_process_env.to_env(self.endpoint),
-            _TRACE_DIR_VARIABLE: str(self._logs.traces),
+            _TRACE_DIR_VARIABLE: str(self._log_directory.traces),
         }
         if isinstance(self.directory, JobDirectory):  # The job's own broker serves no other jobs.
             env[JOB] = self.directory.name
         if name == "monitor":
             await asyncio.wrap_future(state_files.writer.call(self._remove_dashboard_files))
             env[MONITOR_PORT_FILE] = str(self._dashboard_port_file)
-            env[_TOKEN_FILE_VARIABLE] = str(self._logs.path / TOKEN_FILE)
+            env[_TOKEN_FILE_VARIABLE] = str(self._log_directory.path / TOKEN_FILE)
             # The monitor reads the workers' log files from there.
-            env["REKNIT_HOME"] = str(self._logs.home)
+            env["REKNIT_HOME"] = str(self._log_directory.home)
         await self._supervisor.start(
-            module(name, f"reknit.services.{name}", env, self._logs.logs / f"{name}.log")
+            module(name, f"reknit.services.{name}", env, self._log_directory.logs / f"{name}.log")
         )
 
     def _remove_dashboard_files(self) -> None:
@@ -315,7 +315,7 @@ class ControlPlane:
         if isinstance(self.directory, JobDirectory):
             # Force a new token. A browser tab that stayed open may have sent the previous one to
             # another process that took over the port.
-            (self._logs.path / TOKEN_FILE).unlink(missing_ok=True)
+            (self._log_directory.path / TOKEN_FILE).unlink(missing_ok=True)
 
     async def _ping_services(self, bus: Bus) -> set[str]:
         return await ping_all(bus, {name: (name, PING) for name in SERVICES}, _PING_TIMEOUT)
@@ -391,7 +391,7 @@ class ControlPlane:
             interval = _HEALTHY_PING_INTERVAL if are_healthy else PING_INTERVAL
             if time.monotonic() - pinged_at >= interval and bus.connected:
                 pinged_at = time.monotonic()
-                await self._watch_services(bus)
+                await self._check_services(bus)
 
     def _restart_broker_if_exited(self) -> None:
         if self._broker is not None and not self._broker.alive:
@@ -435,7 +435,7 @@ class ControlPlane:
                 warning=True,
             )
 
-    async def _watch_services(self, bus: Bus) -> None:
+    async def _check_services(self, bus: Bus) -> None:
         """Ping the services once. Kill a hung local service, so that the supervisor restarts it."""
         responding = await self._ping_services(bus)
         for name, state in self._services.items():
@@ -465,7 +465,7 @@ class ControlPlane:
             BackgroundWriter("broker-stop").call(self._stop).result(_STOP_TIMEOUT)
         except TimeoutError:
             self._notify(
-                f"failed to stop the broker: the state directory {self._logs.home} is not "
+                f"failed to stop the broker: the state directory {self._log_directory.home} is not "
                 "responding",
                 warning=True,
             )
@@ -475,7 +475,7 @@ class ControlPlane:
             warning = self._broker.stop()
             if warning is not None:
                 self._notify(warning, warning=True)
-        self._lock.close()
+        self._directory_lock.close()
 
     def kill(self) -> None:
         """Kill the broker immediately."""

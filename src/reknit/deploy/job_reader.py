@@ -224,7 +224,7 @@ def local_job_directory(home: Home, name: str) -> JobDirectory:
 
 def _is_remote_job(home: Home, name: str) -> bool:
     """Return whether only the broker of `reknit up` can know the job."""
-    if not home.up.controlled:
+    if not home.up.is_broker_locked:
         return False
     if name:
         return not home.job(name).path.is_dir()

@@ -11,7 +11,7 @@ import psutil
 
 from reknit._utils.errors import UsageError
 from reknit.config.address_family import loopback
-from reknit.config.value_types import MAX_NODE
+from reknit.config.value_types import MAX_NODE_NAME_LENGTH
 
 WILDCARDS = frozenset({"0.0.0.0", "::"})  # noqa: S104 - these addresses are recognized, not bound
 
@@ -93,5 +93,6 @@ def node_name() -> str:
     """Derive a valid node name from the hostname."""
     short_hostname, _, _ = socket.gethostname().partition(".")
     name = re.sub(r"[^A-Za-z0-9_-]+", "-", short_hostname).strip("-_")
-    name = name[: MAX_NODE - 4].rstrip("-_")  # A suffix may be needed to make the name unique.
+    # A suffix may be needed to make the name unique.
+    name = name[: MAX_NODE_NAME_LENGTH - 4].rstrip("-_")
     return name or "node"

@@ -67,7 +67,7 @@ class Backoff:
 
     initial: float = 0.1  # Seconds before the first restart; doubles after each failure.
     maximum: float = 5.0  # Maximum delay in seconds.
-    healthy: float = 10.0  # Uptime in seconds that resets the failure count.
+    healthy_uptime: float = 10.0  # Uptime in seconds that resets the failure count.
     max_failures: int = 6  # Consecutive failures after which the program is not restarted.
 
     def pause(self, failures: int) -> float | None:
@@ -310,7 +310,7 @@ class ProcessSupervisor:
                     self._on_change(Notice(name, "ended", process.pid, code))
                     return code
 
-                if time.monotonic() - started >= self._backoff.healthy:
+                if time.monotonic() - started >= self._backoff.healthy_uptime:
                     failures = 0
                 failures += 1
                 pause = self._backoff.pause(failures)

@@ -178,12 +178,10 @@ def derive_credentials(
     )
 
 
-async def connect(meeting: RendezvousRole, plane: ControlPlane, source: str) -> Bus:
+async def connect(role: RendezvousRole, plane: ControlPlane, source: str) -> Bus:
     """Start the broker if this node hosts the rendezvous, and connect to it."""
-    rendezvous = meeting.rendezvous
-    credentials = derive_credentials(
-        meeting.secret, meeting.job, meeting.job_id, resumes=meeting.resumes
-    )
+    rendezvous = role.rendezvous
+    credentials = derive_credentials(role.secret, role.job, role.job_id, resumes=role.resumes)
     endpoint = Endpoint(
         url=f"nats://{rendezvous}",
         user=credentials.user,
@@ -194,11 +192,11 @@ async def connect(meeting: RendezvousRole, plane: ControlPlane, source: str) -> 
 
     # Like torchrun, listen on all interfaces: the host's own name may resolve to 127.0.1.1 on the
     # host itself.
-    everywhere = "::" if ":" in meeting.address else "0.0.0.0"  # noqa: S104
+    everywhere = "::" if ":" in role.address else "0.0.0.0"  # noqa: S104
     interface = rendezvous.host if is_loopback(rendezvous.host) else everywhere
     plane.configure(endpoint, interface, rendezvous.port, credentials)
-    if meeting.may_host:
-        await _start_broker(meeting, plane)
+    if role.may_host:
+        await _start_broker(role, plane)
 
     greeting = None if plane.hosts_broker else await _read_greeting(rendezvous)
     if greeting is not None:
@@ -217,32 +215,31 @@ async def connect(meeting: RendezvousRole, plane: ControlPlane, source: str) -> 
         ) from None
 
 
-async def _start_broker(meeting: RendezvousRole, plane: ControlPlane) -> None:
+async def _start_broker(role: RendezvousRole, plane: ControlPlane) -> None:
     """Start the job's broker, or wait until another launcher on this host has started it."""
-    rendezvous = meeting.rendezvous
+    rendezvous = role.rendezvous
     deadline = time.monotonic() + _LOCAL_TIMEOUT
     try:
         while not plane.try_start_broker("run"):
-            if await _is_served(meeting):
+            if await _is_served(role):
                 return
             if time.monotonic() > deadline:
                 raise UsageError(
-                    f"job {meeting.job!r} is already running, but its broker is not at "
-                    f"{rendezvous}",
+                    f"job {role.job!r} is already running, but its broker is not at {rendezvous}",
                     hint="jobs that share a state directory need different values of --job",
                 )
             await asyncio.sleep(_RETRY_INTERVAL)
     except PortInUseError as error:
-        if not await _is_served(meeting):
+        if not await _is_served(role):
             raise UsageError(
                 f"failed to start the broker at {rendezvous}: {error}",
                 hint="set --rdzv-endpoint or --master-port to a free port",
             ) from None
 
 
-async def _is_served(meeting: RendezvousRole) -> bool:
-    greeting = await _read_greeting(meeting.rendezvous)
-    return greeting is not None and greeting.job == meeting.job
+async def _is_served(role: RendezvousRole) -> bool:
+    greeting = await _read_greeting(role.rendezvous)
+    return greeting is not None and greeting.job == role.job
 
 
 async def _wait_for_broker(rendezvous: Rendezvous, job_id: str) -> _Greeting:

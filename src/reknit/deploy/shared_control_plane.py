@@ -56,7 +56,7 @@ def start(settings: Settings, *, foreground: bool) -> int:
         os.umask(0o077)
     directory.make()
 
-    if directory.controlled:
+    if directory.is_broker_locked:
         endpoint = directory.endpoint()
         location = endpoint.url if endpoint else directory.holder()
         output.note(f"`reknit up` is already running: {location}")
@@ -234,10 +234,10 @@ def stop(home: Home, timeout: float, *, force: bool) -> int:
     """
     directory = home.up
     up_file = read_up_file(directory)
-    if up_file is None and not directory.controlled:
+    if up_file is None and not directory.is_broker_locked:
         _remove_runtime_files(directory)
         message = "nothing to stop: `reknit up` is not running on this machine"
-        embedded = [job.name for job in home.jobs() if job.controlled]
+        embedded = [job.name for job in home.jobs() if job.is_broker_locked]
         if embedded:
             message += (
                 f" (jobs with their own broker: {', '.join(embedded)}; stop them with "
@@ -246,7 +246,7 @@ def stop(home: Home, timeout: float, *, force: bool) -> int:
         output.note(message)
         return 0
 
-    jobs = _running_jobs(home) if directory.controlled else []
+    jobs = _running_jobs(home) if directory.is_broker_locked else []
     if jobs and not force:
         raise UsageError(
             f"this broker is still used by {', '.join(jobs)}",
@@ -310,7 +310,7 @@ def _uses_shared_broker(home: Home, job: str) -> bool:
 
 def _holder(directory: ControlDirectory) -> ProcessId | None:
     """Identify the `reknit up` process from its lock file, even while it is still starting."""
-    if not directory.controlled:
+    if not directory.is_broker_locked:
         return None
     command, _, pid = directory.holder().partition(" ")
     if command != "up" or not pid.isdigit():

@@ -139,7 +139,9 @@ class Departure:
         peers = await self._responding_peers()
         if has_run_agent and not self._stop.fatal_error:
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._observer.over.wait(), self._finish_timeout(peers))
+                await asyncio.wait_for(
+                    self._observer.run_finished.wait(), self._finish_timeout(peers)
+                )
 
         finished = self._observer.status.finished
         if finished is not None:

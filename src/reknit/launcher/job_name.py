@@ -116,7 +116,7 @@ class JobNamer:
         # A claim replaces Slurm's ID as the run's identity. With that ID, a command would be
         # skipped if an identical one has completed.
         identity = self._settings.job.run_id if self._has_claim else launch.identity
-        return dataclasses.replace(launch, named=self.resumes, identity=identity)
+        return dataclasses.replace(launch, auto_resume=self.resumes, identity=identity)
 
     def record_start(self, directory: JobDirectory) -> None:
         """Mark the job as an unfinished job of this command."""
@@ -149,7 +149,7 @@ class JobNamer:
             return rendezvous_name(rdzv_id, self._flags.rendezvous)
         if not rdzv_id:
             return random_name(self._script.stem)
-        if self._settings.job.nnodes.most == 1:
+        if self._settings.job.nnodes.maximum == 1:
             # As with torchrun, single-node commands that share an --rdzv-id are independent of each
             # other.
             directory = self._home.job(rdzv_id)
@@ -172,7 +172,7 @@ class JobNamer:
             return None
 
         has_rendezvous = self._flags.rendezvous is not None
-        if self._flags.job and self._settings.job.nnodes.most > 1 and not has_rendezvous:
+        if self._flags.job and self._settings.job.nnodes.maximum > 1 and not has_rendezvous:
             self.resumes = allocation.requeues > 0
             return self._flags.job  # The nodes find each other on their broker by this name.
 
@@ -247,7 +247,7 @@ class JobNamer:
         """Return a notice about the latest other job of this command that can be resumed."""
         markers = (self._home.root / "jobs").glob(f"*/{self._marker}")
         jobs = [JobDirectory(marker.parent) for marker in markers]
-        for job in sorted(jobs, key=lambda job: job.used, reverse=True):
+        for job in sorted(jobs, key=lambda job: job.last_used_at, reverse=True):
             if job.name == own_name or job.claimed():
                 continue
             for listed in list_checkpoints(job.checkpoint_dir(), job.name, timeout=0.0):

@@ -28,11 +28,8 @@ import psutil
 from reknit._utils import state_files
 from reknit._utils.background_tasks import Tasks
 from reknit._utils.errors import (
-    MISSING_NODES_EXIT_CODE,
-    ControlPlaneUnreachable,
     ReknitError,
     RunFailed,
-    Unauthorized,
     UsageError,
 )
 from reknit._utils.output import Color, Screen
@@ -44,7 +41,6 @@ from reknit.deploy.control_plane import ControlPlane
 from reknit.deploy.job_reader import ACTIVE_RUN, run_service
 from reknit.deploy.local_addresses import route_to
 from reknit.events import (
-    AnyHeartbeat,
     CheckpointFailed,
     DrainRequested,
     JobFinished,
@@ -52,18 +48,17 @@ from reknit.events import (
     JobSubmitted,
     RunEndRequested,
     RunRefused,
-    RunRemembered,
     subscriptions,
 )
-from reknit.events.job import JOIN_TIMEOUT
 from reknit.job.run.exit_code import NodeEnd, exit_code
-from reknit.job.run.storage_wait import STORAGE_TIMEOUT, StorageWait
-from reknit.job.run.terms import SUPERSEDED, LeaseState, registration
+from reknit.job.run.terms import SUPERSEDED, LeaseState
 from reknit.telemetry import environment
 
+from .agent_exit import AgentExitPolicy
 from .command_line import repeat_command
 from .departure import FINISH_EVENT_TIMEOUT, Departure, StopCauses
 from .host_list_reporter import HostListReporter
+from .log_recovery import LogRecovery
 from .observer import RunObserver
 from .outcome import verify_ledger
 from .preemption import PreemptionWatcher
@@ -76,6 +71,7 @@ from .run_spec import (
     count_node_workers,
     new_run_id,
 )
+from .storage_watchdog import stop_if_storage_stalls
 from .submission import JoinedRun, Submission
 from .summary import (
     RunSummary,
@@ -86,21 +82,17 @@ from .summary import (
     numerical_fault_advice,
     summarize_outcome,
 )
-from .term_lease import RunView, TermLease, broker_key, read_own_record
+from .term_lease import RunView, TermLease, broker_key
 
 LAUNCHER = "launcher"
 # Seconds between status checks.
 _POLL_INTERVAL = 0.25
 # Seconds between status checks in restart mode, which has no progress bar to update.
 _QUIET_POLL_INTERVAL = 2.0
-# Seconds between checks of whether the local broker can store events.
-_STORAGE_CHECK_INTERVAL = 5.0
 # Seconds for which the status checks stay frequent, to show the dashboard's URL promptly.
 _STARTUP_SECONDS = 10.0
 # Seconds that the agent may take to exit, beyond its grace period.
 _AGENT_EXIT_MARGIN = 10.0
-# Seconds to wait for an event that explains a nonzero exit code of the agent.
-_EXIT_EVENT_TIMEOUT = 1.0
 # Seconds that the remaining processes may take to exit after the agent.
 _SERVICE_GRACE = 5.0
 # The event categories needed for the summary of a run. They exclude the per-step events.
@@ -120,9 +112,9 @@ class Launcher:
     4. `_conclude` determines this node's outcome and prints the summary.
     5. `_shut_down` stops the remaining processes. It also runs after an error in any other phase.
 
-    Signal handlers and background tasks request a stop by updating `_stop`, and `_supervise_agent`
-    then stops the agent. A signal before phase 3, or a second signal, cancels the main task
-    instead. Only the event loop changes the launcher's fields.
+    Signal handlers and background tasks request a stop by updating `_stop_causes`, and
+    `_supervise_agent` then stops the agent. A signal before phase 3, or a second signal, cancels
+    the main task instead. Only the event loop changes the launcher's fields.
     """
 
     def __init__(
@@ -136,7 +128,7 @@ class Launcher:
         self._directory = directory
         self._location = location
         self._screen = screen
-        self._started = time.monotonic()
+        self._started_at = time.monotonic()
         self._started_unix_time = time.time()
 
         self._supervisor = process_supervisor.ProcessSupervisor(
@@ -168,19 +160,30 @@ class Launcher:
         self._lease: TermLease | None = None
         # Holds the file lock that reserves the node's name.
         self._node_name_lock = contextlib.ExitStack()
-        # Set when the current event log has opened any run.
-        self._log_has_run = asyncio.Event()
 
         # Why and how this node exits.
-        self._stop = StopCauses()
-        self._agent_code = 0
-        # The agent's exit code if the job or the broker has rejected it permanently.
-        self._rejection_code: int | None = None
-        self._broker_failures = process_supervisor.BrokerFailureCounter()
+        self._stop_causes = StopCauses()
+        self._agent_exit_code = 0
         # Whether this node gave up waiting for the broker.
         self._has_lost_broker = False
         # The outcome as `reknit status --all` shows it.
         self._outcome_text = ""
+
+        self._exit_policy = AgentExitPolicy(
+            self._observer,
+            self._plane,
+            self._stop_causes,
+            on_broker_timeout=lambda: self._give_up_on_broker(self._spec.join_timeout),
+        )
+        self._log_recovery = LogRecovery(
+            launch.job,
+            self._observer,
+            self._stop_causes,
+            self._background,
+            current_run=lambda: self._spec.run,
+            is_leaving=lambda: self._is_leaving,
+            notify=self._notify,
+        )
 
     async def run(self) -> int:
         """Take part in the job until this node's processes exit, and return the exit code."""
@@ -223,11 +226,11 @@ class Launcher:
         self._background.start(self._plane.watch(bus, self._record_processes))
 
         while True:
-            entry = await self._enter(bus)
-            if entry.finished is not None:
-                await self._report_finished_run(bus, entry.finished)
-                return entry.finished.outcome
-            if await self._join_run(bus, entry):
+            joined_run = await self._enter(bus)
+            if joined_run.finished is not None:
+                await self._report_finished_run(bus, joined_run.finished)
+                return joined_run.finished.outcome
+            if await self._join_run(bus, joined_run):
                 break
             spec = msgspec.structs.replace(self._launch.spec, run=new_run_id())
             self._launch = dataclasses.replace(self._launch, spec=spec)
@@ -235,14 +238,14 @@ class Launcher:
 
     @property
     def _broker_key(self) -> str:
-        meeting = self._location.meeting
-        if meeting is None:
+        role = self._location.rendezvous_role
+        if role is None:
             return broker_key(self._plane.endpoint.url)
-        return broker_key(f"nats://{meeting.rendezvous}")
+        return broker_key(f"nats://{role.rendezvous}")
 
     @property
     def _is_leaving(self) -> bool:
-        return self._stop.requested.is_set() or self._observer.over.is_set()
+        return self._stop_causes.requested.is_set() or self._observer.run_finished.is_set()
 
     def _is_connected_to_run(self, bus: Bus) -> bool:
         """Return whether the bus is connected to the event log that has opened this node's run."""
@@ -261,17 +264,18 @@ class Launcher:
         )
         async with Tasks() as tasks:
             entering = tasks.start(submission.enter())
-            stopping = tasks.start(self._stop.requested.wait())
+            stopping = tasks.start(self._stop_causes.requested.wait())
             await asyncio.wait({entering, stopping}, return_when=asyncio.FIRST_COMPLETED)
-            if self._stop.fatal_error:
-                raise RunFailed(self._stop.fatal_error)
-        entry: JoinedRun = entering.result()  # After a stop signal, this raises `CancelledError`.
-        self._spec = entry.spec
-        self._node = entry.node
-        self._observer.take_part_in(entry.spec, entry.node, entry.event_log)
-        return entry
+            if self._stop_causes.fatal_error:
+                raise RunFailed(self._stop_causes.fatal_error)
+        # After a stop signal, this raises `CancelledError`.
+        joined_run: JoinedRun = entering.result()
+        self._spec = joined_run.spec
+        self._node = joined_run.node
+        self._observer.take_part_in(joined_run.spec, joined_run.node, joined_run.event_log)
+        return joined_run
 
-    async def _join_run(self, bus: Bus, entry: JoinedRun) -> bool:
+    async def _join_run(self, bus: Bus, joined_run: JoinedRun) -> bool:
         """Run this node's agent.
 
         Return False if the run never started, because a competing run had precedence.
@@ -287,10 +291,10 @@ class Launcher:
 
         lease = self._start_lease(bus)
         self._lease = lease
-        register = functools.partial(self._on_new_log, bus)
+        register = functools.partial(self._log_recovery.on_new_log, bus)
         bus.on_new_log.append(register)
         bus.on_disconnect.append(lease.renew_now)
-        if bus.event_log_id != entry.event_log:
+        if bus.event_log_id != joined_run.event_log:
             # The event log was replaced before the callback above was installed.
             register()
 
@@ -309,7 +313,7 @@ class Launcher:
         has_lost_claim = lease.is_superseded
         if has_lost_claim:
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._observer.over.wait(), FINISH_EVENT_TIMEOUT)
+                await asyncio.wait_for(self._observer.run_finished.wait(), FINISH_EVENT_TIMEOUT)
         else:
             await self._run_agent(bus)
         bus.on_new_log.remove(register)
@@ -317,7 +321,7 @@ class Launcher:
         finished = self._observer.status.finished
         is_withdrawn = finished is not None and finished.withdrawn
         was_displaced = has_lost_claim or is_withdrawn
-        if self._stop.requested.is_set() or not was_displaced:
+        if self._stop_causes.requested.is_set() or not was_displaced:
             return True
         await subscription.stop()
         await lease.release()
@@ -351,15 +355,17 @@ class Launcher:
         if self._host_reporter is not None:
             self._background.start(self._host_reporter.run(bus, self._observer, self._address))
         self._background.start(self._handle_preemption())
-        self._background.start(self._end_run_without_storage(bus))
+        self._background.start(
+            stop_if_storage_stalls(bus, self._launch.job, self._plane, self._stop_causes)
+        )
 
     def _on_event(self, received: Received) -> None:
         self._observer.on_event(received)
         event = received.event
         if isinstance(event, JobSubmitted):
-            self._log_has_run.set()
+            self._log_recovery.on_run_opened()
         if isinstance(event, RunRefused) and event.run == self._spec.run:
-            self._stop.fail(event.reason)
+            self._stop_causes.fail(event.reason)
 
         lease_events = (JobSubmitted, JobFinished, JobStopRequested, CheckpointFailed)
         if self._observer.live and isinstance(event, lease_events):
@@ -376,41 +382,9 @@ class Launcher:
             return "running"
         return "disconnected"
 
-    def _on_new_log(self, bus: Bus) -> None:
-        """Start the recovery after the broker has replaced a lost event log with an empty one."""
-        bus.discard_unsent()
-        self._log_has_run.clear()
-        self._background.start(self._register_run(bus, self._observer.memory, bus.event_log_id))
-
-    async def _register_run(self, bus: Bus, memory: RunRemembered, event_log: str) -> None:
-        """Register this node's run with a new event log.
-
-        The membership service continues the run from the `memory` that is registered first, so a
-        node with outdated knowledge lets other nodes go first. A node that is leaving does not
-        register, so that a resubmitted command can open a new run.
-        """
-        spec = memory.spec
-        decision = registration(await read_own_record(spec, self._launch.job), spec)
-        if decision == "defer" and not self._log_has_run.is_set():
-            self._notify(
-                f"waiting for a node with a more recent state of run {spec.run} to reconnect"
-            )
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._log_has_run.wait(), spec.join_timeout or JOIN_TIMEOUT)
-
-        is_obsolete = bus.event_log_id != event_log or self._spec.run != spec.run
-        if self._is_leaving or is_obsolete:
-            return
-        if decision != "completed":
-            bus.post(self._launch.job, memory)
-        elif self._observer.event_log != event_log:  # Otherwise, the new log reports the end.
-            self._stop.fail(
-                f"the other nodes completed run {spec.run} while this node was disconnected"
-            )
-
     def _request_end(self, bus: Bus) -> None:
         """Request the end of a superseded run, from the event log that controlled its term."""
-        if self._is_connected_to_run(bus) and not self._observer.over.is_set():
+        if self._is_connected_to_run(bus) and not self._observer.run_finished.is_set():
             request = RunEndRequested(
                 run=self._spec.run, outcome="failed", reason=SUPERSEDED, superseded=True
             )
@@ -418,10 +392,10 @@ class Launcher:
 
     async def _connect(self) -> Bus:
         """Start or find the broker, and connect to it."""
-        meeting = self._location.meeting
+        role = self._location.rendezvous_role
         source = f"{LAUNCHER}/{self._node}"
-        if meeting is not None:
-            bus = await rendezvous.connect(meeting, self._plane, source)
+        if role is not None:
+            bus = await rendezvous.connect(role, self._plane, source)
         else:
             if self._location.endpoint is not None:
                 self._plane.use(self._location.endpoint)
@@ -458,15 +432,15 @@ class Launcher:
             f"run {end.run} of job {self._launch.job} {verb} before this node joined, so "
             "there is nothing to do; add --resume never to train again from step 0"
         )
-        ending = RunSummary(
+        summary = RunSummary(
             end.outcome, end.reason, 0.0, self._observer.status, self._observer.failures
         )
-        for text, color in final_summary(ending):
+        for text, color in final_summary(summary):
             self._screen.note(text, color)
 
     async def _reply_with_run(self, _request: bytes) -> bytes:
         """Reply to a ping with the run's ID, or with no data if this node will not continue it."""
-        is_abandoning = bool(self._stop.signals) and self._observer.status.mode != "ring"
+        is_abandoning = bool(self._stop_causes.signals) and self._observer.status.mode != "ring"
         if is_abandoning or self._observer.status.finished is not None:
             return b""
         return self._spec.run.encode()
@@ -474,13 +448,13 @@ class Launcher:
     @property
     def _address(self) -> str:
         """The address at which other nodes can reach this node."""
-        if self._location.meeting is not None:
-            return self._location.meeting.address
+        if self._location.rendezvous_role is not None:
+            return self._location.rendezvous_role.address
         return self._launch.node_settings.host or route_to(self._plane.endpoint.url)
 
     async def _run_agent(self, bus: Bus) -> None:
         """Start this node's agent, unless a stop was requested, and wait for its final exit."""
-        if self._stop.signals:
+        if self._stop_causes.signals:
             return
         agent = agent_program(
             self._launch,
@@ -490,55 +464,11 @@ class Launcher:
             host=self._address,
             directory=self._directory,
         )
-        await self._supervisor.start(agent, self._is_final_agent_exit)
+        await self._supervisor.start(agent, self._exit_policy.is_final)
         self._record_processes()
         await self._supervise_agent(bus)
-        if error := self._rejection_error():
+        if error := self._exit_policy.rejection_error(self._launch.job, self._node):
             raise error  # The job belongs to other nodes, so do not publish its end.
-
-    async def _is_final_agent_exit(self, code: int) -> bool:
-        """Return whether the agent's exit is final. Otherwise, the supervisor restarts it."""
-        if code == 0 or self._stop.signals or self._stop.fatal_error:
-            return True
-        if code in (UsageError.exit_code, Unauthorized.exit_code):
-            self._rejection_code = code  # The node name is taken, or the credentials are wrong.
-            return True
-        is_joining_remote_job = not self._plane.hosts_broker and not self._observer.has_joined
-        if is_joining_remote_job and self._broker_failures.record_exit(code):
-            return True
-        # Only the agent knows whether a ring still trains without the broker.
-        if code == MISSING_NODES_EXIT_CODE:
-            if not self._observer.status.stopping:
-                self._give_up_on_broker(self._spec.join_timeout)
-            return True
-
-        # A positive code can mean a crash or a deliberate exit. Only a deliberate exit has an
-        # event, which may arrive after the process has exited.
-        deadline = time.monotonic() + _EXIT_EVENT_TIMEOUT
-        while code > 0 and time.monotonic() < deadline:
-            if self._observer.agent_left is not None or self._observer.status.finished is not None:
-                return True  # The agent has left the job, or the job has finished.
-            await asyncio.sleep(0.02)
-        return False
-
-    def _rejection_error(self) -> ReknitError | None:
-        """Return the error that kept this node from joining the job, if any."""
-        if self._rejection_code == Unauthorized.exit_code:
-            return Unauthorized(
-                f"the broker {self._plane.endpoint.url} rejected the credentials of node "
-                f"{self._node!r}",
-                hint="check the user name and password, or the credentials file, passed to --nats",
-            )
-        if self._rejection_code is not None:
-            message = f"job {self._launch.job!r} rejected the agent of node {self._node!r}"
-            return UsageError(message, hint="choose a different name for this node with --node")
-        if self._broker_failures.is_broker_down:
-            return ControlPlaneUnreachable(
-                f"the broker {self._plane.endpoint.url} became unreachable before this node "
-                f"joined job {self._launch.job}",
-                hint="the job has probably just finished; if not, run the command again",
-            )
-        return None
 
     async def _supervise_agent(self, bus: Bus) -> None:
         """Display the progress and act on stop requests until the agent's final exit.
@@ -548,7 +478,7 @@ class Launcher:
         broker to stay unreachable indefinitely.
         """
         agent_exit = asyncio.create_task(self._supervisor.wait(AGENT))
-        stopping = self._background.start(self._stop.requested.wait())
+        stopping = self._background.start(self._stop_causes.requested.wait())
         exit_timeout = 2 * self._launch.node_settings.grace + _AGENT_EXIT_MARGIN
         kill_at: float | None = None
         connected_at = time.monotonic()
@@ -558,7 +488,7 @@ class Launcher:
             await self._observer.subscribe_heartbeats(bus)
 
             if kill_at is None:
-                if self._stop.signals:
+                if self._stop_causes.signals:
                     kill_at = time.monotonic() + exit_timeout
                     await self._leave(bus)
             elif time.monotonic() > kill_at:
@@ -574,7 +504,7 @@ class Launcher:
             if self._needs_broker() and 0 < timeout < time.monotonic() - connected_at:
                 self._give_up_on_broker(timeout)
 
-            if self._stop.fatal_error and not self._supervisor.stopping():
+            if self._stop_causes.fatal_error and not self._supervisor.stopping():
                 self._supervisor.signal(AGENT, signal.SIGTERM)
                 if kill_at is None:
                     kill_at = time.monotonic() + exit_timeout
@@ -582,7 +512,7 @@ class Launcher:
     async def _wait_for_next_check(
         self, bus: Bus, agent_exit: asyncio.Future[Any], stopping: asyncio.Future[Any]
     ) -> None:
-        has_started = time.monotonic() - self._started >= _STARTUP_SECONDS
+        has_started = time.monotonic() - self._started_at >= _STARTUP_SECONDS
         is_steady = has_started and bus.connected and not stopping.done()
         if is_steady and self._spec.mode != "ring":
             await asyncio.wait(
@@ -603,44 +533,24 @@ class Launcher:
         return is_embedded and self._spec.mode != "ring"
 
     def _give_up_on_broker(self, timeout: float) -> None:
-        meeting = self._location.meeting
-        address = self._plane.endpoint.url if meeting is None else meeting.rendezvous
-        self._stop.fatal_error = f"the broker at {address} was unreachable for {timeout:g} s"
+        role = self._location.rendezvous_role
+        address = self._plane.endpoint.url if role is None else role.rendezvous
+        self._stop_causes.fatal_error = f"the broker at {address} was unreachable for {timeout:g} s"
         self._has_lost_broker = True
-
-    async def _end_run_without_storage(self, bus: Bus) -> None:
-        """Stop this node if training has stalled because its broker cannot store events."""
-        wait = StorageWait(time.monotonic())
-
-        def on_heartbeat(_job: str, heartbeat: AnyHeartbeat) -> None:
-            nonlocal wait
-            wait = wait.after(heartbeat, time.monotonic())
-
-        while not wait.has_expired(time.monotonic()):
-            async with contextlib.AsyncExitStack() as sampling:
-                if self._plane.storage_problem is not None and bus.connected:
-                    listener = await bus.subscribe_heartbeats(on_heartbeat, job=self._launch.job)
-                    sampling.push_async_callback(listener.stop)
-                await asyncio.sleep(_STORAGE_CHECK_INTERVAL)
-            if self._plane.storage_problem is None:
-                wait = StorageWait(time.monotonic())
-        self._stop.fail(
-            f"{self._plane.storage_problem}, and the job has not trained for {STORAGE_TIMEOUT:g} s"
-        )
 
     async def _handle_preemption(self) -> None:
         """Wait for a preemption notice, and handle it like SIGTERM."""
         notice = await self._preemption.wait()
-        if not self._stop.signals:
-            self._stop.notice = notice
-            self._stop.is_preemption = True
-            self._stop.add_signal(signal.SIGTERM)
+        if not self._stop_causes.signals:
+            self._stop_causes.notice = notice
+            self._stop_causes.is_preemption = True
+            self._stop_causes.add_signal(signal.SIGTERM)
 
     def _departure(self, bus: Bus) -> Departure:
         return Departure(
             bus,
             self._observer,
-            self._stop,
+            self._stop_causes,
             grace=self._launch.node_settings.grace,
             hosts_broker=self._plane.hosts_broker,
         )
@@ -650,14 +560,16 @@ class Launcher:
         self._observer.is_leaving = True
         self._renew_lease()
         # An agent that is still starting has no ranks, and ignores some of the other signals.
-        number = self._stop.signals[0] if self._observer.has_joined else signal.SIGTERM
+        number = self._stop_causes.signals[0] if self._observer.has_joined else signal.SIGTERM
         self._supervisor.signal(AGENT, number)
 
-        if self._stop.notice is None:
-            self._stop.notice = await self._preemption.poll()
-        if self._stop.notice and self._observer.has_joined:
+        if self._stop_causes.notice is None:
+            self._stop_causes.notice = await self._preemption.poll()
+        if self._stop_causes.notice and self._observer.has_joined:
             # Record the reason for the other nodes.
-            bus.post(self._launch.job, DrainRequested(target=self._node, reason=self._stop.notice))
+            bus.post(
+                self._launch.job, DrainRequested(target=self._node, reason=self._stop_causes.notice)
+            )
         await self._departure(bus).announce(self._notify)
 
     async def _conclude(self, bus: Bus) -> str:
@@ -666,17 +578,16 @@ class Launcher:
         has_run_agent = self._supervisor.was_started(AGENT)
         code = await self._supervisor.wait(AGENT) if has_run_agent else 0
         outcome, reason = await departure.determine_outcome(code, has_run_agent=has_run_agent)
-        self._agent_code = code
+        self._agent_exit_code = code
 
         assert self._lease is not None
         if outcome == "completed":
             await self._lease.record_completion()
         await self._observer.find_unannounced_checkpoint()
         status = self._observer.status
-        if outcome == "failed" and self._stop.fatal_error and status.finished is None:
-            self._outcome_text = summarize_outcome(
-                status, "stopped"
-            )  # The run is only interrupted.
+        if outcome == "failed" and self._stop_causes.fatal_error and status.finished is None:
+            # The run is only interrupted.
+            self._outcome_text = summarize_outcome(status, "stopped")
         else:
             self._outcome_text = summarize_outcome(status, outcome)
 
@@ -693,26 +604,26 @@ class Launcher:
         self._screen.status("")
 
         status = self._observer.status
-        ending = RunSummary(
+        summary = RunSummary(
             outcome=outcome,
             reason=reason,
-            seconds=time.monotonic() - self._started,
+            seconds=time.monotonic() - self._started_at,
             status=status,
             failures=self._observer.failures,
             proof=proof,
-            code=self._agent_code,
-            fatal_error=self._stop.fatal_error,
+            code=self._agent_exit_code,
+            fatal_error=self._stop_causes.fatal_error,
         )
         command = functools.partial(repeat_command, self._launch)
-        summary = final_summary(ending)
-        summary += next_steps(status, outcome)
-        summary += loss_spike_advice(status, command)
-        summary += numerical_fault_advice(status, command)
+        summary_lines = final_summary(summary)
+        summary_lines += next_steps(status, outcome)
+        summary_lines += loss_spike_advice(status, command)
+        summary_lines += numerical_fault_advice(status, command)
 
         timeline = await self._observer.complete_timeline(bus)
         goodput = goodput_line(timeline, self._observer.status)
         # People and schedulers look for the cause of a failure at the end of the output.
-        lines = goodput + summary if outcome == "failed" else summary + goodput
+        lines = goodput + summary_lines if outcome == "failed" else summary_lines + goodput
         for text, color in lines:
             self._screen.note(text, color)
 
@@ -723,7 +634,7 @@ class Launcher:
         if bus is not None:
             with contextlib.suppress(ReknitError):
                 await bus.close()
-        grace = 0.0 if self._stop.is_forced else _SERVICE_GRACE
+        grace = 0.0 if self._stop_causes.is_forced else _SERVICE_GRACE
         await self._supervisor.stop(grace)
         if self._lease is not None:
             await self._lease.release()
@@ -743,8 +654,8 @@ class Launcher:
         is_agent_done = left is not None and left.done
         end = NodeEnd(
             outcome,
-            agent_code=self._agent_code,
-            stop_signal=self._stop.first_signal,
+            agent_code=self._agent_exit_code,
+            stop_signal=self._stop_causes.first_signal,
             has_timed_out=self._has_lost_broker or lacked_nodes,
             is_dismissed=self._observer.was_removed or is_agent_done,
         )
@@ -758,19 +669,19 @@ class Launcher:
             if self._observer.has_joined:
                 self._supervisor.signal(AGENT, number)
             return
-        if self._stop.signals and number not in (signal.SIGINT, signal.SIGTERM):
+        if self._stop_causes.signals and number not in (signal.SIGINT, signal.SIGTERM):
             # A closing terminal, for example, sends SIGHUP twice. That must not shorten the grace
             # period.
             return
-        if self._stop.is_preemption and number == signal.SIGTERM:
+        if self._stop_causes.is_preemption and number == signal.SIGTERM:
             # The preemption notice announced this SIGTERM, so it must not shorten the grace period.
             return
 
-        self._stop.add_signal(number)
-        if self._stop.is_forced:
+        self._stop_causes.add_signal(number)
+        if self._stop_causes.is_forced:
             self._notify("killing all processes on this node", warning=True)
             self._supervisor.kill()
-        if not self.has_joined_run or self._stop.is_forced:
+        if not self.has_joined_run or self._stop_causes.is_forced:
             assert self._main_task is not None
             self._main_task.cancel()
 
@@ -778,7 +689,7 @@ class Launcher:
         if notice.kind in {"died", "given up"}:
             self._notify(str(notice), warning=True)
         if notice.kind == "given up" and notice.name in {AGENT, "membership"}:
-            self._stop.fail(str(notice))
+            self._stop_causes.fail(str(notice))
         if notice.kind == "started" and self._observer.live:
             self._record_processes()
 
@@ -813,7 +724,7 @@ class Launcher:
         Training does not need the file, so a failure only warns.
         """
         try:
-            self._directory.note(run, self._node, checkpoint_dir, ended=ended)
+            self._directory.update_run_file(run, self._node, checkpoint_dir, ended=ended)
         except (UsageError, OSError) as error:
             self._notify(
                 f"{error}; `reknit status` may show outdated processes for this node", warning=True

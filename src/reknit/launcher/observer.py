@@ -83,10 +83,10 @@ class RunObserver:
     Attributes:
         node: The name of this node, which `take_part_in` sets.
         event_log: The incarnation of the latest event log that has opened this node's run.
-        memory: What a new event log would need to continue the run.
+        recovery_state: What a new event log would need to continue the run.
         live: False while past events are replayed, which are not displayed.
         is_abridged: Whether `timeline` lacks periodic events from before this launcher started.
-        over: Set when this node's run has finished.
+        run_finished: Set when this node's run has finished.
         has_joined: Whether this node's agent has joined the job.
         agent_left: The event with which this node's agent left.
         was_removed: Whether an operator made the latest request to drain a part of this node.
@@ -99,10 +99,10 @@ class RunObserver:
         self.timeline = Timeline()
         self.node = ""
         self.event_log = ""
-        self.memory = RunRemembered(spec=JobSubmitted(run="", script=""))
+        self.recovery_state = RunRemembered(spec=JobSubmitted(run="", script=""))
         self.live = False
         self.is_abridged = False
-        self.over = asyncio.Event()
+        self.run_finished = asyncio.Event()
         self.has_joined = False
         self.agent_left: AgentLeft | None = None
         self.was_removed = False
@@ -137,16 +137,16 @@ class RunObserver:
     @property
     def spec(self) -> JobSubmitted:
         """The submission of the run that this node belongs to."""
-        return self.memory.spec
+        return self.recovery_state.spec
 
     def take_part_in(self, spec: JobSubmitted, node: str, event_log: str) -> None:
         """Set this node's run, and prepare to read the event log from its start."""
-        self.memory = RunRemembered(spec=spec)
+        self.recovery_state = RunRemembered(spec=spec)
         self.node = node
         self.agent_left = None
         self.has_joined = False
         self.live = False
-        self.over.clear()
+        self.run_finished.clear()
         self._has_next_run = False
         self._reset_for_log(event_log)
 
@@ -161,7 +161,7 @@ class RunObserver:
         """Apply an event to the job's status, and print it if it is relevant to the user."""
         event = received.event
         opens_own_run = isinstance(event, JobSubmitted) and event.run == self.spec.run
-        if self.over.is_set() and isinstance(event, JobSubmitted):
+        if self.run_finished.is_set() and isinstance(event, JobSubmitted):
             self._has_next_run = True
         if self._has_next_run:
             return  # The summary and the exit code are those of this node's own run.
@@ -182,9 +182,9 @@ class RunObserver:
             self.timeline, event, self.status, received.stored
         )
         if self.status.run == self.spec.run:
-            self.memory = remember(self.memory, event)
+            self.recovery_state = remember(self.recovery_state, event)
             if self.status.finished is not None:
-                self.over.set()
+                self.run_finished.set()
         if self.live:
             self._on_live_event(event, before)
 
@@ -211,7 +211,7 @@ class RunObserver:
     def _print_event(self, event: Event, before: Status) -> None:
         awaited = False
         if isinstance(event, WorldChanged):
-            awaited = self._waiting_notices.should_print(event.awaiting, time.monotonic())
+            awaited = self._waiting_notices.record_if_due(event.awaiting, time.monotonic())
         elif isinstance(event, WorkerLeasing):
             message = describe_resumed(before.leases, self.status.leases)
             if message:
@@ -339,7 +339,7 @@ class RunObserver:
         now = time.monotonic()
         if now < self._next_dashboard_check:
             return
-        message = self._plane.dashboard_message()
+        message = self._plane.poll_dashboard_message()
         if message is None:
             return
 
@@ -359,7 +359,7 @@ class RunObserver:
         awaiting = pause_reason(self.status)
         progress = progress_key(self.status, started=started)
         if awaiting:
-            should_print = self._waiting_notices.should_print(awaiting, now)
+            should_print = self._waiting_notices.record_if_due(awaiting, now)
         else:
             should_print = progress != self._logged_progress
         if should_print:

@@ -1,7 +1,4 @@
-"""Formats the progress bar of `reknit run` and its one-line notices about events.
-
-All functions are pure.
-"""
+"""Formats the progress bar of `reknit run` and its one-line notices about events."""
 
 from __future__ import annotations
 
@@ -57,7 +54,8 @@ MODE_LINES = {
     ),
 }
 
-_ADVICE = frozenset({"straggler"})  # Alerts whose informational variants are printed too.
+# Alerts whose informational variants are printed too.
+_PRINTED_INFO_ALERTS = frozenset({"straggler"})
 
 
 def is_in_progress(status: Status) -> bool:
@@ -345,7 +343,7 @@ def _restart_membership_line(world: WorldChanged) -> tuple[str, Color] | None:
 
 
 def _is_printed(alert: Alert) -> bool:
-    if alert.alert in _ADVICE:
+    if alert.alert in _PRINTED_INFO_ALERTS:
         return True
     return alert.severity != "info" and alert.alert not in _REDUNDANT_ALERTS
 
@@ -423,7 +421,7 @@ class WaitingNotices:
         self._text: str | None = None
         self._printed_at = 0.0
 
-    def should_print(self, text: str, now: float) -> bool:
+    def record_if_due(self, text: str, now: float) -> bool:
         """Return whether a message is new or due to be repeated, and record it if so."""
         is_recent = text == self._text and now - self._printed_at < REPEAT_INTERVAL
         if not text or is_recent:

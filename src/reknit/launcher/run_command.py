@@ -34,10 +34,10 @@ def run_node(settings: Settings, script_name: str, args: tuple[str, ...]) -> int
     with contextlib.ExitStack() as stack:
         namer = JobNamer(settings, flags, script, home, stack)
         if flags.rendezvous is None:
-            meeting = None
+            rendezvous_role = None
             directory = home.job(namer.choose())
         else:
-            meeting = rendezvous.locate(
+            rendezvous_role = rendezvous.locate(
                 flags.rendezvous,
                 job_id=flags.job,
                 choose_name=lambda: (namer.choose(), namer.resumes),
@@ -45,11 +45,11 @@ def run_node(settings: Settings, script_name: str, args: tuple[str, ...]) -> int
                 home=home,
                 host=settings.node.host,
             )
-            namer.resumes |= meeting.resumes
-            directory = home.job(meeting.job)
+            namer.resumes |= rendezvous_role.resumes
+            directory = home.job(rendezvous_role.job)
 
         is_new_job = not directory.path.exists() or directory == namer.created_directory
-        location = locate_control_plane(settings, home, directory, meeting)
+        location = locate_control_plane(settings, home, directory, rendezvous_role)
         key = key_for(home, location, directory.name)
         if key is not None:
             # Make checkpoints, cached data and logs private. Child processes inherit this.
@@ -60,7 +60,13 @@ def run_node(settings: Settings, script_name: str, args: tuple[str, ...]) -> int
         screen = Screen()
         try:
             launch = build_launch_spec(
-                settings, flags, script, directory, secret=secret, key=key, meeting=meeting
+                settings,
+                flags,
+                script,
+                directory,
+                secret=secret,
+                key=key,
+                rendezvous_role=rendezvous_role,
             )
             launcher = Launcher(namer.apply_to(launch), directory, location, screen)
             namer.record_start(directory)
@@ -72,7 +78,7 @@ def run_node(settings: Settings, script_name: str, args: tuple[str, ...]) -> int
             # If no run started, `reknit status` must not find a job. Another node may share the
             # directory, though.
             has_joined_run = launcher is not None and launcher.has_joined_run
-            if is_new_job and not has_joined_run and not directory.controlled:
+            if is_new_job and not has_joined_run and not directory.is_broker_locked:
                 shutil.rmtree(directory.path, ignore_errors=True)
 
 

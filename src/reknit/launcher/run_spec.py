@@ -78,7 +78,7 @@ class LaunchSpec:
         script: The script as the user typed it.
         ranks: The options for starting and stopping the ranks.
         rendezvous: Whether the nodes meet through torchrun's rendezvous flags.
-        named: Whether `job` identifies the training, so that its unfinished run is resumed.
+        auto_resume: Whether `job` identifies the training, so that its unfinished run is resumed.
         secured: Whether this node uses a credentials file from `reknit secure`.
     """
 
@@ -94,7 +94,7 @@ class LaunchSpec:
     script: str
     ranks: RankOptions
     rendezvous: bool
-    named: bool = False
+    auto_resume: bool = False
     secured: bool = False
 
 
@@ -103,21 +103,21 @@ class ControlPlaneLocation:
     """The location of the job's control plane, determined before any process is started.
 
     An external broker has only `endpoint`. An embedded broker has `directory`, `host` and `port`.
-    A rendezvous has `meeting`, and also `directory` on a node that may start the broker.
+    A rendezvous has `rendezvous_role`, and also `directory` on a node that may start the broker.
 
     Attributes:
         endpoint: The broker of `--nats` or `reknit up`.
         directory: The directory whose broker is used or started.
         host: The listen address, if this launcher starts the broker. The default is loopback.
         port: The listen port; 0 selects one automatically.
-        meeting: This node's role in the rendezvous of torchrun's flags.
+        rendezvous_role: This node's role in the rendezvous of torchrun's flags.
     """
 
     endpoint: Endpoint | None = None
     directory: JobDirectory | None = None
     host: str = ""
     port: int = 0
-    meeting: RendezvousRole | None = None
+    rendezvous_role: RendezvousRole | None = None
 
 
 def new_run_id() -> str:
@@ -142,7 +142,7 @@ def build_launch_spec(
     *,
     secret: str,
     key: Key | None,
-    meeting: RendezvousRole | None,
+    rendezvous_role: RendezvousRole | None,
 ) -> LaunchSpec:
     """Build and validate the configuration of a `reknit run` command from its settings and script.
 
@@ -151,7 +151,7 @@ def build_launch_spec(
     job = directory.name
     node = settings.node
     checkpointing = settings.checkpoint
-    has_name = bool(flags.job or meeting)
+    has_name = bool(flags.job or rendezvous_role)
     if node.host:
         check_node_address(node.host)
     _check_resume(settings, has_name=has_name)
@@ -160,14 +160,14 @@ def build_launch_spec(
     _check_reduction(settings)
     _check_rollback(settings, has_name=has_name)
 
-    if meeting is None:
+    if rendezvous_role is None:
         secret = job_secret(settings, secret, directory, key)
         default_node = node_name()
         at_terminal = sys.stdin is not None and sys.stdin.isatty()
         identity = scheduler_run_id(settings.job.run_id, os.environ, at_terminal=at_terminal)
     else:
-        secret = derive(meeting.secret, job, "job")
-        default_node = meeting.node
+        secret = derive(rendezvous_role.secret, job, "job")
+        default_node = rendezvous_role.node
         # As with torchrun, a rendezvous command starts a new run even if it is repeated within one
         # Slurm step.
         identity = settings.job.run_id
@@ -202,8 +202,8 @@ def build_launch_spec(
         module=bool(script.module),
         script=script.typed,
         ranks=msgspec.structs.replace(flags.ranks, allow_remote_ranks=allow_remote_ranks),
-        rendezvous=meeting is not None,
-        named=bool(settings.job.job),
+        rendezvous=rendezvous_role is not None,
+        auto_resume=bool(settings.job.job),
     )
 
 
@@ -222,7 +222,7 @@ def _build_submission(
     resumes = _requests_resume(settings)
     names_run = resumes and checkpointing.resume != "latest"
     resume_run = checkpointing.resume if names_run else ""
-    gossip = job_settings.gossip if job_settings.nnodes.most > 1 else "off"
+    gossip = job_settings.gossip if job_settings.nnodes.maximum > 1 else "off"
 
     spec = JobSubmitted(
         **child_process_env.matching_fields(
@@ -231,8 +231,8 @@ def _build_submission(
         run=new_run_id(),
         script=script.target,
         args=script.args,
-        min_nodes=job_settings.nnodes.least,
-        max_nodes=job_settings.nnodes.most,
+        min_nodes=job_settings.nnodes.minimum,
+        max_nodes=job_settings.nnodes.maximum,
         node_counts=job_settings.nnodes.counts,
         nproc_per_node=count_workers(job_settings.nproc_per_node),
         secret_check=secret_hash,
@@ -351,8 +351,8 @@ def _check_node_counts(settings: Settings) -> None:
             f"--nnodes {nodes} cannot be combined with --ring, which trains on any number of "
             "nodes in a range",
             hint=(
-                f"use --nnodes {nodes.least}:{nodes.most}; in ring mode, the global batch is the "
-                "same at every size"
+                f"use --nnodes {nodes.minimum}:{nodes.maximum}; in ring mode, the global batch is "
+                "the same at every size"
             ),
         )
 
@@ -413,7 +413,7 @@ def _autoscale(text: str) -> str:
 
 
 def locate_control_plane(
-    settings: Settings, home: Home, directory: JobDirectory, meeting: RendezvousRole | None
+    settings: Settings, home: Home, directory: JobDirectory, rendezvous_role: RendezvousRole | None
 ) -> ControlPlaneLocation:
     """Determine which NATS broker a job uses.
 
@@ -421,9 +421,9 @@ def locate_control_plane(
     job's existing broker, the broker of `reknit up`, or a new broker.
     """
     standalone = settings.torchrun.standalone
-    if meeting is not None:
-        store = directory if meeting.may_host else None
-        return ControlPlaneLocation(directory=store, meeting=meeting)
+    if rendezvous_role is not None:
+        store = directory if rendezvous_role.may_host else None
+        return ControlPlaneLocation(directory=store, rendezvous_role=rendezvous_role)
 
     if settings.control.nats:
         if standalone:
@@ -438,9 +438,11 @@ def locate_control_plane(
     embedded = ControlPlaneLocation(
         directory=directory, host=settings.node.host, port=settings.control.port
     )
-    if directory.controlled and not directory.holder().startswith(broker_lookup.READ):
+    if directory.is_broker_locked and not directory.holder().startswith(
+        broker_lookup.READ_ONLY_HOLDER
+    ):
         return embedded  # Another launcher on this machine already runs the job's broker.
-    shared = home.up.endpoint() if home.up.controlled else None
+    shared = home.up.endpoint() if home.up.is_broker_locked else None
     if standalone or shared is None or broker_lookup.store_directory(home, directory) == directory:
         _warn_of_loopback(settings)
         return embedded
@@ -449,7 +451,7 @@ def locate_control_plane(
 
 def _warn_of_loopback(settings: Settings) -> None:
     host = settings.node.host or "127.0.0.1"
-    if settings.job.nnodes.most > 1 and is_loopback(host):
+    if settings.job.nnodes.maximum > 1 and is_loopback(host):
         output.note(
             "the broker listens only on 127.0.0.1; to let other machines join, add --host with "
             "this machine's address"

@@ -83,7 +83,8 @@ class Submission:
         bus: The connection to the job's broker.
         launch: This launcher's command.
         directory: The job's local state directory.
-        claims: Receives the file lock that reserves this node's name, which outlives `enter`.
+        node_name_lock: Receives the file lock that reserves this node's name, which outlives
+            `enter`.
         screen: Prints notices.
         broker: The result of `term_lease.broker_key`.
         hosts_broker: Whether this launcher runs the broker.
@@ -94,7 +95,7 @@ class Submission:
         bus: Bus,
         launch: LaunchSpec,
         directory: JobDirectory,
-        claims: contextlib.ExitStack,
+        node_name_lock: contextlib.ExitStack,
         screen: Screen,
         *,
         broker: str,
@@ -103,7 +104,7 @@ class Submission:
         self._bus = bus
         self._launch = launch
         self._directory = directory
-        self._node_name_lock = claims
+        self._node_name_lock = node_name_lock
         self._screen = screen
         self._broker = broker
         self._joining = JoiningNode(
@@ -319,7 +320,7 @@ class Submission:
         """
         launch = self._launch
         await in_thread(wait_for_checkpoint_dir, launch.spec.checkpoint_dir, launch.job)
-        is_independent = not (launch.named or launch.spec.resume or decision.canceled_run)
+        is_independent = not (launch.auto_resume or launch.spec.resume or decision.canceled_run)
         term = await next_term(
             launch, self._broker, self._screen.note, is_independent=is_independent
         )
@@ -384,7 +385,7 @@ async def has_live_launcher(bus: Bus, job: str, node: str, run_state: lifecycle.
 async def _has_active_run(bus: Bus, job: str, run: str) -> bool:
     """Return True if a launcher reports that `run` is active, regardless of the event log."""
     try:
-        reply = await bus.ask(run_service(job), ACTIVE_RUN)
+        reply = await bus.request_once(run_service(job), ACTIVE_RUN)
     except ControlPlaneUnreachable:
         return True  # A launcher is subscribed, but did not reply in time.
     return reply == run.encode()
@@ -449,7 +450,7 @@ def _build_submission(
     """Return the `JobSubmitted` event for a new run, and a message about its starting point."""
     previous = resume.previous_run(run_state, _read_latest_record(launch))
     may_resume = decision.has_started_fresh or not decision.spec.fresh
-    automatic = launch.named and may_resume
+    automatic = launch.auto_resume and may_resume
     spec, notice = choose_starting_point(decision.spec, launch.job, previous, automatic=automatic)
     return with_weights(spec), notice
 
@@ -465,6 +466,6 @@ def _read_latest_record(launch: LaunchSpec) -> RunRecord | None:
         )
     except CheckpointError:
         has_explicit_start = launch.spec.fresh or launch.spec.resume
-        if launch.named and not has_explicit_start:
+        if launch.auto_resume and not has_explicit_start:
             raise
         return None

@@ -60,36 +60,36 @@ class RunSummary:
         return _OUTCOME_COLORS.get(self.outcome, "yellow")
 
 
-def final_summary(ending: RunSummary) -> list[tuple[str, Color]]:
+def final_summary(summary: RunSummary) -> list[tuple[str, Color]]:
     """Return the summary that `reknit run` prints on exit, as `(text, color)` pairs.
 
     A root cause is listed first.
     """
-    if ending.status.mode == "ring":
-        lines = _ring_mode_lines(ending)
+    if summary.status.mode == "ring":
+        lines = _ring_mode_lines(summary)
     else:
-        lines = _restart_mode_lines(ending)
-    if ending.outcome != "failed":
-        lines += [(f"  {line}", "yellow") for line in ending.status.numerical_faults.summarize()]
-    if warning := ending.status.saving.non_finite_warning:
+        lines = _restart_mode_lines(summary)
+    if summary.outcome != "failed":
+        lines += [(f"  {line}", "yellow") for line in summary.status.numerical_faults.summarize()]
+    if warning := summary.status.saving.non_finite_warning:
         lines.append((f"  {warning}", "red"))
     return lines
 
 
-def _ring_mode_lines(ending: RunSummary) -> list[tuple[str, Color]]:
+def _ring_mode_lines(summary: RunSummary) -> list[tuple[str, Color]]:
     """Return the summary lines for a run in ring mode."""
     lines: list[tuple[str, Color]] = []
-    status = ending.status
-    is_completed = ending.outcome == "completed"
-    failed_after_training = is_completed and ending.code == 1
-    if ending.outcome == "failed" or failed_after_training:
-        lines += _root_cause_lines(ending)
+    status = summary.status
+    is_completed = summary.outcome == "completed"
+    failed_after_training = is_completed and summary.code == 1
+    if summary.outcome == "failed" or failed_after_training:
+        lines += _root_cause_lines(summary)
 
-    color = ending.color
-    job = _with_facts(status.job, _ring_mode_facts(ending))
-    message = f"{ending.outcome}: {job}"
-    if ending.reason and not is_completed:
-        message += f": {ending.reason}"
+    color = summary.color
+    job = _with_facts(status.job, _ring_mode_facts(summary))
+    message = f"{summary.outcome}: {job}"
+    if summary.reason and not is_completed:
+        message += f": {summary.reason}"
     if failed_after_training:
         message = f"training completed, but the script failed afterwards: {job}"
         color = "red"
@@ -97,28 +97,28 @@ def _ring_mode_lines(ending: RunSummary) -> list[tuple[str, Color]]:
     leases = summary_lines(progress_of(status.leases))
     if is_completed and status.terms is None and not leases:
         message += ": the script exited, but no step was trained in the ring"
-        lines.append(_with_resume_checks(ending, message, "yellow"))
+        lines.append(_with_resume_checks(summary, message, "yellow"))
         lines.append((f"  {_NEVER_JOINED}", "yellow"))
     else:
-        lines.append(_with_resume_checks(ending, message, color))
+        lines.append(_with_resume_checks(summary, message, color))
 
     lines += [(f"  {line}", "") for line in leases]
-    if warning := checkpoint_warning(status, ending.outcome):
+    if warning := checkpoint_warning(status, summary.outcome):
         lines.append((f"  {warning}", "yellow"))
-    return lines + _verification_lines(ending)
+    return lines + _verification_lines(summary)
 
 
-def _verification_lines(ending: RunSummary) -> list[tuple[str, Color]]:
+def _verification_lines(summary: RunSummary) -> list[tuple[str, Color]]:
     """Return the line with the result of the ledger verification and the hash of the state."""
     checks = []
     color: Color = ""
-    proof = ending.proof
+    proof = summary.proof
     if proof is not None and proof.steps:
         checks.append(f"ledger: {proof.text().splitlines()[0]}")
         if not proof.ok:
             color = "red"
 
-    finished = ending.status.finished
+    finished = summary.status.finished
     if finished is not None and finished.state_hash:
         checks.append(f"state hash {finished.state_hash}")
     if not checks:
@@ -132,29 +132,29 @@ def _with_facts(job: str, facts: list[str]) -> str:
     return f"{job} ({', '.join(facts)})"
 
 
-def _restart_mode_lines(ending: RunSummary) -> list[tuple[str, Color]]:
+def _restart_mode_lines(summary: RunSummary) -> list[tuple[str, Color]]:
     """Return the summary lines for a run in restart mode.
 
     Tracebacks are omitted, because they were printed earlier.
     """
-    status = ending.status
+    status = summary.status
     facts = []
-    if ending.seconds:
-        facts.append(f"{ending.seconds:.1f} s")
+    if summary.seconds:
+        facts.append(f"{summary.seconds:.1f} s")
     if status.world is not None and status.world.restarts:
         facts.append(format_count(status.world.restarts, "restart"))
     if rollbacks := status.numerical_faults.rollbacks:
         facts.append(format_count(rollbacks, "rollback"))
 
-    text = f"{ending.outcome}: {_with_facts(status.job, facts)}"
-    saved = _describe_saved_steps(ending)
-    if ending.outcome == "completed":
-        text, color = _with_resume_checks(ending, text, ending.color)
+    text = f"{summary.outcome}: {_with_facts(status.job, facts)}"
+    saved = _describe_saved_steps(summary)
+    if summary.outcome == "completed":
+        text, color = _with_resume_checks(summary, text, summary.color)
         if saved is not None:
             text += f"; {saved}"
         return [(text, color)]
 
-    lines = [_with_resume_checks(ending, f"{text}: {ending.reason}", ending.color)]
+    lines = [_with_resume_checks(summary, f"{text}: {summary.reason}", summary.color)]
     if saved is not None:
         lines.append((f"  {saved}", ""))
     if status.saving.failures:
@@ -162,13 +162,13 @@ def _restart_mode_lines(ending: RunSummary) -> list[tuple[str, Color]]:
     return lines
 
 
-def _with_resume_checks(ending: RunSummary, text: str, color: Color) -> tuple[str, Color]:
+def _with_resume_checks(summary: RunSummary, text: str, color: Color) -> tuple[str, Color]:
     """Add a resume that differed and the result of `--test-resume` to the line of the outcome."""
-    status = ending.status
-    ended = ending.outcome in {"completed", "failed", "stopped"}
+    status = summary.status
+    ended = summary.outcome in {"completed", "failed", "stopped"}
     # The line of a run that did not complete already has a reason, which is often the same
     # difference.
-    checks = summarize_checks(status, ended=ended, detail=ending.outcome == "completed")
+    checks = summarize_checks(status, ended=ended, detail=summary.outcome == "completed")
     test = decisive_test(status)
     is_verified = test is not None and test.verdict == "verified"
     if status.resume_mismatch is not None:
@@ -304,33 +304,33 @@ def _committed_steps(status: Status) -> int:
     return max(status.committed, status.finished.step)
 
 
-def _ring_mode_facts(ending: RunSummary) -> list[str]:
-    status = ending.status
+def _ring_mode_facts(summary: RunSummary) -> list[str]:
+    status = summary.status
     facts = []
     steps = _committed_steps(status)
     if 0 < steps < status.steps:
         facts.append(f"{steps} steps of {status.steps}")
     elif steps:
         facts.append(f"{steps} steps")
-    if ending.seconds:
-        facts.append(f"{ending.seconds:.1f} s")
+    if summary.seconds:
+        facts.append(f"{summary.seconds:.1f} s")
     # The initial formation of the ring adds workers too, but is not counted as a change.
     changes = sum(1 for world in status.worlds if world.removed or world.added) - 1
     if changes > 0:
         facts.append(format_count(changes, "membership change"))
     if status.world is not None and status.world.restarts:
         facts.append(format_count(status.world.restarts, "restart"))
-    if saved := _describe_saved_steps(ending):
+    if saved := _describe_saved_steps(summary):
         facts.append(saved)
     return facts
 
 
-def _describe_saved_steps(ending: RunSummary) -> str | None:
+def _describe_saved_steps(summary: RunSummary) -> str | None:
     """Describe which step is saved, how many are not, and how to resume.
 
     Returns None if no step is known.
     """
-    status = ending.status
+    status = summary.status
     saved = status.saving.step if status.saving.step is not None else status.saving.restored
     reached = _reached_step(status)
     if saved is None:
@@ -345,7 +345,7 @@ def _describe_saved_steps(ending: RunSummary) -> str | None:
         parts.append("the ranks could not report their last step")
     elif reached > saved:
         parts.append(f"{format_count(reached - saved, 'later step')} not saved")
-    if ending.outcome == "stopped":
+    if summary.outcome == "stopped":
         parts.append(f"to resume, repeat the command with --job {status.job}")
     return "; ".join(parts)
 
@@ -364,11 +364,11 @@ def _reached_step(status: Status) -> int | None:
     return status.reported.step or 0
 
 
-def _root_cause_lines(ending: RunSummary) -> list[tuple[str, Color]]:
+def _root_cause_lines(summary: RunSummary) -> list[tuple[str, Color]]:
     """Return the root cause with its traceback, followed by the other failures in groups."""
-    root = ending.failures.root
+    root = summary.failures.root
     # If a fatal error interrupted the run, earlier worker failures are not its cause.
-    was_interrupted = bool(ending.fatal_error) and ending.status.finished is None
+    was_interrupted = bool(summary.fatal_error) and summary.status.finished is None
     if root is None or was_interrupted:
         return []
 
@@ -381,7 +381,7 @@ def _root_cause_lines(ending: RunSummary) -> list[tuple[str, Color]]:
 
     workers = Counter([root.worker])
     follow_ups: Counter[str] = Counter()
-    for failure in ending.failures.secondary_failures:
+    for failure in summary.failures.secondary_failures:
         if failure.description == root.description:
             workers[failure.worker] += 1
         else:
@@ -396,7 +396,7 @@ def _root_cause_lines(ending: RunSummary) -> list[tuple[str, Color]]:
         lines.append((f"  then: {message}{repetitions}", "dim"))
     omitted = len(follow_ups) - _MAX_FOLLOW_UPS
     if omitted > 0:
-        lines.append((f"  and {omitted} more, see reknit events --job {ending.status.job}", "dim"))
+        lines.append((f"  and {omitted} more, see reknit events --job {summary.status.job}", "dim"))
     return lines
 
 

@@ -32,7 +32,7 @@ BROKER_NAME = "broker.reknit.invalid"
 # The host name in the TLS certificates of nodes that may connect to workers. Read-only credentials
 # do not have it.
 NODE_NAME = "node.reknit.invalid"
-RENEW = (
+RENEWAL_HINT = (
     "renew the credentials with `reknit secure rotate` on the machine where `reknit secure init` "
     "was run"
 )
@@ -104,7 +104,7 @@ class Key(msgspec.Struct, frozen=True, kw_only=True):
         if self.expires < time.time():
             raise Unauthorized(
                 f"the credentials file for {self.name!r} expired on {format_date(self.expires)}",
-                hint=RENEW,
+                hint=RENEWAL_HINT,
             )
         if ALL_JOBS not in (job, self.job) and job != self.job:
             raise Unauthorized(
@@ -119,7 +119,7 @@ class Key(msgspec.Struct, frozen=True, kw_only=True):
         if self.expires >= time.time() + _WARN_DAYS * DAY:
             return ""
         date = format_date(self.expires)
-        return f"the credentials file for {self.name!r} expires on {date}: {RENEW}"
+        return f"the credentials file for {self.name!r} expires on {date}: {RENEWAL_HINT}"
 
 
 def key_path(directory: Path, name: str = CONTROL) -> Path:

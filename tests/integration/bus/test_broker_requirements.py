@@ -53,7 +53,7 @@ async def test_non_ascii_credentials_are_supported(tmp_path: Path) -> None:
     unusual = BrokerCredentials(
         server_name="s", user="jürg", password='pä"ß$ 1', system_user="sys", system_password="ü"
     )
-    store.credentials(unusual)
+    store.load_or_create_credentials(unusual)
     broker = Broker(store.path)
     try:
         url = broker.start().url.removeprefix("nats://")

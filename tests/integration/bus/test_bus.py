@@ -304,7 +304,9 @@ async def test_each_request_is_handled_by_one_of_two_instances(endpoint: Endpoin
 async def test_disconnects_are_reported_after_broker_restart(broker: Broker) -> None:
     async with joined(broker.endpoint) as bus:
         disconnects: list[tuple[int, str]] = []
-        assert await bus.disconnects(lambda client, name: disconnects.append((client, name)))
+        assert await bus.subscribe_disconnects(
+            lambda client, name: disconnects.append((client, name))
+        )
         other = await Bus.connect(broker.endpoint, source="w7")
         expected = (other.client_id, "w7")
         await other.close()
@@ -338,7 +340,7 @@ async def test_broker_without_system_account_is_supported(tmp_path: Path) -> Non
         end = broker.start()
         url = end.url.replace("nats://", f"nats://{end.user}:{end.password}@")
         async with joined(Endpoint(url=url)) as bus:
-            assert not await bus.disconnects(lambda *_: None)
+            assert not await bus.subscribe_disconnects(lambda *_: None)
             await bus.publish("j", numbered(1))
             assert numbers(await bus.backlog()) == [1]
         wrong = Endpoint(
@@ -349,7 +351,7 @@ async def test_broker_without_system_account_is_supported(tmp_path: Path) -> Non
             system_password="x",
         )
         async with joined(wrong) as bus:
-            assert not await bus.disconnects(lambda *_: None)
+            assert not await bus.subscribe_disconnects(lambda *_: None)
     finally:
         broker.stop()
 
@@ -373,7 +375,7 @@ async def test_full_outbox_drops_and_counts_events(
 async def test_close_cancels_all_tasks(endpoint: Endpoint) -> None:
     bus = await Bus.connect(endpoint, source="t")
     await bus.follow(lambda _: None)
-    await bus.disconnects(lambda *_: None)
+    await bus.subscribe_disconnects(lambda *_: None)
 
     async def handler(request: bytes) -> bytes:
         await asyncio.sleep(100)
@@ -386,7 +388,7 @@ async def test_close_cancels_all_tasks(endpoint: Endpoint) -> None:
     with pytest.raises(ControlPlaneUnreachable):
         await request_task
     with pytest.raises(ControlPlaneUnreachable):
-        await bus.publish("j", JobScaled(workers=1), deadline=5.0)
+        await bus.publish("j", JobScaled(workers=1), timeout=5.0)
     await bus.close()
     await until(lambda: len(asyncio.all_tasks()) == 1, "all tasks to finish")
 
@@ -396,14 +398,14 @@ async def test_reads_wait_for_broker_restart(broker: Broker) -> None:
         await bus.publish("j", world(1))
         broker.kill()
         with pytest.raises(ControlPlaneUnreachable):
-            await bus.backlog(deadline=0.2)
+            await bus.backlog(timeout=0.2)
         with pytest.raises(ControlPlaneUnreachable):
-            await bus.follow(lambda _received: None, from_seq=0, deadline=0.0)
+            await bus.follow(lambda _received: None, from_seq=0, timeout=0.0)
         following = asyncio.create_task(
-            bus.follow(lambda _received: None, from_seq=0, deadline=30.0)
+            bus.follow(lambda _received: None, from_seq=0, timeout=30.0)
         )
-        reading = asyncio.create_task(bus.backlog(deadline=30.0))
-        lookup = asyncio.create_task(bus.last("j", WorldChanged, deadline=30.0))
+        reading = asyncio.create_task(bus.backlog(timeout=30.0))
+        lookup = asyncio.create_task(bus.last("j", WorldChanged, timeout=30.0))
         await asyncio.sleep(0.1)
         broker.start()
         assert (await reading)[0] == await lookup

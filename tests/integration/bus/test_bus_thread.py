@@ -163,7 +163,7 @@ def test_posted_events_are_delivered_after_broker_outage(broker: Broker) -> None
 
 
 def test_hanging_call_times_out(bus: BusThread, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("reknit.bus.bus_thread._MARGIN", 0.1)
+    monkeypatch.setattr("reknit.bus.bus_thread._TIMEOUT_MARGIN", 0.1)
 
     async def forever(_bus: object) -> None:
         await asyncio.sleep(1000)

@@ -17,7 +17,7 @@ import pytest
 from reknit._utils.errors import ControlPlaneUnreachable, Unauthorized
 from reknit.bus import connection as connection_module
 from reknit.bus.bus import Bus
-from reknit.bus.connection import Connection, Forbidden, RequestError, shown
+from reknit.bus.connection import Connection, Forbidden, RequestError, redact_url
 from reknit.config.child_process_env import Endpoint
 from support.buses import Broker, PlainServer, joined, numbered, numbers, until
 from support.proxy import Proxy
@@ -108,7 +108,7 @@ async def test_connect_waits_for_broker_to_start(tmp_path: Path) -> None:
 
 def test_credentials_are_removed_from_displayed_address() -> None:
     assert (
-        shown("nats://u:secret@h:1, nats://v:secret@i:2,nats://j:3")
+        redact_url("nats://u:secret@h:1, nats://v:secret@i:2,nats://j:3")
         == "nats://h:1,nats://i:2,nats://j:3"
     )
 
@@ -160,7 +160,7 @@ async def test_forbidden_subject_fails_immediately(tmp_path: Path) -> None:
             with pytest.raises(
                 Unauthorized, match=r"permission to publish to reknit\.j\.job\.scaled"
             ):
-                await bus.publish("j", numbered(1), deadline=60.0)
+                await bus.publish("j", numbered(1), timeout=60.0)
             with pytest.raises(
                 Forbidden, match=r"permission to subscribe to live\.reknit\.Secret\.>"
             ):
@@ -265,7 +265,7 @@ async def test_no_event_is_lost_while_server_is_stopped(broker: Broker) -> None:
         os.kill(broker.pid, signal.SIGSTOP)
         try:
             publishing = [
-                asyncio.create_task(bus.publish("j", numbered(n), deadline=30.0))
+                asyncio.create_task(bus.publish("j", numbered(n), timeout=30.0))
                 for n in range(1, 6)
             ]
             for n in range(6, 11):

@@ -208,7 +208,7 @@ async def test_full_store_is_reported_and_recovers(broker: Broker) -> None:
             f"$JS.API.STREAM.UPDATE.{bus.event_log_id}", json.dumps({**found, **config}).encode()
         )
         with pytest.raises(ControlPlaneUnreachable, match="maximum bytes exceeded"):
-            await bus.publish("j", numbered(1), deadline=0.3)
+            await bus.publish("j", numbered(1), timeout=0.3)
         # The outbox drains automatically once space is available.
         bus.post("j", numbered(2))
         await bus._connection.request(

@@ -145,7 +145,7 @@ async def test_dropped_live_message_is_read_from_event_log(endpoint: Endpoint) -
     async with joined(endpoint) as bus, joined(endpoint) as other:
         received: list[Received] = []
         follow = await other.follow(received.append)
-        readings = follow.readings
+        replay_count = follow.replay_count
         listener = follow._subscribers[0]
         take, dropped = listener._callback, []
 
@@ -161,7 +161,7 @@ async def test_dropped_live_message_is_read_from_event_log(endpoint: Endpoint) -
         await until(lambda: len(received) == 50, "all")
         assert numbers(received) == list(range(50))
         assert len(dropped) == 7
-        assert follow.readings > readings
+        assert follow.replay_count > replay_count
 
 
 async def test_events_are_read_from_event_log_after_buffer_overflow(
@@ -169,7 +169,7 @@ async def test_events_are_read_from_event_log_after_buffer_overflow(
 ) -> None:
     """This includes the last event, whose loss no later message would reveal."""
     monkeypatch.setattr(connection_module, "PENDING_MESSAGES", 3)
-    monkeypatch.setattr(follow_module, "_BUFFER", 5)
+    monkeypatch.setattr(follow_module, "_MAX_BUFFERED_MESSAGES", 5)
     async with joined(endpoint) as bus, joined(endpoint) as other:
         received: list[Received] = []
         await other.follow(received.append)
@@ -256,7 +256,7 @@ async def test_acknowledged_events_survive_broker_kill(broker: Broker) -> None:
         async def publish_on(bus: Bus, first: int) -> None:
             n = first
             while not stop:
-                acknowledged[n] = await bus.publish("j", numbered(n), deadline=60.0)
+                acknowledged[n] = await bus.publish("j", numbered(n), timeout=60.0)
                 n += 2
 
         publishing = [asyncio.create_task(publish_on(bus, k)) for k, bus in enumerate((one, two))]

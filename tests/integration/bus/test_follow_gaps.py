@@ -76,7 +76,7 @@ class FakeBroker:
         """Starting sequence number of each replay."""
         self.received: list[StoredMessage] = []
 
-    def note(self, seq: int, stored_at: float) -> None:
+    def record_seen(self, seq: int, stored_at: float) -> None:
         """Do nothing. The real event log uses this call to detect lost events."""
 
     async def follow(self, *filters: str) -> LogSubscription:
@@ -237,12 +237,12 @@ async def test_replay_starts_after_last_known_complete_sequence(fake_broker: Fak
             fake.store("reknit.j.a")
             await fake.deliver()
         for _ in range(2):
-            readings = follow.readings
+            replay_count = follow.replay_count
             fake.disconnect()
             fake.connect()
             await until(
-                lambda readings=readings, follow=follow: (
-                    follow.readings > readings and not follow._reading
+                lambda replay_count=replay_count, follow=follow: (
+                    follow.replay_count > replay_count and not follow._is_replaying
                 )
             )
         assert fake.replay_starts == expected
@@ -282,7 +282,7 @@ async def test_restart_during_replay_delivers_each_event_once(fake_broker: FakeB
     fake_broker.received.clear()  # A subscriber discards its state.
     follow.restart()
     await until(lambda: len(fake_broker.received) >= 30)
-    await until(lambda: follow.readings > 1)
+    await until(lambda: follow.replay_count > 1)
     assert fake_broker.seqs == list(range(1_000_000, 1_000_030)), (
         "each event must be delivered once"
     )

@@ -22,7 +22,7 @@ from support.buses import Broker, joined, numbered, until
 
 @pytest.fixture
 def broker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Broker]:
-    monkeypatch.setattr(backlog, "RECENT", 2)
+    monkeypatch.setattr(backlog, "RECENT_MESSAGES", 2)
     broker = Broker(tmp_path / "broker")
     broker.start()
     yield broker

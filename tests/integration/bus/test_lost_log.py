@@ -76,24 +76,24 @@ async def test_outdated_copy_is_replaced_even_if_it_has_grown(broker: Broker) ->
         await other.publish("j", numbered(0))
         await until(lambda: received)
         outdated = other.event_log_id
-        await other.measure()
+        await other.measure_clock_offset()
         assert other.event_log_id == outdated
         # This client has read another event with that number.
-        survivor._event_log.note(1, received[0].stored - 1)
+        survivor._event_log.record_seen(1, received[0].stored - 1)
         survivor._event_log.mark_for_check()
-        survivor._event_log.note(
+        survivor._event_log.record_seen(
             await other.publish("j", numbered(1)), (await other.backlog())[-1].stored
         )
-        await survivor.measure()
+        await survivor.measure_clock_offset()
         assert survivor.event_log_id != outdated
 
 
 async def test_leftover_proposal_does_not_repeat_an_incarnation(broker: Broker) -> None:
     async with joined(broker.endpoint) as bus:
         lost = bus.event_log_id
-        await bus._event_log._create_stream({"name": "REKNIT-NEXT", "description": lost})
+        await bus._event_log._setup._create_stream({"name": "REKNIT-NEXT", "description": lost})
         await bus._event_log._call(f"STREAM.DELETE.{lost}")
-        await bus.measure()
+        await bus.measure_clock_offset()
         assert bus.event_log_id != lost
 
 
@@ -101,7 +101,7 @@ async def test_log_of_an_older_version_is_rejected(broker: Broker) -> None:
     async with joined(broker.endpoint) as bus:
         for stream in (bus._event_log, bus._ledger):
             await stream._call(f"STREAM.DELETE.{stream.name}")
-        await bus._event_log._create_stream(
+        await bus._event_log._setup._create_stream(
             {"name": "REKNIT", "subjects": ["reknit.*.world.>", "reknit.*.shards.>"]}
         )
     with pytest.raises(UsageError, match="older version"):
@@ -117,10 +117,10 @@ async def test_outdated_log_of_a_cluster_is_rejected_but_not_deleted(tmp_path: P
             await other.follow(received.append)
             await other.publish("j", numbered(0))
             await until(lambda: received)
-            survivor._event_log.note(1, received[0].stored - 1)
+            survivor._event_log.record_seen(1, received[0].stored - 1)
             with pytest.raises(ControlPlaneUnreachable, match="lacks acknowledged events"):
                 await survivor._event_log.ensure(time.monotonic() + 0.1)
-            await other.measure()
+            await other.measure_clock_offset()
             assert numbers(await other.backlog()) == [0]
 
 

@@ -26,7 +26,7 @@ async def test_former_leader_is_not_read(tmp_path: Path, monkeypatch: pytest.Mon
         async with joined(
             msgspec.structs.replace(cluster.endpoint, replicas=3), timeout=TIMEOUT
         ) as bus:
-            await bus.publish("job", numbered(1), deadline=TIMEOUT)
+            await bus.publish("job", numbered(1), timeout=TIMEOUT)
             await cluster.wait_until_replicated()
             former, lock = await cluster.leader(), asyncio.Lock()
 

@@ -41,7 +41,7 @@ def test_job_files_are_private_to_owner(home: Home) -> None:
     job.save_endpoint(Endpoint(url="nats://127.0.0.1:1", password="p"))
     assert job.endpoint() == Endpoint(url="nats://127.0.0.1:1", password="p")
     job.secret()
-    job.note(NodeRun(node="n", run="r", launcher=ProcessId.of(os.getpid())), "n")
+    job.update_run_file(NodeRun(node="n", run="r", launcher=ProcessId.of(os.getpid())), "n")
     assert {mode(job.path / name) for name in ("endpoint.json", "secret", "run.json")} == {0o600}
     assert {mode(path) for path in (job.path, job.logs, job.traces)} == {0o700}
 
@@ -86,7 +86,7 @@ def test_locks_are_released_when_holder_dies(home: Home) -> None:
     try:
         assert holder.stdout is not None
         assert holder.stdout.readline().split() == ["True", "True"]
-        assert job.controlled
+        assert job.is_broker_locked
         assert job.holder() == f"run {holder.pid}"
         assert job.claimed() == {"n"}
         with job.control("read", wait=0.05) as acquired:
@@ -96,7 +96,7 @@ def test_locks_are_released_when_holder_dies(home: Home) -> None:
     finally:
         holder.kill()
         holder.communicate()
-    assert not job.controlled
+    assert not job.is_broker_locked
     assert job.claimed() == set()
     with job.control("read") as acquired:
         assert acquired
@@ -105,14 +105,16 @@ def test_locks_are_released_when_holder_dies(home: Home) -> None:
 def test_run_file_lists_only_live_launchers(home: Home) -> None:
     job = home.job("j")
     with subprocess.Popen(["sleep", "100"]) as other:
-        job.note(NodeRun(node="a", run="r", launcher=ProcessId.of(other.pid)), "a", "/somewhere")
-        job.note(NodeRun(node="b", run="r", launcher=ProcessId.of(os.getpid())), "b")
+        job.update_run_file(
+            NodeRun(node="a", run="r", launcher=ProcessId.of(other.pid)), "a", "/somewhere"
+        )
+        job.update_run_file(NodeRun(node="b", run="r", launcher=ProcessId.of(os.getpid())), "b")
         assert set(job.runs().nodes) == {"a", "b"}
         other.kill()
-    job.note(None, "c")
+    job.update_run_file(None, "c")
     assert set(job.runs().nodes) == {"b"}
     assert job.checkpoint_dir() == "/somewhere"
-    job.note(None, "b", ended="completed")
+    job.update_run_file(None, "b", ended="completed")
     assert (job.runs().nodes, job.runs().ended) == ({}, "completed")
 
 
@@ -130,11 +132,13 @@ def test_jobs_are_listed_latest_first(home: Home) -> None:
     for i, name in enumerate(("old", "new", "middle")):
         job = home.job(name)
         job.make()
-        job.note(None, "n")
+        job.update_run_file(None, "n")
         os.utime(job.run_file, (100 + i, (100, 300, 200)[i]))
     os.utime(home.job("j").path, (1, 1))
     assert [job.name for job in home.jobs()] == ["new", "middle", "old", "j"]
-    home.job("old").note(NodeRun(node="n", run="r", launcher=ProcessId.of(os.getpid())), "n")
+    home.job("old").update_run_file(
+        NodeRun(node="n", run="r", launcher=ProcessId.of(os.getpid())), "n"
+    )
     os.utime(home.job("old").run_file, (100, 100))
     assert [job.name for job in home.jobs()] == ["old", "new", "middle", "j"], (
         "running jobs must be listed first"

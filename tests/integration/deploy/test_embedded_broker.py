@@ -242,7 +242,7 @@ async def main():
             # Events are compressed, so only random text fills the disk quickly.
             reason = os.urandom(250_000).hex()
             big = Alert(alert="a", subject="s", state="raised", severity="info", reason=reason)
-            await bus.publish("j", big, deadline=5.0)
+            await bus.publish("j", big, timeout=5.0)
             stored += 1
     except ControlPlaneUnreachable:
         pass

@@ -20,7 +20,7 @@ from reknit.deploy.process_supervisor import (
 )
 from support.agents import alive
 
-FAST = Backoff(initial=0.01, maximum=0.05, healthy=1.0, max_failures=3)
+FAST = Backoff(initial=0.01, maximum=0.05, healthy_uptime=1.0, max_failures=3)
 
 
 def python(name: str, source: str, **more: object) -> Program:

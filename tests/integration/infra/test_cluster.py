@@ -41,7 +41,7 @@ async def test_no_event_is_lost_or_duplicated_when_the_leader_dies(cluster: Clus
         async def publish() -> None:
             nonlocal count
             while len(killed) < 2 or count % 50:
-                await publisher.publish("job", numbered(count), deadline=90.0)
+                await publisher.publish("job", numbered(count), timeout=90.0)
                 count += 1
 
         publishing = asyncio.create_task(publish())
@@ -119,7 +119,7 @@ async def test_log_grows_to_three_replicas_when_the_third_broker_starts(tmp_path
         await cluster.formed()
         cluster.kill(2)
         async with joined(cluster.endpoint, "one", 60.0) as bus:
-            await bus.publish("job", numbered(1), deadline=60.0)
+            await bus.publish("job", numbered(1), timeout=60.0)
             initial = (await cluster.info())["config"]["num_replicas"]
             cluster.start(2)
             deadline = time.monotonic() + 60.0
@@ -159,9 +159,9 @@ async def test_reads_return_every_acknowledged_event_when_a_follower_is_down(
                 seconds = []
                 for bus in (worker, service) * 10:
                     published.append(len(published))
-                    await service.publish("job", numbered(published[-1]), deadline=60.0)
+                    await service.publish("job", numbered(published[-1]), timeout=60.0)
                     start_time = time.monotonic()
-                    assert numbers(await bus.backlog(job="job", deadline=60.0)) == published
+                    assert numbers(await bus.backlog(job="job", timeout=60.0)) == published
                     seconds.append(time.monotonic() - start_time)
                 print(
                     f"{situation}: median read {statistics.median(seconds):.3f} s, slowest "
@@ -183,7 +183,7 @@ async def test_concurrent_publishes_with_one_id_store_one_event(cluster: Cluster
     """
     async with joined(cluster.endpoint, "publisher", 60.0) as bus:
         sequences = await asyncio.gather(
-            *(bus.publish("job", numbered(1), id="a", deadline=60.0) for _ in range(20))
+            *(bus.publish("job", numbered(1), id="a", timeout=60.0) for _ in range(20))
         )
         assert len(set(sequences)) == 1
-        assert numbers(await bus.backlog(job="job", deadline=60.0)) == [1]
+        assert numbers(await bus.backlog(job="job", timeout=60.0)) == [1]

@@ -62,7 +62,9 @@ async def test_broker_stores_events_and_reports_disconnects(endpoint: Endpoint) 
         await bus.follow(received.append, job="job")
         assert numbers(received) == [1, 2, 3]
         disconnected: list[tuple[int, str]] = []
-        assert await bus.disconnects(lambda client, name: disconnected.append((client, name)))
+        assert await bus.subscribe_disconnects(
+            lambda client, name: disconnected.append((client, name))
+        )
         async with joined(endpoint, "other"):
             pass
         await until(

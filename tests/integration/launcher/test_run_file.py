@@ -29,7 +29,9 @@ def test_launcher_only_warns_when_run_file_cannot_be_written(
     directory.run_file.mkdir()
     script = find(str(tmp_path / "train.py"), (), module=False, no_python=False)
     flags = torchrun_flags.interpret(settings, unique_id="id")
-    spec = build_launch_spec(settings, flags, script, directory, secret="", key=None, meeting=None)
+    spec = build_launch_spec(
+        settings, flags, script, directory, secret="", key=None, rendezvous_role=None
+    )
     screen = Screen()
     try:
         launcher = Launcher(spec, directory, ControlPlaneLocation(), screen)

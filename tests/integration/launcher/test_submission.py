@@ -34,7 +34,9 @@ def command(directory: Path, *, ring: bool = False) -> tuple[LaunchSpec, JobDire
     job.make()
     script = Script(Path("/train.py"), None, (), "train.py")
     flags = interpret(settings, unique_id="id")
-    return build_launch_spec(settings, flags, script, job, secret="", key=None, meeting=None), job
+    return build_launch_spec(
+        settings, flags, script, job, secret="", key=None, rendezvous_role=None
+    ), job
 
 
 @contextlib.asynccontextmanager

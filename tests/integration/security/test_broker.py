@@ -261,13 +261,13 @@ async def test_client_cannot_publish_through_reply_subjects_or_headers(
         await until(lambda: len(payloads) == 2)
         last = await bus.publish(OTHER, numbered(2))
         await until(lambda: len(received) > 1)
-        assert (numbers(received), bus._event_log._latest) == ([1, 2], last)
+        assert (numbers(received), bus._event_log._last_seen_seq) == ([1, 2], last)
 
 
 async def test_node_reads_an_abridged_log_that_only_a_service_can_purge(
     broker: Broker, keys: Keys, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("reknit.bus.backlog.RECENT", 1)
+    monkeypatch.setattr("reknit.bus.backlog.RECENT_MESSAGES", 1)
     checkpoints = [CheckpointCommitted("c", step, "path", 1, 1.0) for step in range(3)]
     records = [StepsCommitted("r", step, step, 1, (), 1) for step in range(3)]
     async with (
@@ -342,7 +342,7 @@ async def test_node_keeps_rejecting_an_outdated_log_after_it_has_grown(
         joined(broker.endpoint) as service,
         joined(user(broker, keys["node"], "agent")) as client,
     ):
-        client._event_log.note(await service.publish(JOB, numbered(0)) + 1)
+        client._event_log.record_seen(await service.publish(JOB, numbered(0)) + 1)
         for number in (1, 2):
             with pytest.raises(ControlPlaneUnreachable, match="lacks acknowledged events"):
                 await client._event_log.ensure(deadline=0.0)
@@ -413,8 +413,8 @@ async def test_documented_setup_works_on_external_three_server_cluster(
         ):
             received = []
             await client.follow(received.append, job=JOB, areas=["job", "world"])
-            await client.publish(JOB, numbered(1), deadline=60)
-            cluster.kill(cluster.names.index(client._connection._server["server_name"]))
-            await client.publish(JOB, numbered(2), deadline=60)
+            await client.publish(JOB, numbered(1), timeout=60)
+            cluster.kill(cluster.names.index(client._connection._server_info["server_name"]))
+            await client.publish(JOB, numbered(2), timeout=60)
             await until(lambda: numbers(received) == [1, 2], timeout=90)
             assert (await client.last(JOB, JobScaled, 60)).event == numbered(2)

@@ -121,7 +121,9 @@ def test_only_large_messages_are_compressed() -> None:
     assert len(msgpack_codec.deflate(large)) < len(large) / 4
     assert msgpack_codec.inflate(msgpack_codec.deflate(large)) == large
     assert msgpack_codec.inflate(large) == large
-    noise = msgpack_codec.pack({"kind": random.Random(0).randbytes(msgpack_codec.LARGE)})
+    noise = msgpack_codec.pack(
+        {"kind": random.Random(0).randbytes(msgpack_codec.MIN_DEFLATE_BYTES)}
+    )
     assert msgpack_codec.deflate(noise) == noise
 
 
@@ -136,7 +138,7 @@ def test_arbitrary_bytes_inflate_or_raise_wire_error(data: bytes) -> None:
 
 
 def test_decompressed_size_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(msgpack_codec, "LARGEST", 10_000)
+    monkeypatch.setattr(msgpack_codec, "MAX_INFLATED_BYTES", 10_000)
     assert len(msgpack_codec.inflate(zlib.compress(bytes(10_000)))) == 10_000
     with pytest.raises(WireError, match="more than 10000 bytes"):
         msgpack_codec.inflate(zlib.compress(bytes(10_001)))

@@ -12,7 +12,7 @@ from typer.testing import CliRunner
 
 from reknit.cli.app import application
 from reknit.cli.help_layout import COMMAND_SECTIONS, MODE_SECTIONS, OPTION_SECTIONS
-from reknit.config.settings import BOTH, NAMES, about, flag_of, modes_of
+from reknit.config.settings import BOTH, NAMES, field_of, flag_of, modes_of
 
 
 def help_text(*command: str) -> str:
@@ -79,7 +79,7 @@ def test_run_help_lists_each_visible_flag_once() -> None:
         for flag in flags
         if flag.startswith("--")
     ]
-    visible = [name for name in NAMES if about(name).metadata["flags"] is not None]
-    expected = [flag_of(name) for name in visible if not about(name).metadata["hidden"]]
+    visible = [name for name in NAMES if field_of(name).metadata["flags"] is not None]
+    expected = [flag_of(name) for name in visible if not field_of(name).metadata["hidden"]]
     assert sorted(shown) == sorted([*expected, "--help"])
     assert {name for names in OPTION_SECTIONS.values() for name in names} <= set(visible)

@@ -21,7 +21,7 @@ from reknit._utils.errors import UsageError
 from reknit.cli.app import application
 from reknit.config.home import Home
 from reknit.config.resolve import resolve
-from reknit.config.settings import NAMES, Settings, about, env_names
+from reknit.config.settings import NAMES, Settings, env_names, field_of
 from reknit.config.torchrun_flags import (
     Rendezvous,
     TorchrunConfig,
@@ -214,7 +214,7 @@ def test_shutdown_timeout_sets_the_grace_period() -> None:
 
 def test_restart_mode_uses_every_flag_of_torchrun() -> None:
     for action in ACTIONS:
-        declared = about(SETTING_OF.get(action.dest, action.dest)).metadata
+        declared = field_of(SETTING_OF.get(action.dest, action.dest)).metadata
         assert all(
             "restart" in modes for modes in (declared["modes"], *declared["value_modes"].values())
         ), action.dest

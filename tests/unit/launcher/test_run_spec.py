@@ -27,7 +27,7 @@ def prepare(directory: Path, **flags: Any) -> tuple[JobSubmitted, Program]:
     script = find(str(directory / "train.py"), (), module=False, no_python=False)
     interpreted = torchrun_flags.interpret(settings, unique_id="id")
     order = build_launch_spec(
-        settings, interpreted, script, job_dir, secret="", key=None, meeting=None
+        settings, interpreted, script, job_dir, secret="", key=None, rendezvous_role=None
     )
     endpoint = Endpoint(url="nats://127.0.0.1:1", system_user="system", system_password="hunter2")
     program = agent_program(

@@ -10,15 +10,15 @@ from reknit.launcher.progress import REPEAT_INTERVAL, WaitingNotices, pause_reas
 
 def test_unchanged_message_is_repeated_only_after_a_minute() -> None:
     message = WaitingNotices()
-    assert message.should_print("2 more nodes", 100.0)
-    assert not message.should_print("2 more nodes", 100.0 + REPEAT_INTERVAL / 2)
-    assert not message.should_print("", 100.0 + REPEAT_INTERVAL / 2), "nothing is missing"
-    assert not message.should_print("2 more nodes", 100.0 + REPEAT_INTERVAL / 2), (
+    assert message.record_if_due("2 more nodes", 100.0)
+    assert not message.record_if_due("2 more nodes", 100.0 + REPEAT_INTERVAL / 2)
+    assert not message.record_if_due("", 100.0 + REPEAT_INTERVAL / 2), "nothing is missing"
+    assert not message.record_if_due("2 more nodes", 100.0 + REPEAT_INTERVAL / 2), (
         "the message has not changed"
     )
-    assert message.should_print("1 more node", 101.0 + REPEAT_INTERVAL / 2)
-    assert not message.should_print("1 more node", 100.0 + REPEAT_INTERVAL)
-    assert message.should_print("1 more node", 101.0 + REPEAT_INTERVAL / 2 + REPEAT_INTERVAL)
+    assert message.record_if_due("1 more node", 101.0 + REPEAT_INTERVAL / 2)
+    assert not message.record_if_due("1 more node", 100.0 + REPEAT_INTERVAL)
+    assert message.record_if_due("1 more node", 101.0 + REPEAT_INTERVAL / 2 + REPEAT_INTERVAL)
 
 
 def test_only_a_paused_run_waits() -> None:

@@ -125,7 +125,7 @@ def test_enum_decoding_does_not_trigger_module_getattr(monkeypatch) -> None:
 
 
 def test_decompressed_schema_size_is_limited(monkeypatch) -> None:
-    monkeypatch.setattr(msgpack_codec, "LARGEST", 1000)
+    monkeypatch.setattr(msgpack_codec, "MAX_INFLATED_BYTES", 1000)
     with pytest.raises(WireError, match="more than"):
         flat_layout.unpack_schema(zlib.compress(bytes(2000)))
 

@@ -213,7 +213,7 @@ class FileClient:
 
 
 def _receive(sock: socket.socket, size: int, file: BinaryIO) -> None:
-    buffer = memoryview(bytearray(min(size, peer_connection.SLICE)))
+    buffer = memoryview(bytearray(min(size, peer_connection.SLICE_BYTES)))
     while size:
         chunk = buffer[:size]
         peer_connection.receive_into(sock, chunk)

@@ -225,7 +225,7 @@ class BusEventSink(EventSink):
             message_id = f"ledger/{record.run}/{steps}/{record.generation}/{self._worker}"
             while not self._closed:
                 try:
-                    self._bus.publish(self._job, record, id=message_id, deadline=_PUBLISH_TIMEOUT)
+                    self._bus.publish(self._job, record, id=message_id, timeout=_PUBLISH_TIMEOUT)
                 except ControlPlaneUnreachable:
                     continue
                 stored()

@@ -196,7 +196,7 @@ class JobClient:
                 job=context.job,
                 areas=_SUBSCRIBED_AREAS,
                 from_seq=0,
-                deadline=BROKER_TIMEOUT,
+                timeout=BROKER_TIMEOUT,
             )
         )
         if (servers := self._servers) is not None:

@@ -97,7 +97,7 @@ def serve(
         reply: Returns the reply to a :func:`call`.
         parts: Returns the result of :func:`list_parts`.
     """
-    buffer = memoryview(bytearray(peer_connection.SLICE))
+    buffer = memoryview(bytearray(peer_connection.SLICE_BYTES))
     while True:
         request = peer_connection.receive(connection)
         if "call" in request:

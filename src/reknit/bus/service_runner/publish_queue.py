@@ -137,7 +137,7 @@ class PublishQueue:
                 id=publication.id,
                 expect_last=publication.expect_last,
                 trace=parent,
-                deadline=timeout,
+                timeout=timeout,
             )
         except ControlPlaneUnreachable:
             if root:

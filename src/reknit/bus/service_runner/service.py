@@ -69,13 +69,13 @@ _GC_THRESHOLDS = (20_000, 20, 50)
 # Seconds to finish pending publications and actions at shutdown.
 _SHUTDOWN_TIMEOUT = 2.0
 # Seconds between two measurements of the broker's clock offset.
-_MEASURE_EVERY = 30.0
+_CLOCK_SYNC_INTERVAL = 30.0
 # Seconds between two attempts to replay the whole log.
-_HISTORY_RETRY = 30.0
+_HISTORY_RETRY_PAUSE = 30.0
 # Seconds for which a finished job still receives ticks.
 _TICKS_AFTER_END = 30.0
 # The part of `quiet_tick` after which any input triggers the tick, which saves a wakeup.
-_EARLY_TICK = 0.75
+_EARLY_TICK_FRACTION = 0.75
 # Seconds for which a reducer error appears in the service's health status.
 _UNHEALTHY_SECONDS = 60.0
 # Maximum length of the health status message.
@@ -97,11 +97,11 @@ class _Job(Generic[S]):
     last_reason: str = ""
     actions: asyncio.Queue[Any] = field(default_factory=asyncio.Queue)
     # The queued and running actions. The runner ignores a repeated request for one of them.
-    pending: set[Any] = field(default_factory=set)
+    pending_actions: set[Any] = field(default_factory=set)
     # The task that performs `actions`. It starts with the first action.
-    worker: asyncio.Task[None] | None = None
+    action_task: asyncio.Task[None] | None = None
     # The timer of the extra tick that `Decision.wake` has requested.
-    alarm: asyncio.TimerHandle | None = None
+    wake_timer: asyncio.TimerHandle | None = None
 
     @property
     def has_ended(self) -> bool:
@@ -255,7 +255,7 @@ class Runner(Generic[S]):
         self._record_seq = 0
         self._history_task: asyncio.Task[None] | None = None
         # The events that arrive during `_replay_all`, or None at other times.
-        self._during_history: list[Received] | None = None
+        self._events_during_replay: list[Received] | None = None
         self._tasks = Tasks()
         # Extra fields for the service's reply to a ping.
         self.about: dict[str, Any] = {}
@@ -323,7 +323,9 @@ class Runner(Generic[S]):
             await self._subscribe_heartbeats()
         elif self._service.heartbeats:
             self._tasks.start(self._subscribe_heartbeats_when_busy())
-        if self._service.disconnects and not await self._bus.disconnects(self._on_disconnect):
+        if self._service.disconnects and not await self._bus.subscribe_disconnects(
+            self._on_disconnect
+        ):
             self._log.warning(
                 "NATS disconnect advisories are unavailable; failure detection will not use them"
             )
@@ -340,7 +342,7 @@ class Runner(Generic[S]):
                 self._log.warning(
                     "failed to read the history of the jobs; will retry", reason=str(error)
                 )
-                await asyncio.sleep(_HISTORY_RETRY)
+                await asyncio.sleep(_HISTORY_RETRY_PAUSE)
         for name, job in self._jobs.items():
             job.state = with_history(job.state, complete.get(name, job.state))
         self._log.info("loaded the history of the jobs")
@@ -353,19 +355,19 @@ class Runner(Generic[S]):
         replica = Runner(self._service, self._bus)
         last_event = self._seq
         last_record = self._record_seq
-        later: list[Received] = []
+        new_events: list[Received] = []
 
         def replay(received: Received) -> None:
             last = last_record if isinstance(received.event, StepsCommitted) else last_event
             if received.seq <= last:
                 replica._on_event(received)
 
-        self._during_history = later
+        self._events_during_replay = new_events
         try:
-            await self._bus.read(replay, areas=self._service.areas, deadline=math.inf)
+            await self._bus.read(replay, areas=self._service.areas, timeout=math.inf)
         finally:
-            self._during_history = None
-        for received in later:
+            self._events_during_replay = None
+        for received in new_events:
             replica._on_event(received)
         return replica.states
 
@@ -377,7 +379,7 @@ class Runner(Generic[S]):
 
     def _forget(self, name: str) -> None:
         job = self._jobs.pop(name)
-        for pending in (job.worker, job.alarm):
+        for pending in (job.action_task, job.wake_timer):
             if pending is not None:
                 pending.cancel()
 
@@ -409,8 +411,8 @@ class Runner(Generic[S]):
     # Inputs
 
     def _on_event(self, received: Received) -> None:
-        if self._during_history is not None:
-            self._during_history.append(received)
+        if self._events_during_replay is not None:
+            self._events_during_replay.append(received)
         if isinstance(received.event, StepsCommitted):
             self._record_seq = received.seq
         else:
@@ -432,7 +434,7 @@ class Runner(Generic[S]):
     def _local_input(self, job: str, event: AnyHeartbeat | Tick | Disconnected) -> ReducerInput:
         """Wrap a heartbeat, tick or disconnect as an input of the decision function."""
         now = time.monotonic()
-        return ReducerInput(job, event, now, at=now + self._bus.ahead)
+        return ReducerInput(job, event, now, at=now + self._bus.clock_offset)
 
     def _tick(self) -> None:
         """Send a tick to each job that needs one, and schedule the next tick."""
@@ -463,10 +465,10 @@ class Runner(Generic[S]):
 
     async def _clock_sync_loop(self) -> None:
         while True:
-            await asyncio.sleep(_MEASURE_EVERY)
+            await asyncio.sleep(_CLOCK_SYNC_INTERVAL)
             # If the broker is down, the next iteration retries.
             with contextlib.suppress(ReknitError):
-                await self._bus.measure()
+                await self._bus.measure_clock_offset()
 
     def _dispatch(self, input_: ReducerInput) -> None:
         """Run the reducer on an input, store the new state, and queue the outputs if live."""
@@ -491,13 +493,13 @@ class Runner(Generic[S]):
             return
         if not self._service.is_quiet(job.state):
             self._tick_promptly()
-        elif now - self._quiet_since > _EARLY_TICK * self._service.quiet_tick:
+        elif now - self._quiet_since > _EARLY_TICK_FRACTION * self._service.quiet_tick:
             self._quiet_since = None
             self._schedule_tick(0.0)
 
     def _queue_outputs(self, input_: ReducerInput, job: _Job[S], decision: Decision[S]) -> None:
         if decision.wake is not None:
-            self._wake(input_.job, job, decision.wake)
+            self._schedule_wake(input_.job, job, decision.wake)
         queued = [
             self._queue_publication(input_, publication, decision.reason)
             for publication in decision.publications
@@ -509,17 +511,17 @@ class Runner(Generic[S]):
             job.last_reason = decision.reason
             self._log.info(decision.reason, job=input_.job)
 
-    def _wake(self, name: str, job: _Job[S], seconds: float) -> None:
+    def _schedule_wake(self, name: str, job: _Job[S], seconds: float) -> None:
         """Schedule an extra tick for a job, unless an earlier one is scheduled."""
         loop = asyncio.get_running_loop()
-        if job.alarm is not None:
-            if job.alarm.when() <= loop.time() + seconds:
+        if job.wake_timer is not None:
+            if job.wake_timer.when() <= loop.time() + seconds:
                 return
-            job.alarm.cancel()
-        job.alarm = loop.call_later(seconds, self._on_alarm, name, job)
+            job.wake_timer.cancel()
+        job.wake_timer = loop.call_later(seconds, self._on_wake_timer, name, job)
 
-    def _on_alarm(self, name: str, job: _Job[S]) -> None:
-        job.alarm = None
+    def _on_wake_timer(self, name: str, job: _Job[S]) -> None:
+        job.wake_timer = None
         if self._live:
             self._dispatch(self._local_input(name, Tick()))
 
@@ -551,12 +553,12 @@ class Runner(Generic[S]):
 
     def _queue_action(self, name: str, job: _Job[S], action: Any) -> bool:
         """Queue an action unless an equal one is pending, and return whether it was queued."""
-        if self._service.act is None or action in job.pending:
+        if self._service.act is None or action in job.pending_actions:
             return False
-        job.pending.add(action)
+        job.pending_actions.add(action)
         job.actions.put_nowait(action)
-        if job.worker is None:
-            job.worker = self._tasks.start(self._action_loop(name, job))
+        if job.action_task is None:
+            job.action_task = self._tasks.start(self._action_loop(name, job))
         return True
 
     async def _action_loop(self, name: str, job: _Job[S]) -> None:
@@ -570,7 +572,7 @@ class Runner(Generic[S]):
                     "action failed", job=name, action=type(action).__name__, exc_info=error
                 )
             finally:
-                job.pending.discard(action)
+                job.pending_actions.discard(action)
                 job.actions.task_done()
 
     async def _drain(self) -> None:

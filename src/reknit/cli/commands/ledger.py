@@ -102,9 +102,9 @@ def _read_ledger(settings: Settings) -> StepHistory | None:
     """Return the committed steps of the job's latest run, or None if the job has no run."""
 
     async def read(reader: JobReader) -> StepHistory | None:
-        # Reading a long event log takes minutes, so the deadline allows for reconnects.
+        # Reading a long event log takes minutes, so the timeout allows for reconnects.
         log = functools.partial(
-            reader.bus.read, job=reader.job, areas=exactly_once.LEDGER_AREAS, deadline=600.0
+            reader.bus.read, job=reader.job, areas=exactly_once.LEDGER_AREAS, timeout=600.0
         )
         ledger = await exactly_once.read(log)
         return ledger.history()

@@ -49,7 +49,7 @@ async def _read(reader: JobReader) -> dict[str, Any]:
 
     status, liveness = await with_heartbeats(reader, status)
     # A running job is measured up to the present, on the broker's clock like its events.
-    now = time.monotonic() + reader.bus.ahead if liveness.state == "running" else None
+    now = time.monotonic() + reader.bus.clock_offset if liveness.state == "running" else None
     summary = summarize(timeline, status, now)
     replacement = displayed_state(status, liveness)
     if replacement is not None:

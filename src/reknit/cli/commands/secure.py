@@ -194,7 +194,9 @@ def _home() -> Home:
 
 
 def _check_no_broker_runs(home: Home) -> None:
-    running = [directory.name for directory in (home.up, *home.jobs()) if directory.controlled]
+    running = [
+        directory.name for directory in (home.up, *home.jobs()) if directory.is_broker_locked
+    ]
     if running:
         raise UsageError(
             f"cannot secure this machine while unsecured brokers are running: {', '.join(running)}",
@@ -207,9 +209,9 @@ def _check_no_broker_runs(home: Home) -> None:
 
 def _local_broker(home: Home, job: str) -> Endpoint | None:
     """Return the job's broker if it is running, or else the broker of `reknit up`."""
-    if job != ALL_JOBS and home.job(job).controlled:
+    if job != ALL_JOBS and home.job(job).is_broker_locked:
         return home.job(job).endpoint()
-    if home.up.controlled:
+    if home.up.is_broker_locked:
         return home.up.endpoint()
     return None
 
@@ -224,7 +226,7 @@ def _wait_until_accepted(home: Home, name: str) -> None:
 
     deadline = time.monotonic() + _RELOAD_TIMEOUT
     for directory in (home.up, *home.jobs()):
-        while directory.controlled:
+        while directory.is_broker_locked:
             endpoint = directory.endpoint()
             if endpoint is None:
                 break

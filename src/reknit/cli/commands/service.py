@@ -110,7 +110,7 @@ def _endpoint(settings: Settings, *directories: ControlDirectory) -> Endpoint:
     if settings.control.nats:
         return broker_lookup.parse_endpoint(settings.control.nats, settings.control.nats_replicas)
     for directory in directories:
-        endpoint = directory.endpoint() if directory.controlled else None
+        endpoint = directory.endpoint() if directory.is_broker_locked else None
         if endpoint is not None:
             return endpoint
     raise ControlPlaneUnreachable(

@@ -180,7 +180,7 @@ def _describe_job(directory: JobDirectory) -> dict[str, Any]:
         "nodes": sorted(run.node for run in runs),
         "ended": ended,
         "script": script,
-        "used": directory.used,
+        "used": directory.last_used_at,
         "path": str(directory.path),
     }
 

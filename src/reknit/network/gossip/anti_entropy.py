@@ -80,7 +80,7 @@ class AntiEntropy:
         difference.
         """
         handler = self._handler
-        min_interval = self._outbox.preset.sync
+        min_interval = self._outbox.preset.sync_interval
         if digest == self._view.digest:
             handler.settled = True
             return

@@ -36,7 +36,7 @@ OVERHEAD: Final = _HEADER.size + _TAG_SIZE
 REPLAY_WINDOW: Final = 1024
 _WINDOW_MASK: Final = (1 << REPLAY_WINDOW) - 1
 # Maximum number of replay windows. The least recently used window is dropped first.
-SENDERS: Final = 16384
+MAX_SENDERS: Final = 16384
 
 
 class ReplayFilter:
@@ -61,7 +61,7 @@ class ReplayFilter:
             seen |= 1 << age
 
         self._windows[sender] = highest, seen
-        if len(self._windows) > SENDERS:
+        if len(self._windows) > MAX_SENDERS:
             del self._windows[next(iter(self._windows))]
         return is_new
 

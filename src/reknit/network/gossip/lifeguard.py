@@ -4,8 +4,9 @@ If a node receives no replies to its direct or indirect pings, the node itself i
 then increases its ping interval, which gives the other nodes more time to reply.
 
 A node that is suspected of failure is declared dead after a timeout. For n nodes, the minimum
-timeout is `suspicion * log10(n)` ping intervals. The timeout starts at `suspicion_max` times this
-minimum, and decreases logarithmically as other nodes confirm the suspicion.
+timeout is `suspicion_multiplier * log10(n)` ping intervals. The timeout starts at
+`max_suspicion_multiplier` times this minimum, and decreases logarithmically as other nodes confirm
+the suspicion.
 """
 
 from __future__ import annotations
@@ -86,10 +87,12 @@ def suspect(preset: Preset, size: int, by: str, now: float) -> Suspicion:
 
     The timeout grows with the cluster `size`.
     """
-    minimum = preset.suspicion * max(1.0, math.log10(max(1, size))) * preset.probe
+    minimum = (
+        preset.suspicion_multiplier * max(1.0, math.log10(max(1, size))) * preset.probe_interval
+    )
     # Neither the suspect nor its first accuser can confirm, which leaves `size - 2` nodes.
-    needed = int(preset.suspicion) - 2
+    needed = int(preset.suspicion_multiplier) - 2
     if size - 2 < needed:
         needed = 0  # The cluster is too small for confirmations.
-    maximum = minimum * preset.suspicion_max if needed else minimum
+    maximum = minimum * preset.max_suspicion_multiplier if needed else minimum
     return Suspicion(now, minimum, maximum, needed, {by})

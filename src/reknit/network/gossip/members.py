@@ -197,13 +197,13 @@ class MemberList:
     def __init__(self, roster: Roster | None = None) -> None:
         self._roster = roster if roster is not None else get_shared_roster({}, 0)
         # The updates since the roster was built, which take precedence over its entries.
-        self._changed: dict[str, MemberUpdate] = {}
+        self._recent_updates: dict[str, MemberUpdate] = {}
         # Live members that are not in the roster.
-        self._extra: list[str] = []
+        self._added_names: list[str] = []
         # Tombstones: when each member died or left, in that order.
         self._tombstones: dict[str, float] = {}
         # Addresses of dead members with expired tombstones, for reconnecting.
-        self._lost: dict[str, Address] = {}
+        self._dead_addresses: dict[str, Address] = {}
         self._names_by_address: dict[Address, str] = {}
         # A 64-bit hash of the live members.
         self.digest = self._roster.digest
@@ -215,7 +215,7 @@ class MemberList:
 
     def get(self, name: str) -> MemberUpdate | None:
         """Return the latest update about the named node, or ``None`` if it is unknown."""
-        return self._changed.get(name) or self._roster.entries.get(name)
+        return self._recent_updates.get(name) or self._roster.entries.get(name)
 
     def present(self, name: str) -> bool:
         """Return whether the named node is alive or only suspected of failure."""
@@ -237,12 +237,12 @@ class MemberList:
         if before is not None:
             was_present = before.present
             self.digest ^= before.digest()
-        self._changed[update.name] = update
+        self._recent_updates[update.name] = update
         self.digest ^= update.digest()
 
         if update.present:
             self._tombstones.pop(update.name, None)
-            self._lost.pop(update.name, None)
+            self._dead_addresses.pop(update.name, None)
             self._names_by_address[update.address] = update.name
         else:
             self._tombstones.setdefault(update.name, now)
@@ -257,11 +257,11 @@ class MemberList:
         if update.present:
             self.size += 1
             if is_extra:
-                self._extra.append(update.name)
+                self._added_names.append(update.name)
         else:
             self.size -= 1
-            if is_extra and update.name in self._extra:
-                self._extra.remove(update.name)
+            if is_extra and update.name in self._added_names:
+                self._added_names.remove(update.name)
 
     def named_at(self, address: Address) -> str | None:
         """Return the name of the live node at a network address, or ``None``."""
@@ -276,21 +276,21 @@ class MemberList:
     def names(self) -> Iterator[str]:
         """Yield the names of all nodes that are alive or only suspected of failure."""
         for name in self._roster.names:
-            update = self._changed.get(name)
+            update = self._recent_updates.get(name)
             if update is None or update.present:
                 yield name
-        yield from self._extra
+        yield from self._added_names
 
     def known(self) -> Iterator[MemberUpdate]:
         """Yield the latest update about each node, including those that recently died or left."""
         for name, update in self._roster.entries.items():
-            if name not in self._changed:
+            if name not in self._recent_updates:
                 yield update
-        yield from self._changed.values()
+        yield from self._recent_updates.values()
 
     def count(self) -> int:
         """Return the number of entries that `at` can index, including absent nodes."""
-        return len(self._roster.names) + len(self._extra)
+        return len(self._roster.names) + len(self._added_names)
 
     def at(self, index: int) -> str:
         """Return the name of the node at an index of the member list.
@@ -298,7 +298,7 @@ class MemberList:
         Use `present` to check that it is still alive.
         """
         names = self._roster.names
-        return names[index] if index < len(names) else self._extra[index - len(names)]
+        return names[index] if index < len(names) else self._added_names[index - len(names)]
 
     def successors(self, name: str, rings: int) -> tuple[str, ...]:
         """Return the nodes that a node monitors: its live successors on the hash rings."""
@@ -311,15 +311,15 @@ class MemberList:
     def _neighbors(self, name: str, rings: int, step: int) -> tuple[str, ...]:
         """Return the nearest live node on each ring, forward (`step` 1) or backward (-1).
 
-        The roster's rings lack the nodes in `_extra`, so these are compared by their distance. A
-        node that is nearest on several rings appears only once.
+        The roster's rings lack the nodes in `_added_names`, so these are compared by their
+        distance. A node that is nearest on several rings appears only once.
         """
         neighbors: dict[str, None] = {}
         for number in range(rings):
             position = _ring_position(number, name)
             walk = self._roster.ring(number).walk(position, name, step)
             nearest = next((other for other in walk if self.present(other)), name)
-            candidates = [other for other in (nearest, *self._extra) if other != name]
+            candidates = [other for other in (nearest, *self._added_names) if other != name]
             distances = {
                 step * (_ring_position(number, other) - position) % 2**64: other
                 for other in candidates
@@ -331,7 +331,7 @@ class MemberList:
     def sums(self) -> tuple[int, ...]:
         """Return a checksum of each hash bucket, for comparison with another node's list."""
         sums = list(self._roster.sums)
-        for name, update in self._changed.items():
+        for name, update in self._recent_updates.items():
             before = self._roster.entries.get(name)
             bucket = _bucket_of(name)
             sums[bucket] ^= update.digest()
@@ -359,36 +359,36 @@ class MemberList:
             if departed_at > before:
                 return
             del self._tombstones[name]
-            update = self._changed.get(name)
+            update = self._recent_updates.get(name)
             if update is None:
                 continue
             if update.state == MemberState.DEAD:
-                self._lost[name] = update.address
+                self._dead_addresses[name] = update.address
             if name not in self._roster.entries:
-                del self._changed[name]
+                del self._recent_updates[name]
 
-        while len(self._lost) > MAX_DEAD_ADDRESSES:
-            del self._lost[next(iter(self._lost))]
+        while len(self._dead_addresses) > MAX_DEAD_ADDRESSES:
+            del self._dead_addresses[next(iter(self._dead_addresses))]
 
     def lost(self) -> tuple[MemberUpdate | Address, ...]:
         """Return the last update about each dead node, or its address if that has expired."""
         dead = []
         for name in self._tombstones:
-            update = self._changed.get(name)
+            update = self._recent_updates.get(name)
             if update is not None and update.state == MemberState.DEAD:
                 dead.append(update)
-        return (*dead, *self._lost.values())
+        return (*dead, *self._dead_addresses.values())
 
     def settle(self, now: float, quiet: float) -> None:
         """Compact the list into a shared roster once it has not changed for `quiet` seconds."""
-        if not self._changed or self._tombstones or now - self.changed_at < quiet:
+        if not self._recent_updates or self._tombstones or now - self.changed_at < quiet:
             return
-        if any(update.state == MemberState.SUSPECT for update in self._changed.values()):
+        if any(update.state == MemberState.SUSPECT for update in self._recent_updates.values()):
             return  # A roster is shared, so it must not contain local suspicions.
 
-        latest = self._roster.entries | self._changed
+        latest = self._roster.entries | self._recent_updates
         entries = {name: latest[name] for name in self.names()}
         self._roster = get_shared_roster(entries, self.digest)
-        self._changed = {}
-        self._extra = []
+        self._recent_updates = {}
+        self._added_names = []
         self._names_by_address = {}

@@ -1,8 +1,8 @@
 """Failure detection by observers, as in the Rapid protocol (Suresh et al., 2018).
 
 Nodes are arranged on K hash rings, and each node pings its successor on every ring. Each node
-therefore has K observers. An observer reports a node that has not replied for `Preset.silence`
-seconds, until a reply arrives.
+therefore has K observers. An observer reports a node that has not replied for
+`Preset.silence_timeout` seconds, until a reply arrives.
 
 Two thresholds classify a node: it is *unreachable* if the number of reports reaches the high
 threshold, and *unstable* if it reaches only the low threshold. Membership changes are delayed while
@@ -60,10 +60,10 @@ class Observer:
     def check(self, now: float) -> bool:
         """Determine which monitored nodes are unresponsive, and return whether that changed."""
         before = self.silent, self.isolated
-        timeout = self._preset.silence - _TOLERANCE
+        timeout = self._preset.silence_timeout - _TOLERANCE
         silent = frozenset(name for name, at in self._last_ack.items() if now - at >= timeout)
 
-        most_are_silent = len(silent) > self._preset.isolated * len(self._last_ack)
+        most_are_silent = len(silent) > self._preset.isolation_fraction * len(self._last_ack)
         is_conclusive = (
             len(self._last_ack) >= _MIN_CONCLUSIVE_SUBJECTS or now - self._last_any_ack >= timeout
         )
@@ -73,7 +73,7 @@ class Observer:
 
     def next_timeout(self, now: float) -> float:
         """Return the earliest time at which a monitored node will count as unresponsive."""
-        deadlines = (at + self._preset.silence for at in self._last_ack.values())
+        deadlines = (at + self._preset.silence_timeout for at in self._last_ack.values())
         return min((deadline for deadline in deadlines if deadline > now), default=math.inf)
 
 
@@ -151,8 +151,8 @@ def _classify(
     unstable = set()
     for subject, reporters in reported_by.items():
         voters = min(max(1, len(watched_by[subject])), preset.rings)
-        high_threshold = max(1, math.ceil(preset.high * voters / preset.rings))
-        low_threshold = max(1, math.ceil(preset.low * voters / preset.rings))
+        high_threshold = max(1, math.ceil(preset.unreachable_reports * voters / preset.rings))
+        low_threshold = max(1, math.ceil(preset.unstable_reports * voters / preset.rings))
         if len(reporters) >= high_threshold:
             unreachable.add(subject)
         elif len(reporters) >= low_threshold:

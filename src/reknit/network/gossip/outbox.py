@@ -27,7 +27,7 @@ class PacketOutbox:
         self.view = view
         self.preset = preset
         self.rng = rng
-        self.broadcasts = BroadcastQueue(preset.retransmit)
+        self.broadcasts = BroadcastQueue(preset.retransmit_multiplier)
         self._packets: list[tuple[Address, Packet]] = []
 
     def random_members(self, number: int, *exclude: str) -> list[str]:

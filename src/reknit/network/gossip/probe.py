@@ -113,7 +113,7 @@ class Prober:
             self._probe_indirectly(probe)
 
     def _start_probe(self, now: float) -> None:
-        self._next_probe_at = max(self._next_probe_at + self._preset.probe, now)
+        self._next_probe_at = max(self._next_probe_at + self._preset.probe_interval, now)
         name = self._order.next(self._view)
         if name is None:
             return
@@ -121,10 +121,12 @@ class Prober:
         assert target is not None
 
         seq = next(self._sequence)
-        ends_at = now + self._health.scaled(self._preset.probe)
-        self._probe = Probe(target, seq, indirect_at=now + self._preset.timeout, ends_at=ends_at)
+        ends_at = now + self._health.scaled(self._preset.probe_interval)
+        self._probe = Probe(
+            target, seq, indirect_at=now + self._preset.probe_timeout, ends_at=ends_at
+        )
         self._outbox.send(name, (Ping(seq, self._view.digest),))
-        self._next_probe_at = max(self._next_probe_at, now + self._preset.probe)
+        self._next_probe_at = max(self._next_probe_at, now + self._preset.probe_interval)
 
     def acknowledged(self, ack: Ack) -> Probe | None:
         """Handle a reply to a ping.

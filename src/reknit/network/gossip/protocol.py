@@ -71,29 +71,29 @@ class Gossip:
     ) -> None:
         # Number of times that all subjects have been pinged.
         self.rounds = 0
-        self._base = preset
+        self._base_preset = preset
         # The base preset, adjusted for the current size of the cluster.
         self._preset = preset
         self._rng = random.Random(seed)
         # The local member list.
         self.view = MemberList(roster)
         self.observer = Observer(preset)
-        self._health = LocalHealth(preset.health)
+        self._health = LocalHealth(preset.max_health_multiplier)
         # Pending pings on behalf of peers, by the sequence number that this node gave them.
         self._relays: dict[int, _Relay] = {}
         # Smoothed round-trip time to each subject, in seconds.
         self.rtt: dict[str, float] = {}
         self._sequence = itertools.count(1)
         # Sequence number and time of the latest ping round.
-        self._round: tuple[int, float] = (0, now)
+        self._last_round: tuple[int, float] = (0, now)
         # The `view.version` for which the subjects were last selected.
         self._watched_version: int | None = None
         self._events: list[GossipEvent] = []
         self._has_left = False
 
-        self._next_round = now + self._rng.random() * preset.interval
-        first_probe = now + self._rng.random() * preset.probe
-        self._next_reconnect = now + self._rng.random() * preset.reconnect
+        self._next_round = now + self._rng.random() * preset.ping_interval
+        first_probe = now + self._rng.random() * preset.probe_interval
+        self._next_reconnect = now + self._rng.random() * preset.reconnect_interval
         self._next_housekeeping = now + self._rng.random() * _HOUSEKEEPING_INTERVAL
         self._started_at = now
         self._due = now
@@ -187,7 +187,7 @@ class Gossip:
             return
 
         lag = now - self._due
-        if lag > self._preset.interval:
+        if lag > self._preset.ping_interval:
             self._extend_timeouts(lag)
         if self._watched_version != self.view.version:
             self._update_subjects(now)
@@ -215,11 +215,11 @@ class Gossip:
     def _housekeeping(self, now: float) -> None:
         """Contact a lost node, expire tombstones and compact the member list when these are due."""
         if now >= self._next_reconnect:
-            self._next_reconnect = now + self._preset.reconnect
+            self._next_reconnect = now + self._preset.reconnect_interval
             self._anti_entropy.reconnect()
         if now >= self._next_housekeeping:
             self._next_housekeeping = now + _HOUSEKEEPING_INTERVAL
-            self.view.forget(now - self._preset.tombstone)
+            self.view.forget(now - self._preset.tombstone_seconds)
             self.view.settle(now, _QUIET_SECONDS)
             if now - self._started_at > 2 * _QUIET_SECONDS:
                 self._handler.settled = True
@@ -228,15 +228,15 @@ class Gossip:
 
     def _update_subjects(self, now: float) -> None:
         self._watched_version = self.view.version
-        self._preset = self._base.for_size(self.view.size)
+        self._preset = self._base_preset.for_size(self.view.size)
         self.observer.watch(self.view.successors(self._outbox.me.name, self._preset.rings), now)
         subjects = set(self.observer.subjects)
         self.rtt = {name: rtt for name, rtt in self.rtt.items() if name in subjects}
 
     def _ping_subjects(self, now: float) -> None:
-        self._next_round = max(self._next_round + self._preset.interval, now)
+        self._next_round = max(self._next_round + self._preset.ping_interval, now)
         seq = next(self._sequence)
-        self._round = seq, now
+        self._last_round = seq, now
         self.rounds += 1
         ping = (Ping(seq),)
         for name in self.observer.subjects:
@@ -259,7 +259,7 @@ class Gossip:
     def _handle_ack(self, name: str, ack: Ack, now: float) -> None:
         """Match a reply to a ping round, a probe or a relayed ping, which share one sequence."""
         self.observer.acknowledged(name, now)
-        seq, sent_at = self._round
+        seq, sent_at = self._last_round
         if ack.seq == seq:
             self._record_rtt(name, now - sent_at)
 
@@ -273,8 +273,8 @@ class Gossip:
     def _relay_ping(self, requester: str, source: Address, request: PingReq, now: float) -> None:
         """Ping a node on behalf of another node that could not reach it directly."""
         seq = next(self._sequence)
-        self._relays[seq] = _Relay(requester, source, request.seq, now + self._preset.timeout)
-        self._schedule(now + self._preset.timeout)
+        self._relays[seq] = _Relay(requester, source, request.seq, now + self._preset.probe_timeout)
+        self._schedule(now + self._preset.probe_timeout)
         self._outbox.post(
             (request.host, request.port),
             request.name,

@@ -7,9 +7,9 @@ that covers all slots of a step is applied. `shared` is 1 if the payload is in s
 of following the header.
 
 A checksum is the low 32 bits of xxh3-64. The header checksum covers all preceding fields, because a
-corrupted length could block the receiver forever. Payloads smaller than `CHECKED` bytes have their
-own checksum, so that control messages do not depend on TCP's weak checksum. Results of any size are
-verified by the rolling hash of the results.
+corrupted length could block the receiver forever. Payloads smaller than `CHECKSUM_LIMIT` bytes have
+their own checksum, so that control messages do not depend on TCP's weak checksum. Results of any
+size are verified by the rolling hash of the results.
 """
 
 from __future__ import annotations
@@ -26,15 +26,15 @@ MAGIC = b"RKN3"
 HEADER = struct.Struct("<4sBB2xIIIIqII")
 _CHECK = struct.Struct("<I")
 # Payloads below this size in bytes have a checksum.
-CHECKED = 16 << 10
+CHECKSUM_LIMIT = 16 << 10
 MAX_PAYLOAD = 64 << 20
 # The chunk size in bytes. It amortizes system calls, and a chunk still stays in the CPU cache while
 # it is summed.
 PIECE = 256 << 10
-# The chunk size for flat buffers of at least `LARGE` bytes, which have enough chunks to keep all
-# links busy.
+# The chunk size for flat buffers of at least `LARGE_BUFFER_BYTES` bytes, which have enough chunks
+# to keep all links busy.
 LARGE_PIECE = 512 << 10
-LARGE = 16 << 20
+LARGE_BUFFER_BYTES = 16 << 20
 
 
 class Kind(enum.IntEnum):
@@ -103,7 +103,7 @@ def check(data: bytes | bytearray | memoryview) -> int:
 
 def payload_checksum(payload: memoryview) -> int:
     """Return the checksum field for a payload, which is 0 if the payload is empty or large."""
-    return check(payload) if 0 < payload.nbytes < CHECKED else 0
+    return check(payload) if 0 < payload.nbytes < CHECKSUM_LIMIT else 0
 
 
 def seal(header: bytes) -> bytes:

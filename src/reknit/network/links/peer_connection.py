@@ -30,11 +30,11 @@ if TYPE_CHECKING:  # Agents import this module and must not load NumPy.
     from .listener import Listener
 
 # The timeout, in seconds, of a send or receive that makes no progress.
-SILENCE = 5.0
+IDLE_TIMEOUT = 5.0
 # Seconds between the keepalive messages of a peer that has nothing else to send.
-ALIVE = 0.5
+KEEPALIVE_INTERVAL = 0.5
 # Maximum number of bytes that one socket call sends or receives.
-SLICE = 1 << 20
+SLICE_BYTES = 1 << 20
 _LENGTH = struct.Struct("<I")
 _MAX_MESSAGE = 64 << 20
 # Maximum number of concurrent connections per server. Further clients are disconnected and try
@@ -76,10 +76,10 @@ def connect(
         if cancelled():
             raise Broken("the connection attempt was cancelled")
 
-    sock = tcp.connect(peer.address, SILENCE, raise_if_cancelled, on_socket)
+    sock = tcp.connect(peer.address, IDLE_TIMEOUT, raise_if_cancelled, on_socket)
     try:
         raise_if_cancelled()
-        sock.settimeout(SILENCE)
+        sock.settimeout(IDLE_TIMEOUT)
         if tls is not None:
             sock = tls.connect(sock, sock)
             on_socket(sock)
@@ -105,7 +105,7 @@ def send_bytes(
     while view.nbytes:
         if cancelled():
             raise Broken("the transfer was interrupted")
-        view = view[sock.send(view[:SLICE]) :]
+        view = view[sock.send(view[:SLICE_BYTES]) :]
 
 
 def receive(sock: socket.socket, max_size: int = _MAX_MESSAGE) -> dict[str, Any]:
@@ -142,7 +142,7 @@ def receive_into(
         OSError: The connection failed or timed out.
     """
     while view.nbytes:
-        count = sock.recv_into(view[:SLICE])
+        count = sock.recv_into(view[:SLICE_BYTES])
         if not count:
             raise Broken("closed by the peer")
         if on_chunk is not None:
@@ -206,7 +206,7 @@ class SideServer:
         """Serve one connection. A network error or malformed request only closes it."""
         try:
             with sock, contextlib.suppress(OSError, Broken, KeyError, TypeError, ValueError):
-                sock.settimeout(SILENCE)
+                sock.settimeout(IDLE_TIMEOUT)
                 self._serve(sock)
         finally:
             with self._lock:

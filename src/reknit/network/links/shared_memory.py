@@ -78,8 +78,8 @@ class Outgoing:
         except (OSError, ValueError) as error:
             self.close()
             raise OSError(f"failed to create shared memory: {error}") from error
-        self._free = CHUNKS
-        self._next = 0
+        self._free_chunks = CHUNKS
+        self._next_chunk = 0
 
     @property
     def descriptors(self) -> list[int]:
@@ -96,18 +96,18 @@ class Outgoing:
 
     def chunk(self, size: int) -> Buffer | None:
         """Return a buffer of `size` bytes for the next payload, or None if all are in use."""
-        if not self._free:
+        if not self._free_chunks:
             with contextlib.suppress(BlockingIOError):
-                self._free += os.eventfd_read(self._release_fd)
-        if not self._free:
+                self._free_chunks += os.eventfd_read(self._release_fd)
+        if not self._free_chunks:
             return None
-        offset = self._next * CHUNK
+        offset = self._next_chunk * CHUNK
         return self._memory[offset : offset + size]
 
     def filled(self) -> None:
         """Mark the buffer that `chunk` returned as written, and advance to the next one."""
-        self._free -= 1
-        self._next = (self._next + 1) % CHUNKS
+        self._free_chunks -= 1
+        self._next_chunk = (self._next_chunk + 1) % CHUNKS
 
     def wait(self, sock: socket.socket) -> None:
         """Block until the receiver releases a shared-memory buffer.
@@ -156,23 +156,23 @@ class Incoming:
             raise OSError(f"failed to map the peer's shared memory: {error}") from error
         finally:
             os.close(memory_fd)
-        self._next = 0
-        self._unreported = 0
+        self._next_chunk = 0
+        self._unreported_releases = 0
 
     def payload(self, size: int) -> Buffer:
         """Return a read-only view of the next payload in shared memory.
 
         It is valid until `release` is called.
         """
-        offset = self._next * CHUNK
+        offset = self._next_chunk * CHUNK
         return self._memory[offset : offset + size]
 
     def release(self) -> None:
         """Allow the sender to reuse the shared-memory buffer that holds the current payload."""
-        self._next = (self._next + 1) % CHUNKS
-        self._unreported += 1
-        if self._unreported == BATCH:
-            self._unreported = 0
+        self._next_chunk = (self._next_chunk + 1) % CHUNKS
+        self._unreported_releases += 1
+        if self._unreported_releases == BATCH:
+            self._unreported_releases = 0
             os.eventfd_write(self._release_fd, BATCH)
 
     def close(self) -> None:

@@ -21,7 +21,7 @@ from support.runs.multi_host_job import network
 pytestmark = pytest.mark.slow
 
 NAMES = [f"h{i}" for i in range(8)]
-DETECTION_ROUNDS = math.ceil(FAST.silence / FAST.interval) + 1
+DETECTION_ROUNDS = math.ceil(FAST.silence_timeout / FAST.ping_interval) + 1
 """A node that has not replied for this many rounds of pings is reported."""
 
 

@@ -64,7 +64,7 @@ def test_nodes_discover_each_other_and_remove_failed_nodes() -> None:
             await until(lambda: agree(nodes), "all nodes know each other")
             watched = observers(nodes, FAST)
             # Give recently added nodes time to reply to their observers.
-            await asyncio.sleep(2 * FAST.silence)
+            await asyncio.sleep(2 * FAST.silence_timeout)
             lost = {f"n{i}" for i in range(3, size, 10)}
             for name in lost:
                 abort(nodes.pop(name))

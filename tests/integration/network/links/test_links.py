@@ -251,7 +251,7 @@ def test_header_with_flipped_bit_is_rejected(bit):
         frames.unpack(bad)
 
 
-@pytest.mark.parametrize("size", [1, 100, frames.CHECKED - 1])
+@pytest.mark.parametrize("size", [1, 100, frames.CHECKSUM_LIMIT - 1])
 def test_short_payload_with_flipped_bit_is_rejected(pair, size):
     left, right = pair()
     payload = bytearray(range(256)) * 64

@@ -60,13 +60,13 @@ def test_chunk_is_not_overwritten_before_release(ends):
         assert right.receive_header().piece == number
         held.append(right.payload(np.empty(CHUNK, np.uint8)))
         # Advance without releasing the chunk.
-        right._incoming._next = (right._incoming._next + 1) % CHUNKS
+        right._incoming._next_chunk = (right._incoming._next_chunk + 1) % CHUNKS
     assert left.done == CHUNKS
     assert [bytes(view) for view in held] == sent[:CHUNKS]
     for _ in range(CHUNKS):
         right._payload_is_shared = True
         right.release()
-    right._incoming._next = 0
+    right._incoming._next_chunk = 0
     for number in range(CHUNKS, len(sent)):
         header = right.receive_header()
         assert (header.piece, header.shared) == (number, True)

@@ -44,7 +44,7 @@ def test_crash_is_reported_within_timeout(seed: int, preset: object) -> None:
         reports = {name: node.observer.silent for name, node in net.nodes.items()}
         return set(aggregate_reports(reports, watched, net.preset).out) == {"n3", "n4"}
 
-    assert net.until(out) <= net.preset.silence + 0.1
+    assert net.until(out) <= net.preset.silence_timeout + 0.1
     net.until(net.agree, 15.0)
     assert {name for _, name in net.events_of("gone")} == {"n3", "n4"}
 

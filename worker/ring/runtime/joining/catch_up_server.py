@@ -321,7 +321,7 @@ class _Stream:
                 with contextlib.suppress(
                     OSError, peer_connection.Broken, KeyError, TypeError, ValueError
                 ):
-                    self._sock.settimeout(peer_connection.SILENCE)
+                    self._sock.settimeout(peer_connection.IDLE_TIMEOUT)
                     request = peer_connection.receive(self._sock, MAX_REQUEST_BYTES)
                     peer_connection.send(self._sock, self._choose_first_step(request["after"]))
                     while self._send_next():
@@ -385,7 +385,7 @@ class _Stream:
         """
         sock = self._sock
         driver = self._driver
-        changed = self._changed.wait(peer_connection.ALIVE)
+        changed = self._changed.wait(peer_connection.KEEPALIVE_INTERVAL)
         with driver.lock:
             result = self._queue.popleft() if self._queue else None
             termination = self._termination_reason

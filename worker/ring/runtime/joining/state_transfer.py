@@ -91,8 +91,10 @@ class StateServer(SideServer):
                     if request.copy is not None:
                         break
                     self._check(request)
-                    driver.wait(max(0.0, last_sent + peer_connection.ALIVE - time.monotonic()))
-                if time.monotonic() >= last_sent + peer_connection.ALIVE:
+                    driver.wait(
+                        max(0.0, last_sent + peer_connection.KEEPALIVE_INTERVAL - time.monotonic())
+                    )
+                if time.monotonic() >= last_sent + peer_connection.KEEPALIVE_INTERVAL:
                     if peer_connection.pending(sock):
                         raise peer_connection.Broken("the joining worker no longer needs the state")
                     peer_connection.send(sock, {"at": driver.state.training_step or 0})
@@ -129,8 +131,8 @@ def _send(sock: socket.socket, copy: StateCopy) -> None:
     }
     peer_connection.send(sock, header | {"size": len(copy.memory)})
     digest = xxhash.xxh3_128(copy.layout)
-    for offset in range(0, len(copy.memory), peer_connection.SLICE):
-        part = copy.memory[offset : offset + peer_connection.SLICE]
+    for offset in range(0, len(copy.memory), peer_connection.SLICE_BYTES):
+        part = copy.memory[offset : offset + peer_connection.SLICE_BYTES]
         peer_connection.send_bytes(sock, part)
         digest.update(part)
     peer_connection.send(sock, {"hash": digest.digest()})

@@ -19,7 +19,7 @@ from reknit.worker.state.snapshots.parts import Part, PartCopy
 
 @pytest.fixture(autouse=True)
 def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(peer_connection, "SILENCE", 0.2)
+    monkeypatch.setattr(peer_connection, "IDLE_TIMEOUT", 0.2)
     monkeypatch.setattr(memory_source, "_RETRY_PAUSES", (0.0,) * 4)
     monkeypatch.setattr(memory_source, "_UNRESPONSIVE_PAUSE", 0.0)
 

@@ -181,7 +181,7 @@ def test_catch_up_survives_source_dying_mid_result(fake_run, proxies):
 @pytest.mark.parametrize("at", [600, 30_000])
 def test_frozen_source_is_replaced(fake_run, proxies, monkeypatch, at):
     """The source stops sending at an arbitrary byte and keeps its connection open."""
-    monkeypatch.setattr(peer_connection, "SILENCE", 0.7)
+    monkeypatch.setattr(peer_connection, "IDLE_TIMEOUT", 0.7)
     c = fake_run.add_joining()
     c.client.follow([m.member for m in proxies.values()], 1, None)
     fake_run.caught_up(c)
@@ -345,7 +345,7 @@ def test_client_can_restart_after_stop_during_state_fetch(fake_run, proxies):
 @pytest.mark.slow
 def test_successive_joining_workers_leak_no_resources(fake_run, monkeypatch):
     several = 16
-    monkeypatch.setattr(peer_connection, "ALIVE", 0.02)
+    monkeypatch.setattr(peer_connection, "KEEPALIVE_INTERVAL", 0.02)
     process = psutil.Process()
     fake_run.go(0.002)
     counts = []

@@ -194,7 +194,7 @@ def test_resyncing_member_disconnects_its_clients(fake_run):
 
 
 def test_client_that_never_reads_is_disconnected_and_its_buffers_released(big, monkeypatch):
-    monkeypatch.setattr(peer_connection, "SILENCE", 0.5)
+    monkeypatch.setattr(peer_connection, "IDLE_TIMEOUT", 0.5)
     member = big.members["m0"]
     tracker = BufferTracker(member)
     sock, _ = open_stream(member.member)
@@ -210,7 +210,7 @@ def test_client_that_never_reads_is_disconnected_and_its_buffers_released(big, m
 
 def test_client_that_reads_one_byte_at_a_time_is_disconnected(big, monkeypatch):
     monkeypatch.setattr(feed_module, "_CLOSE_TIMEOUT", 0.3)
-    monkeypatch.setattr(peer_connection, "SILENCE", 0.5)
+    monkeypatch.setattr(peer_connection, "IDLE_TIMEOUT", 0.5)
     member = big.members["m0"]
     tracker = BufferTracker(member)
     sock, _ = open_stream(member.member)

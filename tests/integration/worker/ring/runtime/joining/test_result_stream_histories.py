@@ -75,7 +75,7 @@ class RandomFaults:
     "seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 4))]
 )
 def test_joining_workers_stay_identical_under_random_faults(monkeypatch, seed):
-    monkeypatch.setattr(peer_connection, "SILENCE", 0.7)
+    monkeypatch.setattr(peer_connection, "IDLE_TIMEOUT", 0.7)
     faults = RandomFaults(seed)
     fake_run, rng = faults.fake_run, faults.rng
     try:

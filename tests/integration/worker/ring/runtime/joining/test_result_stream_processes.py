@@ -129,7 +129,7 @@ class PausedRead:
 def test_catch_up_survives_source_killed_or_stopped_mid_result(
     processes, joining_worker, monkeypatch, number
 ):
-    monkeypatch.setattr(peer_connection, "SILENCE", 1.0)
+    monkeypatch.setattr(peer_connection, "IDLE_TIMEOUT", 1.0)
     follow(joining_worker, processes)
     wait_for_step(joining_worker, 0)
     source = processes[joining_worker.client.source]
@@ -154,7 +154,7 @@ def test_catch_up_survives_source_killed_or_stopped_mid_result(
 def test_catch_up_survives_member_killed_or_stopped_mid_state_transfer(
     processes, joining_worker, monkeypatch, number
 ):
-    monkeypatch.setattr(peer_connection, "SILENCE", 1.0)
+    monkeypatch.setattr(peer_connection, "IDLE_TIMEOUT", 1.0)
     for process in processes.values():
         process.step()
     held = PausedRead(monkeypatch, "ring-learn", FLOATS)
@@ -176,7 +176,7 @@ def test_stopped_joining_process_is_disconnected_without_delaying_run(monkeypatc
     """Once the stopped process's socket buffers are full, its backlog grows until the member
     disconnects it.
     """
-    monkeypatch.setattr(peer_connection, "SILENCE", 1.0)
+    monkeypatch.setattr(peer_connection, "IDLE_TIMEOUT", 1.0)
     fake_run = FakeRun(["m0"], ReferenceRun(FLOATS), limit=BacklogLimit(32 << 20))
     code = (
         "import sys, threading\nfrom reknit.events import Member\nfrom support.ring.feeds import "

@@ -183,7 +183,7 @@ def test_fetch_retries_when_source_dies_mid_transfer(standing, proxies, syncing)
 
 
 def test_fetch_retries_when_source_freezes_mid_transfer(standing, proxies, syncing, monkeypatch):
-    monkeypatch.setattr(peer_connection, "SILENCE", 0.7)
+    monkeypatch.setattr(peer_connection, "IDLE_TIMEOUT", 0.7)
     first = first_source(standing)
     proxies[first].stop_at = 1 << 20
     syncing.start([m.member for m in proxies.values()])
