@@ -227,7 +227,7 @@ async def test_replay_fails_immediately_when_connection_is_lost(endpoint: Endpoi
 
         for _ in range(700):
             await direct._connection.publish("reknit.j.job.scaled", b"x" * 1000)
-        while (await direct.ensure(soon())).last < 700:  # noqa: ASYNC110 - polls the state of another process
+        while (await direct.ensure(soon())).last_seq < 700:  # noqa: ASYNC110 - polls the state of another process
             await asyncio.sleep(0.01)
         with pytest.raises(RequestError):
             await asyncio.wait_for(lossy.replay(["reknit.>"], 1, cut), 20.0)

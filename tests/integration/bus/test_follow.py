@@ -40,10 +40,10 @@ def port_of(endpoint: Endpoint) -> int:
 
 async def fill(bus: Bus, count: int, job: str = "j") -> None:
     """Store many events quickly, without waiting for each acknowledgment."""
-    before = (await bus._event_log.ensure(time.monotonic() + 10)).last
+    before = (await bus._event_log.ensure(time.monotonic() + 10)).last_seq
     for n in range(count):
         await bus._connection.publish(f"reknit.{job}.job.scaled", msgpack_codec.encode(numbered(n)))
-    while (await bus._event_log.ensure(time.monotonic() + 10)).last < before + count:  # noqa: ASYNC110
+    while (await bus._event_log.ensure(time.monotonic() + 10)).last_seq < before + count:  # noqa: ASYNC110
         await asyncio.sleep(0.02)
 
 

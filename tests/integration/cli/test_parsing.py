@@ -272,6 +272,7 @@ def test_config_show_names_the_sources(tmp_path: Path, monkeypatch: pytest.Monke
         f"file {tmp_path / 'reknit.toml'}",
     )
     assert rows["keep"]["source"] == "default"
+    assert rows["rollback_to"]["value"] is None
     assert "unknown environment variable REKNIT_SLOTZ; did you mean REKNIT_SLOTS?" in result.stderr
     assert "slots" in call("config", "show").stdout
 

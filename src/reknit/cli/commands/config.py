@@ -54,7 +54,7 @@ def _cells(row: dict[str, Any]) -> tuple[str, ...]:
 
 
 def _json_value(value: Any) -> Any:
-    if isinstance(value, int | float | str | bool):
+    if isinstance(value, int | float | str | bool | None):
         return value
     return str(value)
 
@@ -64,4 +64,4 @@ def _format_value(value: Any) -> str:
         return str(value).lower()
     if isinstance(value, float):
         return f"{value:g}"
-    return str(value) if value != "" else "-"
+    return "-" if value in ("", None) else str(value)

@@ -155,7 +155,7 @@ def test_random_histories_give_paired_alerts_and_replay_to_same_status(seed: int
     # The run completed, so no alert other than job-failed may remain open.
     assert {alert for alert, _ in open_now} <= {"job-failed"}, open_now
     replayed = job.replayed(fresh()).status
-    times = {"world_changed_at": 0.0, "began": 0.0, "moved": None, "heartbeat_progress": (0, 0)}
+    times = {"world_changed_at": 0.0, "heartbeat_progress": (0, 0)}
     assert _plain(replayed, times) == _plain(job.state.status, times)
 
 

@@ -68,4 +68,4 @@ def test_steps_limit_can_end_run_mid_epoch() -> None:
 
 def test_run_without_dataset_can_be_extended() -> None:
     earlier, longer = (SampleSchedule(steps * 4, 1, 4, 1, 0, order="draws") for steps in (10, 20))
-    assert longer.after(earlier, 10) == 10
+    assert longer.resume_step(earlier, 10) == 10
