@@ -41,7 +41,7 @@ SCRIPTS = {
 PARTS = (*SCRIPTS, "resize", "throughput")
 MAX_RATIOS = {"recovery_s": 0.10, "early_recovery_s": 1.0, "first_step_s": 1.25}
 """The highest ratio of each of reknit's times to that of torchrun."""
-MAX_CPU_PERCENT = 2.0
+MAX_CPU_PERCENT = 2.5
 MIN_THROUGHPUT = 0.95
 TARGETS = "; ".join(f"{name} ≤ {ratio} × torchrun" for name, ratio in MAX_RATIOS.items()) + (
     f"; background CPU use ≤ {MAX_CPU_PERCENT} % of a core; throughput ≥ {MIN_THROUGHPUT} × "

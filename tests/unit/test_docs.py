@@ -156,3 +156,12 @@ def test_tests_mentioned_in_the_pages_exist() -> None:
         if not is_test_defined(path, name)
     ]
     assert missing == []
+
+
+def test_measurements_in_readme_are_on_the_generated_benchmark_page() -> None:
+    readme = (ROOT / "README.md").read_text()
+    section = readme.partition("## Recovery time")[2].partition("\n## ")[0]
+    quoted = set(re.findall(r"\d+\.\d+", section))
+    published = set(re.findall(r"\| (\d+\.\d+)", (ROOT / "docs/benchmarks.md").read_text()))
+    assert quoted
+    assert quoted <= published
