@@ -34,7 +34,9 @@ def exchange(
     `used` returns the number of non-empty slots in a step (default: all). Other keywords override
     fields of the worker context.
     """
-    schedule = types.SimpleNamespace(slots=slots, steps=total, used=used or (lambda _step: slots))
+    schedule = types.SimpleNamespace(
+        slots=slots, steps=total, used_slots=used or (lambda _step: slots)
+    )
     return RingDriver(
         context(worker, **overrides),
         sink or EventSink(),
