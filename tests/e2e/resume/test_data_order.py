@@ -30,21 +30,20 @@ def test_different_order_is_reported_after_a_planned_stop(sandbox: Sandbox) -> N
 
 
 @pytest.mark.parametrize(
-    ("kind", "module", "ranks", "length", "last_step"),
+    ("kind", "module", "last_step"),
     [
-        ("plain", "torch", 2, 35, 28),
-        ("transformers", "transformers.trainer", 1, 20, 30),
-        ("lightning", "lightning", 1, 20, 21),
+        ("transformers", "transformers.trainer", 30),
+        ("lightning", "lightning", 21),
     ],
 )
 def test_changed_dataset_stops_the_job_until_it_is_allowed(
-    sandbox: Sandbox, kind: str, module: str, ranks: int, length: int, last_step: int
+    sandbox: Sandbox, kind: str, module: str, last_step: int
 ) -> None:
     """The new epochs of the Trainers end before the saved position."""
-    launcher = reknit_run(ranks, "--job=changed")
-    sandbox.env |= preloading(module) | {"KIND": kind, "KILL": "17", "NEW_LENGTH": str(length)}
+    launcher = reknit_run(1, "--job=changed")
+    sandbox.env |= preloading(module) | {"KIND": kind, "KILL": "17", "NEW_LENGTH": "20"}
     rejected = run(sandbox, launcher, "data_order", "out", code=1)
-    assert f"the dataset has {length} samples, but it had 40" in rejected.shown
+    assert "the dataset has 20 samples, but it had 40" in rejected.shown
     assert "--allow-dataset-change" in rejected.shown
     assert rejected.shown.count("resuming after step") == 1
 

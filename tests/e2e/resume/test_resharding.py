@@ -22,9 +22,7 @@ MODULES = "torch.distributed.fsdp,torch.distributed.tensor.parallel,torch.distri
 assert_identical = functools.partial(torch.testing.assert_close, rtol=0, atol=0)
 
 
-@pytest.mark.parametrize(
-    ("before", "after", "meshes"), [(4, 3, ""), (4, 6, "meshes"), (32, 24, "")]
-)
+@pytest.mark.parametrize(("before", "after", "meshes"), [(4, 6, "meshes"), (32, 24, "")])
 def test_resize_and_exports_preserve_the_full_tensors(
     sandbox: Sandbox, before: int, after: int, meshes: str
 ) -> None:

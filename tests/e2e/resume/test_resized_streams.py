@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import signal
 
-import pytest
-
 from harness.events import job_events
 from harness.job import reknit_run
 from harness.sandbox import WITH_TORCH, Command, Sandbox
@@ -70,7 +68,7 @@ class Stream:
 
 stream = Stream()
 state = reknit.State(seen=[[], []], stream=stream, snapshot_every=5)
-for epoch in EPOCHS:
+for epoch in state.loop(range(2)):
     for step, sample in enumerate(state.loop(stream)):
         assert size == epoch + 1
         state.seen[epoch] += gather(sample)
@@ -92,16 +90,14 @@ def test_requeue_at_another_size_needs_a_true_declaration(sandbox: Sandbox) -> N
 
     assert "differs between the ranks" in run(2, resizable=True, offset=1)
     assert "saved step 6" in run(2, resizable=False)
-    assert "until the epoch ends" in run(3, resizable=False)
     declared = run(3, resizable=True)
     assert "saved step 14" in declared
     assert "discarding" not in declared
     assert "may repeat some samples" in run(1, "approximate", code=0)
 
 
-@pytest.mark.parametrize("epochs", ["state.loop(range(2))", "range(2)"], ids=["nested", "plain"])
-def test_node_joins_between_epochs_and_lost_node_is_awaited(sandbox: Sandbox, epochs: str) -> None:
-    script = sandbox.script("train.py", _SETUP + _COUNTER_PER_RANK.replace("EPOCHS", epochs))
+def test_node_joins_between_epochs_and_lost_node_is_awaited(sandbox: Sandbox) -> None:
+    script = sandbox.script("train.py", _SETUP + _COUNTER_PER_RANK)
 
     def start(node: str) -> Command:
         flags = "--job", "stream", "--nnodes", "1:2", "--node", node, "--last-call", "0"

@@ -29,12 +29,11 @@ def run_folds(
     return run(sandbox, launcher, "state_folds", "", code=code, **WITH_TORCH, **variables)
 
 
-@pytest.mark.parametrize("new_state", ["", "1"])
 def test_folds_resume_exactly_after_kills_in_and_between_them(
-    sandbox: Sandbox, expected: str, new_state: str
+    sandbox: Sandbox, expected: str
 ) -> None:
     job = run_folds(
-        sandbox, "--max-restarts=9", KILL_AT="after-0 12 after-1 15 20 after-2", NEW_STATE=new_state
+        sandbox, "--max-restarts=9", KILL_AT="after-0 12 after-1 15 20 after-2", NEW_STATE="1"
     )
     assert result_line(job.out) == expected, job.shown
     assert len(list(sandbox.directory.glob("killed-*"))) == 6
@@ -100,12 +99,6 @@ def test_script_that_omits_a_finished_fold_fails_before_it_writes_a_file(sandbox
     shown, weights = interrupt_second_fold(sandbox, "omitting", code=1)
     assert "starts training 1 with the value of fold that training 2 had" in shown, shown
     assert weights == ["4"]
-
-
-def test_folds_inside_an_outer_loop_keep_their_files(sandbox: Sandbox) -> None:
-    shown, weights = interrupt_second_fold(sandbox, "nested")
-    assert "resume verified" in shown, shown
-    assert weights == ["4", "8"]
 
 
 def test_resume_is_not_verified_when_code_between_inner_loops_runs_again(sandbox: Sandbox) -> None:

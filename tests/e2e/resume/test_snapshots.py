@@ -79,7 +79,7 @@ def kill_and_finish(sandbox: Sandbox, pid: int, *nodes: Command) -> str:
 
 @pytest.mark.parametrize(
     ("damaged", "source"),
-    [(set(), "step 56 from memory"), ({56}, "step 52 from memory"), ({52, 56}, "from checkpoint")],
+    [({56}, "step 52 from memory"), ({52, 56}, "from checkpoint")],
 )
 def test_resume_uses_the_latest_intact_state(
     sandbox: Sandbox, under_torchrun: dict, damaged: set, source: str

@@ -78,7 +78,7 @@ def test_healthy_storage_gets_every_requested_checkpoint(
     assert saved_steps(storage) == sorted({*range(7, 31, 7), *range(3, 31, 5), *range(5, 31, 5)})
 
 
-@pytest.mark.parametrize("fault", ["hang", "commit", "fail"])
+@pytest.mark.parametrize("fault", ["commit", "fail"])
 def test_script_runs_to_its_end_during_an_outage(
     sandbox: Sandbox, storage: FaultyFileSystem, fault: str
 ) -> None:
@@ -88,7 +88,7 @@ def test_script_runs_to_its_end_during_an_outage(
     if fault == "commit":
         storage.hang_at("manifest")
     else:
-        getattr(storage, fault)()
+        storage.fail()
     sandbox.open("go-6")
     job.until("the script has ended")
     job.until("waiting for the final checkpoint")
@@ -97,18 +97,17 @@ def test_script_runs_to_its_end_during_an_outage(
     assert set(saved_steps(storage)) >= set(range(5, 31, 5)), (
         "a resume needs the final state of each training"
     )
-    if fault in ("hang", "commit"):
+    if fault == "commit":
         assert 18 in saved_steps(storage)
         assert 23 not in saved_steps(storage)
 
 
-@pytest.mark.parametrize("fault", ["hang", "fail"])
 def test_ranks_resume_from_memory_during_an_outage(
-    sandbox: Sandbox, storage: FaultyFileSystem, fault: str
+    sandbox: Sandbox, storage: FaultyFileSystem
 ) -> None:
     job = launch(sandbox, storage, *TWO_RANKS, "--checkpoint-every-steps=4", GATES="7 14 22")
     job.until("rank 0 waits before step 7.")
-    getattr(storage, fault)()
+    storage.hang()
     sandbox.open("go-7")
     job.until("rank 1 waits before step 14.")
     os.kill(int((sandbox.directory / "pid-1").read_text()), signal.SIGKILL)

@@ -1,6 +1,6 @@
 """Trains for three epochs. The last rank signals itself once in each step of KILL.
 
-KIND selects the loop. ``hidden`` has a sampler whose order depends on a global variable. ``plain``, ``transformers`` and
+KIND selects the loop. ``hidden`` has a sampler whose order depends on a global variable. ``transformers`` and
 ``lightning`` use an ordinary dataset. It has 40 samples at first, and NEW_LENGTH samples after the signal.
 """
 
@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 import reknit
 
-KIND = os.environ.get("KIND", "plain")
+KIND = os.environ["KIND"]
 RANK = int(os.environ["RANK"])
 LAST_RANK = int(os.environ["WORLD_SIZE"]) - 1
 OUT = Path(os.environ["OUT"])
@@ -90,7 +90,7 @@ elif KIND == "lightning":
     trainer.fit(module, DataLoader(dataset, 4, shuffle=True))
 else:
     dist.init_process_group("gloo")
-    sampler = HiddenSampler(dataset) if KIND == "hidden" else DistributedSampler(dataset)
+    sampler = HiddenSampler(dataset)
     train(nn.parallel.DistributedDataParallel(network), DataLoader(dataset, 2, sampler=sampler, num_workers=1))
 
 if dist.is_initialized():
