@@ -31,7 +31,7 @@ def run(module_sandbox: Sandbox) -> Command:
     host = ("--host", "::1") if has_ipv6() else ()
     script = str(module_sandbox.script("train.py", TRAINING))
     flags = ("--job=t", "--node=n", "--nproc-per-node=3", "--checkpoint-every-seconds=86400")
-    run = module_sandbox.start("run", "--ring", *flags, *host, script)
+    run = module_sandbox.start("run", "--ring", "--allow-chaos", *flags, *host, script)
     wait_for_steps(run, 5)
     return run
 
@@ -65,6 +65,12 @@ def test_scale_rejects_more_workers_than_slots(sandbox: Sandbox) -> None:
 
 def test_drain_lists_the_valid_targets_when_the_target_is_unknown(sandbox: Sandbox) -> None:
     assert "n-0" in sandbox.call("drain", "n-7", "--job", "t", code=2).shown
+
+
+def test_flip_bit_lists_the_valid_workers_and_targets(sandbox: Sandbox) -> None:
+    flip_bit = ("debug", "chaos", "flip-bit", "--job", "t")
+    assert "n-0" in sandbox.call(*flip_bit, "--worker=n-7", code=2).shown
+    assert "weights" in sandbox.call(*flip_bit, "--worker=n-0", "--target=weight", code=2).shown
 
 
 def test_scale_replaces_a_drained_worker(sandbox: Sandbox) -> None:

@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 from harness.sandbox import WITHOUT_TORCH, Sandbox
+from harness.waiting import TIMEOUT
 
 UNUSUAL_NAME = "ho me' \"$x ü\\ {a} #c \udccf\udcf0"
 """Spaces, quotes, non-ASCII letters, and bytes that are not valid UTF-8."""
@@ -79,7 +80,7 @@ def test_run_works_with_closed_streams_minimal_environment_and_very_many_argumen
     shell = ["sh", "-c", 'exec "$@" <&- >&- 2>&-', "sh"]
     assert (
         subprocess.run(
-            [*shell, *command], env=env, cwd=sandbox.directory, check=False, timeout=120
+            [*shell, *command], env=env, cwd=sandbox.directory, check=False, timeout=TIMEOUT
         ).returncode
         == 0
     )

@@ -23,7 +23,7 @@ import pytest
 from harness.hosts import Host, Hosts
 from harness.sandbox import Command, Sandbox
 from harness.step_log import StepLog
-from harness.waiting import until
+from harness.waiting import TIMEOUT, until
 from reknit.deploy.control_plane import SERVICES
 from reknit.deploy.embedded_broker import binary
 from support.clusters import CONFIG
@@ -100,7 +100,7 @@ def test_job_survives_worker_and_broker_failures_on_a_wide_area_network(
             "new metadata leader" in b.shown or "Self is new" in b.shown for b in brokers.values()
         ),
         "a cluster",
-        120,
+        TIMEOUT,
     )
     log = (
         "--job=t",
@@ -141,7 +141,7 @@ def test_job_survives_worker_and_broker_failures_on_a_wide_area_network(
             env=env,
             wrap=host.wrap,
         )
-        until(lambda: submitted(hosts.hosts["a"]), "the job is submitted", 120)
+        until(lambda: submitted(hosts.hosts["a"]), "the job is submitted", TIMEOUT)
     notes, near = StepLog(sandbox.directory / "steps"), hosts.hosts["a"].wrap
 
     def step_durations(steps: int) -> list[float]:
@@ -151,7 +151,7 @@ def test_job_survives_worker_and_broker_failures_on_a_wide_area_network(
             return [s.time for s in notes.read() if s.worker == "a-0"]
 
         done = len(times())
-        until(lambda: len(times()) >= done + steps, "more steps", 120, 0.1)
+        until(lambda: len(times()) >= done + steps, "more steps", TIMEOUT, 0.1)
         return [b - a for a, b in itertools.pairwise(times()[done - 1 :])]
 
     def sent() -> int:
@@ -170,7 +170,7 @@ def test_job_survives_worker_and_broker_failures_on_a_wide_area_network(
             bytes_from_c=(sent() - before) // len(took),
         )
         for which, worker in (("", "b-0"), ("follower", ""), ("leader", ""), ("leader", "b-0")):
-            leads = until(lambda: leader(hosts), "three brokers that agree", 120, 0.5)
+            leads = until(lambda: leader(hosts), "three brokers that agree", TIMEOUT, 0.5)
             name = leads if which == "leader" else min(brokers.keys() - {leads})
             if which:
                 brokers[name].signal(signal.SIGKILL)

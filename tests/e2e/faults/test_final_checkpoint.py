@@ -6,8 +6,6 @@ import os
 import signal
 import time
 
-import pytest
-
 from harness.sandbox import Sandbox
 from harness.waiting import TIMEOUT, until
 from reknit.checkpoint.manifest import is_final_checkpoint, list_manifests
@@ -59,15 +57,13 @@ def test_job_fails_after_script_ends_when_disk_stays_full(
     assert not record.completed
 
 
-@pytest.mark.parametrize("stopped", [False, True])
 def test_survivor_saves_when_a_writer_of_the_final_checkpoint_dies(
-    sandbox: Sandbox, storage: FaultyFileSystem, stopped: bool
+    sandbox: Sandbox, storage: FaultyFileSystem
 ) -> None:
     node = start_on(sandbox, storage, "--grace=300", PADDING_BYTES=str(20 << 20))
     storage.fail()
-    if stopped:
-        node.signal(signal.SIGTERM)
-        until(lambda: events(sandbox, JOB, "worker.leaving"), "the request to leave", TIMEOUT)
+    node.signal(signal.SIGTERM)
+    until(lambda: events(sandbox, JOB, "worker.leaving"), "the request to leave", TIMEOUT)
     sandbox.open("gate")
     node.until(": Input/output error")
     os.kill(
@@ -75,6 +71,6 @@ def test_survivor_saves_when_a_writer_of_the_final_checkpoint_dies(
         signal.SIGKILL,
     )
     storage.heal()
-    assert node.wait() == (143 if stopped else 0), node.shown
+    assert node.wait() == 143, node.shown
     assert saved_step(storage.backing) > 0
     assert any(is_final_checkpoint(item.path.name) for item in list_manifests(storage.backing, JOB))

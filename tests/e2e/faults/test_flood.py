@@ -27,7 +27,7 @@ async def flood(endpoint: Endpoint) -> None:
         for subject in SUBJECTS:
             await client.publish(subject, b"\xc1junk" * 20)
         if count % 1000 == 0:
-            await client.flush(60)
+            await client.flush(int(TIMEOUT))
     await client.drain()
 
 

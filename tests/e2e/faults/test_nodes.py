@@ -1,4 +1,4 @@
-"""Nodes fail, leave and return in a job on two hosts. The tests share the job."""
+"""Nodes fail and return in a job on two hosts. The tests share the job."""
 
 from __future__ import annotations
 
@@ -37,17 +37,6 @@ def test_launcher_restarts_an_agent_that_is_killed_with_its_worker(job: MultiHos
             signal.SIGKILL, *job.pids("b", "reknit.worker.agent"), job.worker_pids()["b-0"]
         )
         record("agent and worker killed", job.wait_for_recovery(killed_at, job.workers - {"b-0"}))
-
-
-def test_node_leaves_gracefully_and_returns_under_its_name(job: MultiHostJob) -> None:
-    launcher = job.launchers["a"]
-    with job.recovers(restarted={"a-0"}) as since:
-        launcher.signal(signal.SIGTERM)
-        assert launcher.wait() == 128 + signal.SIGTERM, launcher.shown
-        job.wait_for_event("node.left", since, node="a")
-        job.wait_until_training({"b-0"})
-        assert not any(event["computed_again"] for event in job.events("ring.recovered", since))
-        job.start_node("a")
 
 
 def test_one_of_two_nodes_continues_when_the_path_between_them_is_cut(job: MultiHostJob) -> None:

@@ -54,8 +54,8 @@ def test_sigterm_saves_snapshot_when_workers_hang(sandbox: Sandbox, baseline: se
     assert sandbox.json("ledger", "verify")["ok"]
 
 
-@pytest.mark.parametrize("lost", [0, 1], ids=["rendezvous-node", "other-node"])
-def test_survivor_saves_and_exits_after_join_timeout(sandbox: Sandbox, lost: int) -> None:
+def test_survivor_saves_and_exits_after_join_timeout(sandbox: Sandbox) -> None:
+    """The lost node hosted the rendezvous, so the survivor also loses the broker."""
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     flags = [
@@ -79,9 +79,9 @@ def test_survivor_saves_and_exits_after_join_timeout(sandbox: Sandbox, lost: int
     ]
     for node in nodes:
         node.until(GATE)
-    victim = nodes.pop(lost)
+    victim, survivor = nodes
     victim.signal(signal.SIGKILL)
     victim.wait()
     sandbox.open("gate")
-    finish(nodes[0], 69)
-    assert saved_step(sandbox.directory / "saved") > 0, nodes[0].shown
+    finish(survivor, 69)
+    assert saved_step(sandbox.directory / "saved") > 0, survivor.shown

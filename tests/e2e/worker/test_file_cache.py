@@ -46,7 +46,6 @@ def test_files_of_lost_node_are_read_from_other_nodes(sandbox: Sandbox, tmp_path
             env = {"SOURCE": source.url, "REKNIT_DATA_DIR": str(tmp_path / f"disk-{name}")}
             job.start_node(name, "--ring", "--nnodes", "1:2", "--last-call", "60", env=env)
         job.wait_until_training({"a-0", "b-0"})
-        job.go()
         until(lambda: max(s.step for s in job.steps()) > 2 * STEPS_PER_EPOCH, "two epochs", TIMEOUT)
         assert len(source.reads) == 499
         read = source.total

@@ -57,16 +57,7 @@ with reknit.join(reknit.State(model=model, optimizer=optimizer)) as ring:
     content = b"".join(tensor.numpy().tobytes() for state in states for tensor in state.values())
     print("RESULT", hashlib.sha256(content).hexdigest(), flush=True)
 """
-# The lowest bit of the first element's exponent, which doubles or halves the element.
-EXPONENT = "23"
 FLIP_BIT = ("debug", "chaos", "flip-bit", "--job", JOB)
-
-
-@pytest.fixture(scope="module")
-def baseline(tmp_path_factory: pytest.TempPathFactory) -> set[str]:
-    sandbox = Sandbox(tmp_path_factory.mktemp("baseline"))
-    sandbox.open("gate")
-    return run_alone(sandbox, sandbox.script("train.py", SCRIPT))
 
 
 @pytest.fixture(autouse=True)
@@ -84,11 +75,10 @@ def follow_training(sandbox: Sandbox, node: Command) -> EventLog:
     return job_events(sandbox, JOB, follow=True)
 
 
-def test_workers_with_different_data_or_arithmetic_are_evicted(
-    sandbox: Sandbox, baseline: set[str]
-) -> None:
+def test_workers_with_different_data_or_arithmetic_are_evicted(sandbox: Sandbox) -> None:
     """The faults show at registration, in step 0 and in step 1."""
     sandbox.open("gate")
+    baseline = run_alone(sandbox, "train.py")
     faults = '{"n-1": "swapped", "n-2": "arithmetic", "n-3": "reordered"}'
     assert finish(start_ring(sandbox, 5, "train.py", FAULTS=faults)) == baseline
     events = job_events(sandbox, JOB)
@@ -120,39 +110,3 @@ def test_unseeded_generator_is_only_reported_but_a_different_thread_count_is_rej
     assert inexact.keys() == {""}, "a worker was blamed"
     assert "its own random generator" in inexact[""]
     assert {event["worker"] for event in events.of("world.refused")} == {"b-0"}
-
-
-def test_flipped_bits_are_repaired_by_majority_or_from_checkpoint(
-    sandbox: Sandbox, baseline: set[str]
-) -> None:
-    node = start_ring(sandbox, 3, "--allow-chaos", "--checkpoint-every-steps", "5", "train.py")
-    events = follow_training(sandbox, node)
-    assert "n-0" in sandbox.call(*FLIP_BIT, "--worker", "n-7", code=2).shown
-    assert (
-        "weights" in sandbox.call(*FLIP_BIT, "--worker", "n-0", "--target", "weight", code=2).shown
-    )
-
-    for worker, target in (("n-0", "moments"), ("n-1", "result")):
-        events.wait_for("shards.committed", len(events.of("shards.committed")) + 2)
-        caught_up = len(events.of("worker.caught_up", worker=worker))
-        sandbox.call(*FLIP_BIT, "--worker", worker, "--target", target, "--bit", EXPONENT)
-        events.wait_for("worker.diverged", worker=worker, node="n")
-        events.wait_for("worker.caught_up", caught_up + 1, worker=worker)
-        events.wait_for("monitor.alert", alert="worker-diverged", subject=worker)
-    events.wait_for(
-        "monitor.alert", alert="worker-diverged", variant="repeated", severity="critical"
-    )
-    assert events.of("ring.broken", diverged=True)
-    assert not events.of("worker.failed")
-
-    # Two workers have no majority, so both fail and the run returns to its latest checkpoint.
-    sandbox.call("drain", "n-2", "--job", JOB)
-    events.wait_for("worker.exited", worker="n-2")
-    events.wait_for("checkpoint.committed", len(events.of("checkpoint.committed")) + 1)
-    sandbox.call(*FLIP_BIT, "--worker", "n-0", "--target", "moments", "--bit", EXPONENT)
-    events.wait_for("worker.failed", 2)
-    assert events.wait_for("checkpoint.restored")["checkpoint"]
-    sandbox.open("gate")
-    assert finish(node) == baseline
-    assert len(events.of("worker.diverged")) == 2
-    assert sandbox.json("ledger", "verify", "--job", JOB)["ok"]

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from harness.events import job_events
 from harness.sandbox import Command, Sandbox
 from harness.waiting import TIMEOUT
 from reknit.checkpoint.manifest import list_manifests
@@ -91,12 +92,9 @@ def test_training_continues_and_each_failure_is_reported_once(
         return sum("File exists" in line and "snapshot" not in line for line in run.err)
 
     poll(lambda: reports() >= 2, "two failed checkpoints")
-    poll(
-        lambda: any(
-            e["alert"] == "checkpoint-failed" for e in events(sandbox, "t", "monitor.alert")
-        ),
-        "the alert",
-    )
+    log = job_events(sandbox, "t", follow=True)
+    log.wait_for("monitor.alert", alert="checkpoint-failed")
+    log.stop_following()
     wait_for_steps(run)
     sandbox.call("stop", "--job", "t")
     assert run.wait(TIMEOUT) == 143, run.shown

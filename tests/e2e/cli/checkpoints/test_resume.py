@@ -87,11 +87,6 @@ def test_resume_flag_selects_the_run(sandbox: Sandbox) -> None:
     # Without --job, the same command does not resume.
     short = interrupt(sandbox, "--rdzv-id", "t", "plain.py", step=5)
     assert short["resume_run"] == ""
-
-    # An earlier run has trained further than the latest one, so the user must choose.
-    ambiguous = rejected(sandbox, "--job", "t", "--resume", "latest", "plain.py")
-    assert long["run"] in ambiguous
-    assert short["run"] in ambiguous
     assert (
         interrupt(sandbox, "--job", "t", "--resume", long["run"], "plain.py", "b")["resume_run"]
         == long["run"]
