@@ -41,9 +41,10 @@ with reknit.join(state) as ring:
         for inputs, labels in step:
             time.sleep(0.03)
             outputs = model(inputs)
-            step.log(mean_error=(outputs - labels).abs().mean())
+            step.log(mean_error=(outputs - labels).abs().mean(), inside=2.0)
             step.backward(error(outputs, labels))
         optimizer.step()
+        reknit.log(outside=3.0)
         if step.ends_epoch and step.epoch % 5 == 0:
             test_loss = lambda batch: {"loss": error(model(batch[0]), batch[1])}
             ring.evaluate(data, test_loss, micro_batch=240, name="test")
@@ -88,6 +89,7 @@ def test_dashboard_shows_and_controls_a_job_and_is_served_again_afterwards(
         page.shows("#state", "running")
         assert token not in driver.current_url
         page.shows("#metrics", "mean_error")
+        page.shows("#metrics", "outside")
         until(
             lambda: (
                 driver.execute_script("return performance.getEntriesByName('reknit update').length")
@@ -101,10 +103,12 @@ def test_dashboard_shows_and_controls_a_job_and_is_served_again_afterwards(
             "replacing a button would lose a click on it"
         )
 
+        status = sandbox.json("status", "--job", "seen")
+        metrics = status["progress"]["metrics"]
+        assert (metrics["inside"], metrics["outside"]) == (2.0, 3.0)
+
         # A failure appears in the timeline, and a click opens its details.
-        victim = next(
-            w for w in sandbox.json("status", "--job", "seen")["workers"] if w["state"] == "active"
-        )
+        victim = next(w for w in status["workers"] if w["state"] == "active")
         os.kill(victim["pid"], signal.SIGKILL)
         page.click("#marks [data-kind=lost]")
         page.shows("#change", victim["worker"])

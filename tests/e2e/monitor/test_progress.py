@@ -42,29 +42,11 @@ while True:
     load_batch()
     dist.all_reduce(torch.zeros(1))
 """
-RING_SCRIPT = """
-import time
-import torch
-import reknit
-
-model = torch.nn.Linear(1, 1)
-optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-with reknit.join(reknit.State(model=model, optimizer=optimizer)) as ring:
-    for step in ring.steps(torch.ones(8, 1), micro_batch=2, slots=2, epochs=10**6):
-        for x in step:
-            step.log(inside=2.0)
-            step.backward(model(x).square().mean())
-        optimizer.step()
-        reknit.log(outside=3.0)
-        time.sleep(0.01)
-"""
 
 
-def start(
-    sandbox: Sandbox, script: str, *arguments: str, ranks: int = 2, ring: bool = False
-) -> tuple[Command, str]:
+def start(sandbox: Sandbox, script: str, *arguments: str, ranks: int = 2) -> tuple[Command, str]:
     """Start a job, and return its launcher and the URL of its monitor."""
-    flags = ["--job=t", "--node=a", f"--nproc-per-node={ranks}", *["--ring"] * ring]
+    flags = ["--job=t", "--node=a", f"--nproc-per-node={ranks}"]
     run = sandbox.start(
         "run",
         *flags,
@@ -184,11 +166,4 @@ def test_unchanged_script_shows_its_rate_of_collectives_and_its_straggler(sandbo
     alerts = sandbox.json("status", "--job=t")["alerts"]
     (alert,) = (alert for alert in alerts if alert["alert"] == "straggler")
     assert "also slow" not in alert["reason"]
-    stop(sandbox, run)
-
-
-def test_ring_mode_shows_the_metrics_of_both_calls(sandbox: Sandbox) -> None:
-    run, url = start(sandbox, RING_SCRIPT, ring=True)
-    assert scrape(url, "reknit_script_metric outside")["reknit_script_metric inside"] == 2.0
-    assert progress_when(sandbox, bool)["metrics"] == {"inside": 2.0, "outside": 3.0}
     stop(sandbox, run)

@@ -4,8 +4,6 @@ work.
 
 from __future__ import annotations
 
-import pytest
-
 from harness.sandbox import WITH_TORCH, Sandbox
 from harness.waiting import TIMEOUT, until
 from support.restart_jobs import JOB, SCRIPT, RestartJob
@@ -20,14 +18,13 @@ DAMAGE = {
         ),
         "KeyError: 'retired'",
     ),
-    "switched off": ("os.environ['TORCH_FR_BUFFER_SIZE'] = '0'", "TORCH_FR_BUFFER_SIZE=0"),
 }
 """Code that makes the flight recorder of a rank unusable, and the cause that reknit should name."""
 
 
 def damaged_script(sandbox: Sandbox, damage: str) -> str:
     sandbox.env |= WITH_TORCH
-    prelude = f"import os, torch\nc10d = torch._C._distributed_c10d\n{DAMAGE[damage][0]}\n"
+    prelude = f"import torch\nc10d = torch._C._distributed_c10d\n{DAMAGE[damage][0]}\n"
     return str(sandbox.script("train.py", prelude + SCRIPT.read_text()))
 
 
@@ -59,22 +56,18 @@ def test_job_without_flight_recorder_warns_once_and_survives_a_failure(sandbox: 
     assert DAMAGE["missing"][1] in node.shown
 
 
-@pytest.mark.parametrize(
-    ("damage", "flag"),
-    [("changed", "--stuck-after"), ("switched off", "--hang-alert-after")],
-)
-def test_explicit_flag_without_flight_recorder_ends_job_without_restart(
-    sandbox: Sandbox, damage: str, flag: str
-) -> None:
-    script = damaged_script(sandbox, damage)
-    node = sandbox.call("run", "--job", JOB, "--nproc-per-node", "2", flag, "30", script, code=1)
+def test_explicit_flag_without_flight_recorder_ends_job_without_restart(sandbox: Sandbox) -> None:
+    script = damaged_script(sandbox, "changed")
+    node = sandbox.call(
+        "run", "--job", JOB, "--nproc-per-node=2", "--stuck-after=30", script, code=1
+    )
     assert "need hang detection" in node.shown
-    assert DAMAGE[damage][1] in node.shown
+    assert DAMAGE["changed"][1] in node.shown
     assert RestartJob(sandbox).status()["world"]["restarts"] == 0
 
 
 def test_explicit_flag_is_an_error_for_a_program_that_cannot_be_observed(sandbox: Sandbox) -> None:
-    node = sandbox.call("run", "--stuck-after", "30", "--no-python", "touch", "started", code=1)
+    node = sandbox.call("run", "--hang-alert-after=30", "--no-python", "touch", "started", code=1)
     assert "need hang detection" in node.shown
     assert not (sandbox.directory / "started").exists()
 

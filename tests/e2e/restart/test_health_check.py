@@ -6,9 +6,8 @@ import os
 import signal
 
 from harness.events import job_events
-from harness.job import torchrun
 from harness.sandbox import REKNIT, WITH_TORCH, Command, Sandbox
-from support.launcher_comparison import result_line, run, start
+from support.launcher_comparison import forking_torchrun, result_line, run, start
 from support.restart_jobs import IDLE_SCRIPT, JOB, RestartJob, wait_for_worker_process
 
 
@@ -48,7 +47,9 @@ def test_job_completes_when_the_health_check_removes_the_node_with_a_recurring_n
         launcher = [*REKNIT, "run", "--job=checked", "--max-restarts=0", *node_flags(name)]
         return start(sandbox, launcher, "state_on_device", "", DEVICE="cpu", **WITH_TORCH, **fault)
 
-    expected = run(sandbox, torchrun(2), "state_on_device", "", DEVICE="cpu", WITHOUT_STATE="1")
+    expected = run(
+        sandbox, forking_torchrun(2), "state_on_device", "", DEVICE="cpu", WITHOUT_STATE="1"
+    )
     nodes = [node("a")]
     wait_for_worker_process(sandbox, "checked", "a-0")
     events = job_events(sandbox, "checked", follow=True)

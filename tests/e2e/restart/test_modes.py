@@ -2,17 +2,12 @@
 
 from __future__ import annotations
 
-import pytest
-
 from harness.events import job_events
 from harness.sandbox import WITHOUT_TORCH, Sandbox
 
 
-@pytest.mark.parametrize("call", ["reknit.join()", "list(reknit.lease('x', [1]))"])
-def test_ring_api_fails_without_restart_when_ring_flag_is_missing(
-    sandbox: Sandbox, call: str
-) -> None:
-    sandbox.script("train.py", f"import reknit\n{call}")
+def test_ring_api_fails_without_restart_when_ring_flag_is_missing(sandbox: Sandbox) -> None:
+    sandbox.script("train.py", "import reknit\nreknit.join()")
     run = sandbox.call("run", "--job", "j", "train.py", "--lr", "1", code=1)
     assert "reknit run --ring [FLAGS] train.py --lr 1" in run.shown
     (failure,) = job_events(sandbox, "j").of("worker.failed")

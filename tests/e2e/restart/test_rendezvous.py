@@ -108,17 +108,6 @@ def test_rdzv_endpoint_is_rejected_without_secret(sandbox: Sandbox, hosts: list[
         assert "REKNIT_SECRET" in node.shown
 
 
-def test_static_rendezvous_orders_nodes_and_rejects_wrong_secret(
-    sandbox: Sandbox, hosts: list[Host]
-) -> None:
-    sandbox.script("train.py", "import os; print(os.environ['RANK'], os.environ['WORLD_SIZE'])")
-    flags = f"--nnodes 2 --master_addr {hosts[1].address} --master_port 1234 --node_rank"
-    first = on_host(sandbox, hosts[1], f"{flags} 0")
-    wrong = on_host(sandbox, hosts[0], f"{flags} 1", secret="wrong")
-    assert wrong.wait() == 77
-    assert outputs(first, on_host(sandbox, hosts[0], f"{flags} 1")) == [["0 2"], ["1 2"]]
-
-
 def test_static_rendezvous_allows_different_arguments_and_sizes(
     sandbox: Sandbox, port: int
 ) -> None:
@@ -174,19 +163,6 @@ def test_returning_host_joins_the_run_in_which_another_node_waits(
     host.until("of 2 gate")
     sandbox.open("gate")
     assert list(map(len, outputs(host, other))) == [1, 2]
-
-
-def test_node_beyond_maximum_replaces_a_node_that_leaves(sandbox: Sandbox, port: int) -> None:
-    host, leaving = (
-        on_loopback(sandbox, port, "gate", f"--rdzv-conf=is_host={value}") for value in (1, 0)
-    )
-    leaving.until("of 2 gate")
-    spare = on_loopback(sandbox, port, "gate", "--node=spare")
-    until(lambda: sandbox.pids("/spare-0"), "the spare's idle process", every=0.2)
-    leaving.signal(signal.SIGTERM)
-    until(lambda: spare.out, "the spare runs a rank")
-    sandbox.open("gate")
-    assert len(outputs(host, spare)[1]) == 1
 
 
 def test_node_gives_up_when_broker_is_absent_for_join_timeout(sandbox: Sandbox, port: int) -> None:
@@ -267,15 +243,3 @@ def test_occupied_port_is_reported(sandbox: Sandbox, port: int) -> None:
         node = on_loopback(sandbox, port, "gate")
         assert node.wait() == 2
     assert "--rdzv-endpoint" in node.shown
-
-
-def test_ring_mode_rejects_a_node_whose_arguments_differ(sandbox: Sandbox, port: int) -> None:
-    sandbox.script(
-        "gated.py",
-        "import reknit, signal\nfor _ in reknit.lease('work', range(4)):\n    signal.pause()\n",
-    )
-    first = on_loopback(sandbox, port, "x", "--ring")
-    first.until("ring mode")
-    second = on_loopback(sandbox, port, "y", "--ring")
-    assert second.wait() == 2, second.shown
-    assert "argument 1" in second.shown

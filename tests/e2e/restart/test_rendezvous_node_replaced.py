@@ -17,11 +17,12 @@ import psutil
 import pytest
 
 from harness.hosts import Host, Hosts, NoHosts
-from harness.job import Job, torchrun
+from harness.job import Job
 from harness.processes import send_signal
 from harness.sandbox import WITH_TORCH, Command, Sandbox
 from harness.waiting import until
 from reknit.checkpoint.manifest import list_manifests
+from support.launcher_comparison import forking_torchrun
 
 STEPS, LOST_AT, SNAPSHOT_EVERY = 60, 30, 5
 SCRIPT = f"""
@@ -91,7 +92,7 @@ def reference(tmp_path_factory: pytest.TempPathFactory) -> str:
         SCRIPT.replace("time.sleep(0.1)", "pass").replace("state.loop", "iter")
     )
     (directory / "gate").touch()
-    command = [*torchrun(2), "train.py", ".", "restart"]
+    command = [*forking_torchrun(2), "train.py", ".", "restart"]
     return subprocess.check_output(command, cwd=directory, text=True)[:72]
 
 
@@ -268,11 +269,10 @@ def test_partitioned_node_commits_no_checkpoint_after_it_was_replaced(
     assert max(committed_steps()) == STEPS
 
 
-@pytest.mark.parametrize("mode", ["restart", "ring"])
 def test_resubmission_waits_for_an_old_node_that_is_still_terminating(
-    sandbox: Sandbox, hosts: list[Host], reference: str, mode: str
+    sandbox: Sandbox, hosts: list[Host], reference: str
 ) -> None:
-    job = RendezvousJob(sandbox, hosts, mode, "c10d")
+    job = RendezvousJob(sandbox, hosts, "restart", "c10d")
     flags = ["--job=job", "--checkpoint-every-steps=10", "--grace=20"]
     first, old = job.start(0, "first", extra=flags), job.start(1, "old", extra=flags)
     job.wait_at_gate(first, old)

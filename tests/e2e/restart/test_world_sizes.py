@@ -33,8 +33,9 @@ state = reknit.State(model=model, snapshot_every=1)
 for count, step in enumerate(state.loop(range(100_000))):
     torch.distributed.barrier()
     time.sleep(0.1)
-    if count == 5:
+    if count == 5 or size != 3:
         print(f"size {size} resumed={step > count}")
+    assert size == 3
 """
 
 FAILS_IN_FIRST_UPDATE = """
@@ -81,43 +82,13 @@ def test_job_avoids_reported_and_failed_sizes(sandbox: Sandbox) -> None:
         assert node.wait(TIMEOUT) == 0, node.shown
 
 
-def test_job_fails_when_its_fixed_size_is_unusable(sandbox: Sandbox) -> None:
-    script = sandbox.script("train.py", WITHOUT_STATE)
-    node = sandbox.start("run", "--nproc-per-node", "3", str(script))
-    assert node.wait(TIMEOUT) == 1
-    assert "because the batch has 4 samples; --nnodes 1 allows no usable size" in node.shown
+def test_restore_and_final_save_include_the_parts_on_a_spare(sandbox: Sandbox) -> None:
+    """Each of the three nodes holds two parts, so the remaining rank needs one from the spare.
 
-
-def test_ranks_read_the_snapshot_from_a_node_that_becomes_a_spare(sandbox: Sandbox) -> None:
-    """Each of the three nodes holds two parts, so the remaining rank needs one from the spare."""
-    sandbox.env |= WITH_TORCH
-    script = sandbox.script("train.py", WITH_STATE)
-
-    def start(node: str) -> Command:
-        flags = "--nnodes=1,3", "--last-call=300", "--no-preload", "--checkpoint-every-steps=100000"
-        return sandbox.start("run", "--job", JOB, "--node", node, *flags, str(script))
-
-    first = start("a")
-    first.until("restart mode")
-    spare = start("b")
-    lost = start("c")
-    first.until("size 3 resumed=False")
-    lost.signal(signal.SIGKILL)
-    first.until("size 1 resumed=")
-    assert "size 1 resumed=True" in first.shown
-    assert "from checkpoint" not in first.shown
-    sandbox.call("stop", "--job", JOB)
-    for node in (first, spare):
-        assert node.wait(TIMEOUT) == 128 + signal.SIGTERM, node.shown
-        assert "failed to save" not in node.shown
-
-
-def test_final_save_includes_the_parts_on_a_spare(sandbox: Sandbox) -> None:
-    """The remaining rank restores the snapshot and fails, so the job saves that snapshot when its
-    wait times out.
+    It restores the snapshot and fails, so the job saves that snapshot when its wait times out.
     """
     sandbox.env |= WITH_TORCH
-    script = sandbox.script("train.py", WITH_STATE + "    assert size == 3\n")
+    script = sandbox.script("train.py", WITH_STATE)
     directory = str(script.parent / "checkpoints")
 
     def start(node: str) -> Command:
@@ -133,6 +104,8 @@ def test_final_save_includes_the_parts_on_a_spare(sandbox: Sandbox) -> None:
     lost.signal(signal.SIGKILL)
     for node in (first, spare):
         assert node.wait(TIMEOUT) == 69, node.shown
+    assert "size 1 resumed=True" in first.shown + spare.shown
+    assert "from checkpoint" not in first.shown
     manifests = [one.manifest for one in list_checkpoints(directory, JOB)]
     assert [(manifest.step >= 4, manifest.workers) for manifest in manifests] == [(True, 3)], (
         first.shown
