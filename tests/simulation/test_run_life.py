@@ -144,7 +144,7 @@ def ignore_dead_writers(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def skip_final_checkpoint(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(CheckpointRequests, "is_unsaved", lambda _self, _now, _step: False)
+    monkeypatch.setattr(CheckpointRequests, "waits_for_ring", lambda _self, _now, _step: False)
     monkeypatch.setattr(CheckpointRequests, "remaining_grace", lambda _self, _now: 0.0)
 
 

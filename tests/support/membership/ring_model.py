@@ -123,7 +123,7 @@ class Workers(FakeCluster):
             return
         process.leaving = "asked"
         process.saving.leave_requested(self.now, process.step)
-        unsaved = process.has_state and process.saving.is_unsaved(self.now, process.step)
+        unsaved = process.has_state and process.saving.waits_for_ring(self.now, process.step)
         if (
             process.name in self.workers
             and self.workers[process.name].incarnation == process.incarnation
@@ -258,7 +258,7 @@ class Workers(FakeCluster):
         """Return whether a leaving member must stay, because the ring is running or its state is
         unsaved.
         """
-        unsaved = process.has_state and process.saving.is_unsaved(self.now, process.step)
+        unsaved = process.has_state and process.saving.waits_for_ring(self.now, process.step)
         return self.world.status == "running" or unsaved
 
     def _handshake(self, world: WorldChanged, ring: list[Process]) -> None:
@@ -371,7 +371,7 @@ class Workers(FakeCluster):
             activity = SaveActivity.WRITING
         return StepRequests(
             leaving=self._leavers | {process.name} if process.leaving else self._leavers,
-            saving=process.saving.status(
+            saving=process.saving.begin_step(
                 self.now, process.step, activity, training_step=process.step
             ),
             has_joining_worker=fed and not process.saving.is_urgent(self.now),
@@ -398,7 +398,7 @@ class Workers(FakeCluster):
         stay = [
             m.worker for m in self.world.members if m.worker != me and m.worker not in self._leavers
         ]
-        stays = short(stay) and process.saving.is_unwritten(self.now)
+        stays = short(stay) and process.saving.waits_for_commit(self.now)
         if can_exit(me, settled, owners) if me in self._leavers else me not in busy and not stays:
             process.leaving = "idle"
             self._publish_from(

@@ -48,7 +48,9 @@ def exchange(
 
 
 def intercept(
-    driver: RingDriver, kind: type[ev.Event], before: Callable[[Any], ev.Event | None]
+    driver: RingDriver,
+    kind: type[ev.ProtocolEvent],
+    before: Callable[[Any], ev.ProtocolEvent | None],
 ) -> None:
     """Call `before` with each event of this type before the protocol receives it.
 

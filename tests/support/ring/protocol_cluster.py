@@ -96,7 +96,7 @@ class Worker:
         self.weights, self.chain = INITIAL_WEIGHTS, 0
         self.outcome = ""
         self.operation: op.Operation | None = None
-        self.inbox: collections.deque[ev.Event] = collections.deque()
+        self.inbox: collections.deque[ev.ProtocolEvent] = collections.deque()
         # The step, the incarnation and the links.
         self.last_commit: tuple[int, int, _Endpoint] | None = None
         self.loads = self.wakes = 0
@@ -129,7 +129,7 @@ class Worker:
         self.outcome, self.links.closed = outcome, True
         self.threads.clear()
 
-    def send(self, event: ev.Event) -> None:
+    def send(self, event: ev.ProtocolEvent) -> None:
         self.state.handle(event, 0)
         self._perform_effects()
 
@@ -234,7 +234,7 @@ class Worker:
                 self.exit("left")
             case tasks.Done():
                 assert self.weights == WEIGHTS[self.state.log.total], "the final weights are wrong"
-                self.exit("interrupted" if self.state.log.interrupted else "done")
+                self.exit("interrupted" if self.state.log.end.interrupted else "done")
 
     # Ring thread
 
@@ -285,14 +285,14 @@ class Worker:
             case op.AllReduce():
                 return (yield from self._all_reduce(operation))
             case op.StoreLedger():
-                return ev.LedgerStored()
+                return ev.LedgerWaitEnded()
             case op.GatherFinalDigests(rank, size, weights, state):
                 return ev.FinalDigestsReceived(
                     (yield from self._all_gather(rank, size, (weights, state)))
                 )
             case op.SendGoodbye():
                 self._transmit("goodbye")
-                if not self.state.log.interrupted:
+                if not self.state.log.end.interrupted:
                     self.cluster.final_ring = self.cluster.final_ring or self._ring
                 return ev.GoodbyeSent()
         return None

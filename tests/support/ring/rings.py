@@ -282,7 +282,9 @@ class FakeWorker:
         self.note(f"verify {step}", self.weights)
         digest = int(self.digest[:16], 16) or 1
         driver.send(
-            ev.DigestComputed(step, digest, state=digest if step == driver.state.total else 0)
+            ev.DigestComputed(
+                step, digest, optimizer_digest=digest if step == driver.state.total else 0
+            )
         )
         self.on_phase("verified", step)
 

@@ -16,7 +16,7 @@ _WRITE_SHARE = 0.9
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _LeaveRequest:
-    step: int
+    num_steps: int
     time: float
 
 
@@ -24,8 +24,11 @@ class CheckpointRequests:
     """One worker's knowledge of the run's checkpoints, which each control message updates.
 
     A checkpoint is identified by the number of steps that it contains. It is *taken* when the ring
-    decides to write it, and *saved* once it is durable. In each step, `status` supplies this
+    decides to write it, and *saved* once it is durable. In each step, `begin_step` supplies this
     worker's view, and `follow` adopts the ring's decision.
+
+    With a grace period of 100 s, a leaving worker waits for a ring that can save until 50 s have
+    passed (`waits_for_ring`), and for the commit until 90 s have passed (`waits_for_commit`).
 
     Args:
         schedule: The run's intervals, or None if it has no checkpoints.
@@ -51,30 +54,40 @@ class CheckpointRequests:
         # The checkpoint for which this leaving worker waits cannot be written.
         self._has_failed = False
 
-    def request(self, step: int) -> None:
-        """Make a checkpoint due unless one with at least `step` steps has been started."""
-        self._requested = max(self._requested, step)
+    def request(self, num_steps: int) -> None:
+        """Make a checkpoint due unless one with at least `num_steps` steps has been started."""
+        self._requested = max(self._requested, num_steps)
 
-    def committed(self, step: int) -> None:
-        """Record that a checkpoint of `step` steps is durable."""
-        self.saved = max(self.saved, step)
+    def committed(self, num_steps: int) -> None:
+        """Record that a checkpoint of `num_steps` steps is durable."""
+        self.saved = max(self.saved, num_steps)
 
-    def restored(self, now: float, step: int, *, is_saved: bool) -> None:
-        """Record that the run continues after `step` steps."""
+    def restored(self, now: float, num_steps: int, *, is_saved: bool) -> None:
+        """Record that the run continues after `num_steps` steps."""
         self._in_progress = None
-        self._taken = step
+        self._taken = num_steps
         self._taken_at = now
         if is_saved:
-            self.saved = step
+            self.saved = num_steps
 
-    def status(
+    def _reset_if_rolled_back(self, now: float, step: int) -> None:
+        """Forget all checkpoints if a peer has restored a state that precedes the latest one."""
+        if max(self.saved, self._taken) > step:
+            # Only that peer knows the correct counts. `follow` raises them from 0 again.
+            self.restored(now, num_steps=0, is_saved=True)
+
+    def begin_step(
         self, now: float, step: int, activity: SaveActivity, *, training_step: int | None
     ) -> SaveStatus:
-        """Return this worker's contribution to the control message of `step`."""
+        """Account for any rollback, and return this worker's part of the control message.
+
+        Args:
+            step: The index of the step that the ring is reducing.
+            training_step: The index of the training thread's step, which may be earlier.
+        """
         if self._schedule is None:
             return SaveStatus()
-        if max(self.saved, self._taken) > step:  # Another worker has restored an earlier state.
-            self.restored(now, 0, is_saved=True)
+        self._reset_if_rolled_back(now, step)
 
         if self._is_copy_pending(training_step):
             activity = SaveActivity.WRITING
@@ -83,8 +96,8 @@ class CheckpointRequests:
             step + 1, self._taken, elapsed, requested_step=self._requested
         )
         awaited = 0
-        if self._leave is not None and self.is_unwritten(now):
-            awaited = self._leave.step
+        if self._leave is not None and self.waits_for_commit(now):
+            awaited = self._leave.num_steps
         return SaveStatus(
             taken=self._taken, saved=self.saved, awaited=awaited, is_due=is_due, activity=activity
         )
@@ -118,30 +131,30 @@ class CheckpointRequests:
         follows the normal schedule, and a leaving worker stops waiting.
         """
         self._in_progress = None
-        step = start.step + 1
-        if self.saved >= step:
+        num_steps = start.step + 1
+        if self.saved >= num_steps:
             return
         if _writers(start) != _writers(end):
-            self.request(step + 1)
-        elif self._leave is not None and step >= self._leave.step:
+            self.request(num_steps + 1)  # Any later checkpoint replaces the failed one.
+        elif self._leave is not None and num_steps >= self._leave.num_steps:
             self._has_failed = True
 
-    def leave_requested(self, now: float, step: int) -> None:
-        """Start the grace period of a worker that has to leave after `step` committed steps."""
+    def leave_requested(self, now: float, num_steps: int) -> None:
+        """Start the grace period of a worker that has to leave after `num_steps` steps."""
         if self._leave is None and self._schedule is not None:
-            self._leave = _LeaveRequest(step, now)
+            self._leave = _LeaveRequest(num_steps, now)
 
-    def is_unsaved(self, now: float, step: int) -> bool:
-        """Return whether this leaving worker waits for a ring that can save its `step` steps."""
+    def waits_for_ring(self, now: float, num_steps: int) -> bool:
+        """Return whether this leaving worker waits for a ring that can save `num_steps` steps."""
         if self._leave is None or self._has_failed:
             return False
-        return self.saved < step and not self.is_urgent(now)
+        return self.saved < num_steps and not self.is_urgent(now)
 
-    def is_unwritten(self, now: float) -> bool:
+    def waits_for_commit(self, now: float) -> bool:
         """Return whether this leaving worker waits for a commit, in case too few nodes remain."""
         if self._leave is None or self._has_failed:
             return False
-        return self.saved < self._leave.step and self.remaining_grace(now) > 0
+        return self.saved < self._leave.num_steps and self.remaining_grace(now) > 0
 
     def is_urgent(self, now: float) -> bool:
         """Return whether too little of the grace period remains to wait for other workers."""

@@ -20,7 +20,8 @@ from .output import ProtocolOutput
 from .stages import Stages
 from .step_log import StepLog
 from .tasks import Result
-from .verification import UPDATE_HINT, Diverged, Mismatch, WeightsCheck
+from .verification import UPDATE_HINT, Diverged, Mismatch
+from .weights_check import WeightsCheck
 
 
 class DivergenceHandler:
@@ -52,7 +53,12 @@ class DivergenceHandler:
     def on_digest_computed(self, event: ev.DigestComputed) -> None:
         """Record the digest of the weights, unless they are about to be replaced."""
         if event.step == self._log.training_step and not self._joining.syncing:
-            self._weights.record(event.step, event.digest, state=event.state, sketch=event.sketch)
+            self._weights.record(
+                event.step,
+                event.digest,
+                optimizer_digest=event.optimizer_digest,
+                sketch=event.sketch,
+            )
 
     def check_weights(self, step: int, result: Result) -> bool:
         """Return whether this worker has the weights that a result was computed with.
@@ -62,7 +68,8 @@ class DivergenceHandler:
         agreed = result.commit.decision.weights
         own = self._weights.digest
         worker = self._config.worker
-        if self._weights.compare(step, agreed):
+        if not self._weights.differs_from(step, agreed):
+            self._weights.mark_verified_if_equal(step, agreed)
             return True
 
         reason = (
@@ -105,7 +112,7 @@ class DivergenceHandler:
                 step=step,
                 what=mismatch.what,
                 digest=mismatch.digest,
-                right=mismatch.right,
+                right=mismatch.correct_digest,
                 by=mismatch.by,
                 observer=self._config.worker,
             )
@@ -188,7 +195,7 @@ class DivergenceHandler:
                     if member.worker in verdict.wrong:
                         self._report_faulty_member(member, step, verdict, reason)
             reason = f"diverged: {', '.join(verdict.wrong)} must be evicted"
-            stages.on_link_failed(ev.LinkFailed("previous", reason, diverged=True))
+            stages.end_ring_after_divergence("previous", reason)
 
     def _report_faulty_member(
         self, member: Member, step: int, verdict: AuditVerdict, reason: str

@@ -2,6 +2,8 @@
 
 These events never leave the process. The events of the job's event log are defined in
 ``reknit.events``.
+
+A field named `chain` is a rolling hash of the all-reduce results, which identifies a run's history.
 """
 
 from __future__ import annotations
@@ -27,6 +29,7 @@ from reknit.worker.ring.collective.step_agreement import (
 
 from .recovery_plan import HandshakeReport
 from .tasks import CopyRequest, Result, SendProgress, StateCopy
+from .verification import NO_DIGEST
 
 if TYPE_CHECKING:
     import torch
@@ -41,140 +44,141 @@ class Observations(msgspec.Struct, frozen=True):
     """The state of the ledger, checkpoints and joining workers, which is reported in each step.
 
     Attributes:
-        ledger_stored: The latest step whose ledger record is known to be stored.
+        last_stored_step: The latest step whose ledger record is known to be stored, or -1.
         open_streams: The number of catch-up streams that this worker serves.
         interrupted_streams: The number of its catch-up streams that have ever ended prematurely.
     """
 
-    ledger_stored: int = -1
+    last_stored_step: int = -1
     saving: SaveActivity = SaveActivity.IDLE
     open_streams: int = 0
     interrupted_streams: int = 0
 
 
-class Event(msgspec.Struct, frozen=True):
+class ProtocolEvent(msgspec.Struct, frozen=True):
     """The base class of the inputs to the ring protocol's state machine."""
 
 
 # --------------------------------------------------------------------------- From the control plane
 
 
-class MembershipChanged(Event, frozen=True):
+class MembershipChanged(ProtocolEvent, frozen=True):
     """The membership service has published a new set of workers (a new generation)."""
 
     world: WorldChanged
     trace: str = ""
 
 
-class DeathsReported(Event, frozen=True):
+class DeathsReported(ProtocolEvent, frozen=True):
     """An agent has reported failed workers directly, because it cannot reach the broker."""
 
     deaths: tuple[ConfirmedExit, ...]
 
 
-class PlanReceived(Event, frozen=True):
+class PlanReceived(ProtocolEvent, frozen=True):
     """The shards service has published a new assignment of micro-batch slots to workers."""
 
     plan: SlotPlan
 
 
-class SaveRequested(Event, frozen=True):
+class CheckpointDue(ProtocolEvent, frozen=True):
     """A user has requested a checkpoint with at least `step` steps."""
 
     step: int
 
 
-class Saved(Event, frozen=True):
+class Saved(ProtocolEvent, frozen=True):
     """A checkpoint with `step` steps was committed."""
 
     step: int
 
 
-class PeerLeaving(Event, frozen=True):
+class PeerLeaving(ProtocolEvent, frozen=True):
     """A worker has announced that it is leaving, and that it has unsaved steps."""
 
     worker: str
     incarnation: int
 
 
-class LeaveRequested(Event, frozen=True):
+class LeaveRequested(ProtocolEvent, frozen=True):
     """This worker was asked to leave the job gracefully."""
 
     reason: str
 
 
-class StopRequested(Event, frozen=True):
+class RunStopRequested(ProtocolEvent, frozen=True):
     """The run should stop."""
 
 
-class RunEnded(Event, frozen=True):
+class RunEnded(ProtocolEvent, frozen=True):
     """The run has ended without completing."""
 
     reason: str
 
 
-class Failed(Event, frozen=True):
+class Failed(ProtocolEvent, frozen=True):
     """Signals a fatal error, which the training thread raises when it requests its next task."""
 
     error: BaseException
 
 
-class Closed(Event, frozen=True):
+class Closed(ProtocolEvent, frozen=True):
     """This worker's training session is closing, so the ring protocol must stop."""
 
 
 # ------------------------------------------------------------------------- From the training thread
 
 
-class Initialized(Event, frozen=True):
+class Initialized(ProtocolEvent, frozen=True):
     """The script has built its initial state.
 
     Workers with equal digests need no state transfer.
 
     Attributes:
         digest: 0 if the initial state must not be compared.
-        restorable: The number of steps in the latest state that this worker can restore, or -1.
+        restorable_step: The number of steps in the latest state that this worker can restore, or
+            -1.
     """
 
     digest: int
-    restorable: int = -1
+    restorable_step: int = -1
 
 
-class ResumeStepDeclared(Event, frozen=True):
+class ResumeStepDeclared(ProtocolEvent, frozen=True):
     """The script has loaded its own checkpoint, which was saved after `step` steps."""
 
     step: int
 
 
-class LoopEntered(Event, frozen=True):
+class LoopEntered(ProtocolEvent, frozen=True):
     """The script's training loop starts or continues at `step`, skipping all earlier steps."""
 
     step: int
 
 
-class LoopLeft(Event, frozen=True):
+class LoopLeft(ProtocolEvent, frozen=True):
     """The script has left the training loop before the last step."""
 
 
-class StepStarted(Event, frozen=True):
+class StepStarted(ProtocolEvent, frozen=True):
     """The training thread has started `step`: its weights include all earlier steps."""
 
     step: int
 
 
-class PhaseEntered(Event, frozen=True):
+class PhaseEntered(ProtocolEvent, frozen=True):
     """The training thread has started a new activity, which the worker's heartbeats report."""
 
     phase: Phase
 
 
-class SlotShapeChanged(Event, frozen=True):
+class SlotShapeChanged(ProtocolEvent, frozen=True):
     """The set of trained parameters, and thus the layout of the gradient buffer, has changed."""
 
     shape: Shape
 
 
-class SlotsComputed(Event, frozen=True):
+class SlotsComputed(ProtocolEvent, frozen=True):
     """Passes the gradient sum of consecutive micro-batches to the protocol, which then owns it."""
 
     step: int
@@ -184,13 +188,13 @@ class SlotsComputed(Event, frozen=True):
     urgent: bool = True
 
 
-class SlotAbandoned(Event, frozen=True):
+class SlotAbandoned(ProtocolEvent, frozen=True):
     """The script did not finish a micro-batch, which must therefore be computed again."""
 
     slot: int
 
 
-class SlotAudited(Event, frozen=True):
+class SlotAudited(ProtocolEvent, frozen=True):
     """Reports the digests of a redundantly computed micro-batch, for comparison with peers."""
 
     step: int
@@ -200,22 +204,22 @@ class SlotAudited(Event, frozen=True):
     caught: str | None = None  # The error that the script caught instead of producing a gradient.
 
 
-class DigestComputed(Event, frozen=True):
+class DigestComputed(ProtocolEvent, frozen=True):
     """Reports the digests of the weights and the optimizer state, in reply to a `Verify` task."""
 
     step: int
     digest: int
-    state: int = 0
-    sketch: int = 0
+    optimizer_digest: int = NO_DIGEST
+    sketch: int = NO_DIGEST  # Hashes of eight small regions, which show how widely weights differ.
 
 
-class StateLoaded(Event, frozen=True):
+class StateLoaded(ProtocolEvent, frozen=True):
     """The training state received from a peer has been loaded, in reply to a `Load` task."""
 
     step: int
 
 
-class StateRestored(Event, frozen=True):
+class StateRestored(ProtocolEvent, frozen=True):
     """A `Restore` task has finished, and the run continues from this worker's state.
 
     Attributes:
@@ -229,25 +233,25 @@ class StateRestored(Event, frozen=True):
     announcement: CheckpointRestored | None = None
 
 
-class DataExhausted(Event, frozen=True):
+class DataExhausted(ProtocolEvent, frozen=True):
     """The data stream has ended, so the run ends with the state before `step`."""
 
     step: int
 
 
-class CopyStarted(Event, frozen=True):
+class CopyStarted(ProtocolEvent, frozen=True):
     """The training thread has started to copy its state for joining workers, before `step`."""
 
     step: int
 
 
-class CopyFinished(Event, frozen=True):
+class CopyFinished(ProtocolEvent, frozen=True):
     """A copy of the state is ready for the syncing workers."""
 
     copy: StateCopy
 
 
-class CopyFailed(Event, frozen=True):
+class CopyFailed(ProtocolEvent, frozen=True):
     """The training state could not be copied.
 
     If `permanent` is set, no worker can copy it.
@@ -260,32 +264,32 @@ class CopyFailed(Event, frozen=True):
 # ------------------------------------------------------------------ From the state transfer threads
 
 
-class CopyRequested(Event, frozen=True):
+class CopyRequested(ProtocolEvent, frozen=True):
     """A syncing worker has requested a copy of the state."""
 
     request: CopyRequest
 
 
-class CopyRequestWithdrawn(Event, frozen=True):
+class CopyRequestWithdrawn(ProtocolEvent, frozen=True):
     """A syncing worker has withdrawn its request for a copy of the training state."""
 
     request: CopyRequest
 
 
-class StateReceived(Event, frozen=True):
+class StateReceived(ProtocolEvent, frozen=True):
     """A copy of the state has arrived from another worker."""
 
     copy: StateCopy
 
 
-class CatchUpRestarted(Event, frozen=True):
+class CatchUpRestarted(ProtocolEvent, frozen=True):
     """This joining worker receives results from `step` on, and needs a new copy of the state."""
 
     step: int
     chain: int
 
 
-class CatchUpResultReceived(Event, frozen=True):
+class CatchUpResultReceived(ProtocolEvent, frozen=True):
     """Delivers the next verified all-reduce result while this worker catches up with the run."""
 
     result: Result
@@ -294,45 +298,45 @@ class CatchUpResultReceived(Event, frozen=True):
 # ----------------------------------------------------------------------------- From the ring thread
 
 
-class CatchUpFinished(Event, frozen=True):
+class CatchUpFinished(ProtocolEvent, frozen=True):
     """This joining worker has stopped receiving results, in reply to `FinishCatchUp`."""
 
     complete: bool  # All results of the earlier generations have arrived.
 
 
-class Connected(Event, frozen=True):
+class Connected(ProtocolEvent, frozen=True):
     """This worker has connected to both of its ring neighbors, in reply to `Connect`."""
 
 
-class ReportsReceived(Event, frozen=True):
+class ReportsReceived(ProtocolEvent, frozen=True):
     """Delivers the progress reports of all workers, in ring order, from the recovery handshake."""
 
     reports: tuple[HandshakeReport, ...]
 
 
-class RestorePrepared(Event, frozen=True):
+class RestorePrepared(ProtocolEvent, frozen=True):
     """This worker is ready to restore the training state, in reply to `PrepareRestore`."""
 
-    restorable: int  # The number of steps in the latest checkpoint, or -1 if none was found.
+    restorable_step: int | None  # The number of steps in the latest checkpoint, if one was found.
 
 
-class ResultSent(Event, frozen=True):
+class ResultSent(ProtocolEvent, frozen=True):
     """An all-reduce result was resent for the workers that missed it, in reply to `SendResult`."""
 
 
-class ResultCorrupted(Event, frozen=True):
+class ResultCorrupted(ProtocolEvent, frozen=True):
     """A stored all-reduce result was not resent, because it no longer matches its hash."""
 
     chain: int  # The rolling hash that the stored bytes produce.
 
 
-class ResultReceived(Event, frozen=True):
+class ResultReceived(ProtocolEvent, frozen=True):
     """Delivers an all-reduce result that another worker has resent, in reply to `ReceiveResult`."""
 
     result: Result
 
 
-class AllReduceFinished(Event, frozen=True):
+class AllReduceFinished(ProtocolEvent, frozen=True):
     """Delivers the result of an all-reduce.
 
     The protocol takes ownership of the buffer only if the step commits.
@@ -349,25 +353,25 @@ class AllReduceFinished(Event, frozen=True):
     on_device: torch.Tensor | None = None  # See `Result`.
 
 
-class LedgerStored(Event, frozen=True):
+class LedgerWaitEnded(ProtocolEvent, frozen=True):
     """The wait for the broker to store the last sample ledger records has ended."""
 
 
-class FinalDigestsReceived(Event, frozen=True):
+class FinalDigestsReceived(ProtocolEvent, frozen=True):
     """Delivers each worker's digests of its final weights and optimizer state."""
 
     digests: tuple[tuple[int, int], ...]
 
 
-class GoodbyeSent(Event, frozen=True):
+class GoodbyeSent(ProtocolEvent, frozen=True):
     """The next worker in the ring was notified that the run is complete."""
 
 
-class OperationCancelled(Event, frozen=True):
+class OperationCancelled(ProtocolEvent, frozen=True):
     """A network operation was canceled by a membership change or a shutdown."""
 
 
-class LinkFailed(Event, frozen=True):
+class LinkFailed(ProtocolEvent, frozen=True):
     """A network operation failed because a connection to a ring neighbor broke.
 
     Attributes:

@@ -10,15 +10,16 @@ from .output import ProtocolOutput
 from .recovery_plan import final_states_agree
 from .stages import RingStage, Stages
 from .step_log import StepLog
-from .verification import WeightsCheck
+from .weights_check import WeightsCheck
 
 
 class Finishing:
     """Ends a run whose last step has been committed.
 
-    The stages are `FINISHING`, `FINAL_CHECK`, `CLOSING` and `STOPPED`. The method named after a
-    stage returns the ring thread's operation, or None to wait or after changing the stage. The
-    `on_` methods handle the replies.
+    Each stage has one handler: `store_ledger` for `FINISHING`, `gather_digests` for `FINAL_CHECK`,
+    and `send_goodbye` for `CLOSING`. A handler returns the ring thread's operation, or None if it
+    has none. The caller then runs the next handler if the stage has changed, and waits otherwise.
+    The `on_` methods handle the replies.
     """
 
     def __init__(
@@ -39,7 +40,7 @@ class Finishing:
         self._joining = joining
         self._weights = weights
 
-    def finishing(self) -> op.StoreLedger | None:
+    def store_ledger(self) -> op.StoreLedger | None:
         """Wait for the script to finish the last step. The first member then stores the ledger."""
         if not self._log.training_finished:
             if self._membership.interrupted:
@@ -50,17 +51,18 @@ class Finishing:
         self._stages.enter(RingStage.FINAL_CHECK)
         return None
 
-    def on_ledger_stored(self, _: ev.LedgerStored) -> None:
+    def on_ledger_wait_ended(self, _: ev.LedgerWaitEnded) -> None:
         """Continue with the comparison."""
         self._stages.enter(RingStage.FINAL_CHECK)
 
-    def final_check(self) -> op.GatherFinalDigests | None:
+    def gather_digests(self) -> op.GatherFinalDigests | None:
         """Exchange the digests of the final states, once the training thread has hashed its own."""
         membership = self._membership
         if self._weights.enabled and membership.interrupted:
             self._stages.end_ring()
             return None
 
+        # `Joining` withholds the digest while a sync is replacing the weights.
         digest = self._joining.weights_digest()
         if digest is None:
             return None
@@ -68,7 +70,7 @@ class Finishing:
             rank=membership.rank,
             size=len(membership.ring),
             weights=digest,
-            state=self._weights.state,
+            state=self._weights.optimizer_digest,
         )
 
     def on_final_digests_received(self, event: ev.FinalDigestsReceived) -> None:
@@ -77,14 +79,14 @@ class Finishing:
             self._stages.enter(RingStage.CLOSING)
         else:
             reason = f"diverged: the workers have different states after step {self._log.total - 1}"
-            self._stages.on_link_failed(ev.LinkFailed("previous", reason, diverged=True))
+            self._stages.end_ring_after_divergence("previous", reason)
 
-    def closing(self) -> op.SendGoodbye:
+    def send_goodbye(self) -> op.SendGoodbye:
         """Notify the next worker that the run is complete."""
         return op.SendGoodbye(self._log.total)
 
     def on_goodbye_sent(self, _: ev.GoodbyeSent) -> None:
         """Stop the ring thread."""
         self.finished = True
-        self._output.enter("finish")
+        self._output.report_phase("finish")
         self._stages.enter(RingStage.STOPPED)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 from typing import NamedTuple
 
 from reknit.events import Range, WorldChanged
@@ -13,7 +14,16 @@ from .audit_state import AuditState
 from .output import ProtocolOutput
 from .step_log import StepLog
 from .tasks import StateCopy
-from .verification import WeightsCheck
+from .verification import NO_DIGEST
+from .weights_check import WeightsCheck
+
+
+class _Validity(enum.Enum):
+    """Whether the weights, together with the queued results, give the state of the run."""
+
+    MISSING = enum.auto()  # They do not lead to the step in progress.
+    UNCONFIRMED = enum.auto()  # They do, but the run may have continued differently.
+    UP_TO_DATE = enum.auto()
 
 
 class _ReceivedState(NamedTuple):
@@ -24,32 +34,36 @@ class _ReceivedState(NamedTuple):
 class Joining:
     """Tracks whether this worker has the state of the run, and its progress in obtaining it.
 
-    A worker starts with all flags cleared, and obtains the state in one of two ways:
+    A worker starts without the state, and obtains it in one of two ways:
 
     - Restore: if no member is up to date, one of them calls `provide_state`. Unless the state in
       its memory is the latest, its training thread restores one, and `accept_restored` follows.
-    - Sync: `start_syncing` sets `syncing`. `on_state_received` sets `has_state` and `up_to_date`,
-      but `syncing` lasts until the training thread has loaded the copy (`on_state_loaded`).
+    - Sync: it fetches a peer's copy, and queues the results of the steps that commit meanwhile.
 
-    `up_to_date` implies `has_state`. An eviction clears only `up_to_date`, and a corruption clears
-    both. `catching_up` is independent: results then arrive from a stream instead of the ring.
+    The main transitions are:
+
+        method             validity                     syncing
+        start_syncing      MISSING                      True
+        on_state_received  UP_TO_DATE                   stays True
+        on_state_loaded    unchanged                    False
+        accept_restored    UP_TO_DATE                   False
+        doubt_state        UNCONFIRMED, unless MISSING  unchanged
+
+    `catching_up` is independent: results then arrive from a stream instead of the ring.
     """
 
     def __init__(
         self, output: ProtocolOutput, log: StepLog, weights: WeightsCheck, audit: AuditState
     ) -> None:
-        # The weights and the results reach the step in progress. An eviction keeps this.
-        self.has_state = False
-        # In addition, that state is known to be the state of the run.
-        self.up_to_date = False
+        self._validity = _Validity.MISSING
         # The weights are invalid until a copy of the state is loaded.
         self.syncing = False
         # This worker follows the run from outside the ring.
         self.catching_up = False
         # A received copy that the training thread has not loaded yet.
         self.pending_load: StateCopy | None = None
-        # The digest of the untrained state, or 0 once a received state has replaced it.
-        self.initial_digest = 0
+        # The digest of the untrained state, until a received state replaces it.
+        self.initial_digest = NO_DIGEST
         # The number of steps in the latest saved state that this worker can restore, or -1.
         self.restorable = -1
 
@@ -67,6 +81,16 @@ class Joining:
         self._received: _ReceivedState | None = None
 
     @property
+    def has_state(self) -> bool:
+        """Whether applying the queued results gives weights for the step in progress."""
+        return self._validity is not _Validity.MISSING
+
+    @property
+    def up_to_date(self) -> bool:
+        """Whether those weights are known to be the weights of the run."""
+        return self._validity is _Validity.UP_TO_DATE
+
+    @property
     def last_step(self) -> int:
         """The latest step whose result this worker's state contains or can reach, or -1."""
         return self._log.step - 1 if self.has_state else -1
@@ -79,22 +103,22 @@ class Joining:
     def weights_digest(self) -> int | None:
         """Return the digest of the weights for the step in progress, or None if it is pending.
 
-        The digest is 0 if the run does not compare weights.
+        The result is `NO_DIGEST` if the run does not compare weights.
         """
         weights = self._weights
         if not weights.enabled:
-            return 0
+            return NO_DIGEST
         if self.training_at_step and weights.step == self._log.step:
             return weights.digest
         return None
 
     def idle_weights_digest(self) -> int | None:
-        """Return the digest of a member without slots: 0 if it has none, or None if pending."""
+        """Return `weights_digest` for a member without slots, or `NO_DIGEST` if it cannot vote."""
         # A peer that is earlier in the ring may have provided a state that already contains the
         # step in progress.
         is_ahead = not self.syncing and self._log.applied_steps > self._log.step
         if is_ahead or not self.up_to_date:
-            return 0
+            return NO_DIGEST
         return self.weights_digest()
 
     def load_task(self) -> tasks.Restore | tasks.Load | None:
@@ -115,17 +139,16 @@ class Joining:
 
     def confirm_state(self) -> None:
         """Record that the handshake has found this worker's state to be the state of the run."""
-        self.up_to_date = True
-        self.has_state = True
+        self._validity = _Validity.UP_TO_DATE
 
     def doubt_state(self) -> None:
         """Record that the run may have continued differently without this worker."""
-        self.up_to_date = False
+        if self.has_state:
+            self._validity = _Validity.UNCONFIRMED
 
     def discard_state(self) -> None:
         """Record that the weights are invalid."""
-        self.up_to_date = False
-        self.has_state = False
+        self._validity = _Validity.MISSING
         self.syncing = True
 
     # ------------------------------------------------------------------------------------ Restoring
@@ -133,7 +156,7 @@ class Joining:
     def on_initialized(self, event: ev.Initialized) -> None:
         """Record the initial state that the script has built."""
         self.initial_digest = event.digest
-        self.restorable = event.restorable
+        self.restorable = event.restorable_step
 
     def add_restorable(self, step: int) -> None:
         """Record that this worker can restore a state with `step` steps."""
@@ -144,10 +167,14 @@ class Joining:
 
         Returns True if it is in memory, and else requests a restore.
         """
-        self.up_to_date = self.has_state and self._log.step >= max(1, self.restorable)
-        if not self.up_to_date:
-            self._restore_requested = True
-        return self.up_to_date
+        # An untrained state always goes through a restore, which applies `--init-from`.
+        is_trained = self.has_state and self._log.step > 0
+        if is_trained and self._log.step >= self.restorable:
+            self.confirm_state()
+            return True
+        self.doubt_state()
+        self._restore_requested = True
+        return False
 
     def cancel_restore(self) -> None:
         """Withdraw the request for a restore."""
@@ -179,7 +206,7 @@ class Joining:
         self._sync_from = step
         self._discard_received_copy()
         self._log.restart_at(step, owners, chain)
-        self._output.enter("sync")
+        self._output.report_phase("sync")
         self._output.emit(op.RewindLedger(step))
 
     def _discard_received_copy(self) -> None:
@@ -194,8 +221,8 @@ class Joining:
         self.pending_load = copy
         self._received = _ReceivedState(copy.step, copy.chain)
         self.confirm_state()
-        self.initial_digest = 0
-        self._weights.corrupted = False
+        self.initial_digest = NO_DIGEST
+        self._weights.record_replacement()
 
     def on_state_loaded(self, event: ev.StateLoaded) -> None:
         """End the sync, unless it has restarted during the load and another copy follows."""
@@ -232,7 +259,12 @@ class Joining:
 
     def followed_result(self) -> None:
         """Record that a result has continued the rolling hash, which proves the state valid."""
-        self.up_to_date = self.has_state and not self.syncing
+        if self.has_state and not self.syncing:
+            self.confirm_state()
+        else:
+            # A copy that is not loaded yet is confirmed by a later result or by the end of the
+            # stream. Without either, the handshake makes this worker sync again.
+            self.doubt_state()
 
     def finish_catching_up(self, *, complete: bool) -> None:
         """Stop following the run.
@@ -240,7 +272,5 @@ class Joining:
         `complete` means that all results of the earlier generations have arrived.
         """
         self.catching_up = False
-        if not self.has_state:
-            self.up_to_date = False
-        elif complete:
-            self.up_to_date = True
+        if complete and self.has_state:
+            self.confirm_state()

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import NamedTuple
 
 from reknit.events import WorkerLeaving, WorldChanged
-from reknit.worker.ring.collective.step_agreement import Committed, can_exit
+from reknit.worker.ring.collective.step_agreement import NEVER, Committed, can_exit
 
 from . import events as ev
 from . import instructions as op
@@ -14,6 +15,14 @@ from .joining import Joining
 from .membership import Membership
 from .output import ProtocolOutput
 from .step_log import StepLog
+
+
+class LoopStatus(NamedTuple):
+    """The fields of `StepRequests` from which the ring decides whether a `break` ends the run."""
+
+    left_loop: frozenset[str] = frozenset()  # The workers whose gradients the step lacks.
+    left_since: int = NEVER  # The first step of a script that has chosen to leave its loop.
+    runs_since: int = NEVER  # The first step of a script that is still in its loop.
 
 
 class Leaving:
@@ -27,8 +36,9 @@ class Leaving:
     - A generation without the worker arrives, and `exit` sets `exit_reason`, which ends the
       training loop.
 
-    A `break` in the script starts with `left_loop` instead of a request. If the whole run is
-    `stopping`, a commit drains no worker.
+    These are independent facts and not phases: for example, the run can end at any point. A `break`
+    in the script sets `left_loop` instead of `reason`. If the whole run is `stopping`, a commit
+    drains no worker. Other classes only read these attributes.
     """
 
     def __init__(
@@ -44,21 +54,35 @@ class Leaving:
         self.stopping = False  # The whole run was asked to stop.
         self.exit_reason: str | None = None  # Why it has permanently left the run.
         self.left_loop = False  # The script has left the training loop before the last step.
-        self.loop_start = 0  # The step at which the script has entered the loop.
+        self._loop_start = 0  # The step at which the script has entered the loop.
         self._output = output
         self._membership = membership
         self._log = log
         self._joining = joining
         self._checkpoint = checkpoint
-        self._leavers: frozenset[str] = frozenset()  # The members that are known to be leaving.
-        self._announced: set[tuple[str, int]] = set()  # The incarnations from `PeerLeaving`.
+        # The leaving members that the ring knows of, from the handshake or a control message.
+        self._leavers: frozenset[str] = frozenset()
+        # The leaving members that the event log has announced, with their incarnations. These
+        # include spares, and only serve to request a checkpoint.
+        self._announced: set[tuple[str, int]] = set()
 
     @property
     def is_leaving(self) -> bool:
         """Whether this worker has started to leave the run."""
         return self.reason is not None
 
-    def requests(self) -> frozenset[str]:
+    def loop_status(self) -> LoopStatus:
+        """Return whether and how this worker's script has left its training loop."""
+        if not self.left_loop:
+            return LoopStatus(runs_since=self._loop_start)
+        if not self._log.own_slots():
+            return LoopStatus()  # The step lacks nothing.
+        this_worker = frozenset({self._log.worker})
+        if self.is_leaving:
+            return LoopStatus(this_worker)  # The request to leave may have caused the `break`.
+        return LoopStatus(this_worker, left_since=self._loop_start)
+
+    def leaving_workers(self) -> frozenset[str]:
         """Return the workers that should get no further slots, as far as this worker knows."""
         if self.is_leaving:
             return self._leavers | {self._log.worker}
@@ -70,7 +94,7 @@ class Leaving:
             return False
         if self._membership.member_of(world) is None:
             return True
-        return world.status != "running" and not self._is_unsaved()
+        return world.status != "running" and not self._waits_for_ring()
 
     def exit(self, reason: str) -> None:
         """Make the training thread leave its loop."""
@@ -80,7 +104,7 @@ class Leaving:
     def on_run_ended(self, event: ev.RunEnded) -> None:
         """Exit, because the run has ended without completing."""
         if self.exit_reason is None:
-            self.exit_reason = event.reason
+            self.exit(event.reason)
 
     def on_leave_requested(self, event: ev.LeaveRequested) -> None:
         """Start the grace period, and announce that this worker is leaving."""
@@ -91,7 +115,7 @@ class Leaving:
         self._checkpoint.leave_requested(self._output.now, self._log.step)
         # This worker has never been in a ring, so it has nothing to hand over.
         if self._membership.generation == 0:
-            self.exit_reason = event.reason
+            self.exit(event.reason)
 
         self._output.publish(
             WorkerLeaving(
@@ -99,11 +123,11 @@ class Leaving:
                 incarnation=self._membership.incarnation,
                 reason=event.reason,
                 grace=self._checkpoint.grace,
-                unsaved=self._is_unsaved(),
+                unsaved=self._waits_for_ring(),
             )
         )
 
-    def on_stop_requested(self, _: ev.StopRequested) -> None:
+    def on_stop_requested(self, _: ev.RunStopRequested) -> None:
         """Record that all workers are leaving."""
         self.stopping = True
 
@@ -116,13 +140,13 @@ class Leaving:
         self._announced &= members
 
         leaving = {worker for worker, _ in self._announced}
-        has_spare = bool(leaving - {owner.worker for owner in self._log.owners})
-        if has_spare and self._membership.too_few(self._membership.nodes.keys() - leaving):
+        is_spare_leaving = bool(leaving - {owner.worker for owner in self._log.owners})
+        if is_spare_leaving and self._membership.too_few(self._membership.nodes.keys() - leaving):
             self._checkpoint.request(self._log.step + 1)
 
     def on_loop_entered(self, event: ev.LoopEntered) -> None:
         """Record the first step that the script runs."""
-        self.loop_start = event.step
+        self._loop_start = event.step
 
     def leave_loop(self) -> None:
         """Record that the script has left the training loop."""
@@ -138,7 +162,7 @@ class Leaving:
         if self._log.worker in workers:
             self._report_drained()
 
-    def follow(self, committed: Committed) -> None:
+    def on_step_committed(self, committed: Committed) -> None:
         """After a step, report this worker as idle if it is leaving and is no longer needed."""
         decision = committed.decision
         # A member without slots cannot repeat its request, so its peers do.
@@ -163,14 +187,16 @@ class Leaving:
         # A spare does not write the control message. If too few members remain, it waits for a
         # checkpoint.
         staying = self._membership.nodes.keys() - self._leavers - {worker}
-        if self._membership.too_few(staying) and self._checkpoint.is_unwritten(self._output.now):
+        if self._membership.too_few(staying) and self._checkpoint.waits_for_commit(
+            self._output.now
+        ):
             return False
         return self._is_idle_after(committed)
 
-    def _is_unsaved(self) -> bool:
+    def _waits_for_ring(self) -> bool:
         if not self._joining.has_state:
             return False
-        return self._checkpoint.is_unsaved(self._output.now, self._log.step)
+        return self._checkpoint.waits_for_ring(self._output.now, self._log.step)
 
     def _report_drained(self) -> None:
         """Flush the ledger and publish, only once, that this worker can be removed."""

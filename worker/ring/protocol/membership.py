@@ -46,7 +46,7 @@ class Membership:
         # A generation has excluded this worker, and it has not registered again yet.
         self.evicted = False
         # The latest generation in which this worker was found to have no part.
-        self.examined_generation = 0
+        self.last_skipped_generation = 0
 
         self.closed = False
         self._config = config
@@ -70,6 +70,7 @@ class Membership:
         world = self.world
         if world is None:
             return False
+        # Reported failures only accumulate, so within a generation a longer `dead` means new ones.
         required = (world.generation, len(self.dead))
         current = (self.generation, len(self.bypassed))
         return required > current
@@ -146,9 +147,9 @@ class Membership:
         """Record that the current ring is ready to train."""
         self.nodes = {member.worker: member.node for member in self.ring_world.members}
 
-    def stay_outside(self, world: WorldChanged) -> bool:
+    def skip_generation(self, world: WorldChanged) -> bool:
         """Record that this worker does not train in a generation. Return True if it is evicted."""
-        self.examined_generation = world.generation
+        self.last_skipped_generation = world.generation
         evicts = self._admitted and self.member_of(world) is None
         if evicts:
             self.evicted = True
@@ -159,7 +160,7 @@ class Membership:
         self.evicted = False
         self._admitted = False
         self.incarnation += 1
-        self.examined_generation = 0
+        self.last_skipped_generation = 0
         self._output.wake()
 
     def close(self) -> None:

@@ -36,7 +36,7 @@ class ProtocolOutput:
         """Publish an event in the job's event log."""
         self._effects.append(op.Publish(event, trace))
 
-    def enter(self, phase: Phase) -> None:
+    def report_phase(self, phase: Phase) -> None:
         """Set the activity that heartbeats report."""
         # During an evaluation, each micro-batch restarts the timer, so that the worker does not
         # appear to hang.

@@ -21,7 +21,8 @@ from .recovery_reporter import RecoveryReporter
 from .stages import RingStage, Stages
 from .step_log import StepLog
 from .stepping import Stepping
-from .verification import Diverged, Mismatch, WeightsCheck
+from .verification import Diverged, Mismatch
+from .weights_check import WeightsCheck
 
 
 class Recovery:
@@ -83,11 +84,11 @@ class Recovery:
         """Start to build the ring of a generation."""
         self._membership.enter_ring(world)
         self._cold_start = False
-        self._reporter.entered_ring()
+        self._reporter.on_entered_ring()
         if self._joining.catching_up:
             self._stages.enter(RingStage.JOINING)
         else:
-            self._output.enter("recover")
+            self._output.report_phase("recover")
             self._stages.enter(RingStage.CONNECTING)
 
     def joining(self) -> op.FinishCatchUp:
@@ -100,19 +101,19 @@ class Recovery:
     def on_catch_up_finished(self, event: ev.CatchUpFinished) -> None:
         """Continue like the other members."""
         self._joining.finish_catching_up(complete=event.complete)
-        self._output.enter("recover")
+        self._output.report_phase("recover")
         self._stages.enter(RingStage.CONNECTING)
 
     def connecting(self) -> op.Connect:
         """Connect to both neighbors."""
         membership = self._membership
         self.connections += 1
-        self._reporter.connecting()
+        self._reporter.on_connecting()
         return op.Connect(membership.ring_world, membership.incarnation, membership.bypassed)
 
     def on_connected(self, _: ev.Connected) -> None:
         """Continue with the handshake."""
-        self._reporter.connected()
+        self._reporter.on_connected()
         self._stages.enter(RingStage.HANDSHAKE)
 
     # ------------------------------------------------------------------------------------ Handshake
@@ -134,7 +135,7 @@ class Recovery:
         optimizer_digest = 0
         if digest:
             sketch = weights.sketch
-            optimizer_digest = weights.state
+            optimizer_digest = weights.optimizer_digest
         initial_digest = 0
         if log.step == 0 and weights.verified:
             initial_digest = joining.initial_digest
@@ -143,25 +144,25 @@ class Recovery:
             worker=member.worker,
             incarnation=member.incarnation,
             role=member.role,
-            held=log.step - 1,
-            current=joining.up_to_date,
-            result=log.step - 1 in log.results,
+            last_result_step=log.step - 1,
+            up_to_date=joining.up_to_date,
+            can_resend=log.step - 1 in log.results,
             owners=log.owners,
             computed=tuple(sorted(log.computed)),
             plan=log.plan,
             chain=log.chain,
-            digest=initial_digest,
-            memory=joining.last_step,
+            initial_digest=initial_digest,
+            last_step_in_memory=joining.last_step,
             restorable=joining.restorable,
             leaving=self._leaving.is_leaving,
             finished=log.training_finished,
-            weights=digest,
+            weights_digest=digest,
             sketch=sketch,
-            state=optimizer_digest,
+            optimizer_digest=optimizer_digest,
             verified=weights.verified,
             total=log.total,
-            ended_by=tuple(sorted(log.ended_by)),
-            interrupted=log.interrupted,
+            ended_by=tuple(sorted(log.end.ended_by)),
+            interrupted=log.end.interrupted,
         )
 
     def on_reports_received(self, event: ev.ReportsReceived) -> None:
@@ -169,12 +170,12 @@ class Recovery:
         stages = self._stages
         this_worker = self._config.worker
         was_up_to_date = any(
-            report.current for report in event.reports if report.worker == this_worker
+            report.up_to_date for report in event.reports if report.worker == this_worker
         )
         if was_up_to_date and not self._joining.up_to_date:
             # This worker discarded its state after it had sent its report, so the plan that its
             # peers compute is invalid.
-            stages.on_link_failed(ev.LinkFailed("next", self._weights.mismatch, diverged=True))
+            stages.end_ring_after_divergence("next", self._weights.mismatch)
             return
 
         self._leaving.set_leavers(report.worker for report in event.reports if report.leaving)
@@ -193,7 +194,7 @@ class Recovery:
             self._start_from_leader(plan.leader)
         elif plan.need_digest:
             if this_worker in plan.need_digest:
-                self._weights.requested = True
+                self._weights.request_digest()
                 stages.enter(RingStage.AWAITING_DIGEST)
         else:
             self._adopt(plan)
@@ -236,7 +237,7 @@ class Recovery:
         """Apply a final plan: keep this worker's state if it is up to date, or start a sync."""
         weights = self._weights
         this_worker = self._config.worker
-        weights.requested = False
+        weights.withdraw_request()
         self._output.emit(op.ResendLedger())
         if this_worker in plan.up_to_date:
             self._joining.confirm_state()
@@ -247,10 +248,9 @@ class Recovery:
             if this_worker not in plan.result_receivers:
                 self._log.assign(plan.step, plan.owners)
         else:
-            causes = [mismatch.by for mismatch in plan.diverged if mismatch.worker == this_worker]
-            if causes:
-                weights.corrupted = True
-            weights.script_mismatches += causes.count("script")
+            for mismatch in plan.diverged:
+                if mismatch.worker == this_worker:
+                    weights.record_lost_vote(mismatch)
             self._joining.start_syncing(plan.step, plan.owners, plan.chain)
 
         # All members have started together, so none of them counts as a joining worker.
@@ -286,7 +286,8 @@ class Recovery:
     def on_restore_prepared(self, event: ev.RestorePrepared) -> None:
         """Continue from the state in memory, or make the training thread restore a later one."""
         log = self._log
-        self._joining.add_restorable(event.restorable)
+        if event.restorable_step is not None:
+            self._joining.add_restorable(event.restorable_step)
         # Otherwise the training thread would compute slots of the old assignment in vain.
         log.clear_assignment()
         if self._joining.provide_state():
@@ -362,10 +363,10 @@ class Recovery:
             self._divergence.discard_state(
                 reason, Mismatch(log.worker, "result", event.chain, expected, "own")
             )
-        self._stages.on_link_failed(ev.LinkFailed("next", reason, diverged=True))
+        self._stages.end_ring_after_divergence("next", reason)
 
     def _finish(self) -> None:
-        self._reporter.recovered(self._plan)
+        self._reporter.on_recovered(self._plan)
         self._membership.ring_recovered()
         # In a worker's first ring, the audit schedule starts at the plan's step, unless a graceful
         # change has added the worker to a ring that is already training.

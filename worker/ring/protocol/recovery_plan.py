@@ -14,6 +14,8 @@ import dataclasses
 import itertools
 from collections.abc import Callable, Collection, Mapping, Sequence
 
+import msgspec
+
 from reknit.events import Range
 from reknit.job.sampling import micro_batch_assignment
 from reknit.worker.ring.collective import step_agreement
@@ -27,56 +29,65 @@ from reknit.worker.ring.collective.step_agreement import (
 from . import verification
 from .verification import Ballot, Mismatch
 
+_WIRE_NAMES = {
+    "last_result_step": "held",
+    "up_to_date": "current",
+    "can_resend": "result",
+    "initial_digest": "digest",
+    "last_step_in_memory": "memory",
+    "weights_digest": "weights",
+    "optimizer_digest": "state",
+}
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class HandshakeReport:
+
+class HandshakeReport(msgspec.Struct, frozen=True, rename=_WIRE_NAMES):
     """One worker's progress, as shared in the recovery handshake.
-
-    The field names are part of the wire format.
 
     Attributes:
         role: "active" or "spare".
-        held: The latest step whose result the member has, or -1.
-        current: It is up to date: it has the run's state, and all results up to `held`.
-        result: It still has the bytes of that result, and can resend them.
-        owners: The assignment of step `held + 1`, if the member knows it.
+        last_result_step: The latest step whose result the member has, or -1.
+        up_to_date: It has the run's state, and all results up to `last_result_step`.
+        can_resend: It still has the bytes of that result, and can resend them.
+        owners: The assignment of step `last_result_step + 1`, if the member knows it.
         computed: The slots of that step that it has computed.
         plan: The latest plan that it has received for this generation.
-        chain: The rolling hash after step `held`.
-        digest: The digest of its untrained state, or 0. Equal untrained states need no transfer.
-        memory: The latest step in its memory, even if it was evicted, or -1 if it has no trained
-            state.
+        chain: The rolling hash after step `last_result_step`.
+        initial_digest: The digest of its untrained state, or 0. Equal untrained states need no
+            transfer.
+        last_step_in_memory: The latest step in its memory, even if it was evicted, or -1 if it has
+            no trained state.
         restorable: The number of steps in the latest checkpoint that it can restore, or -1.
         leaving: The worker is leaving.
         finished: Its script has finished the last step.
-        weights: The digest of its weights for step `held + 1`, or 0 if it has not taken one.
+        weights_digest: The digest of its weights for step `last_result_step + 1`, or 0 if it has
+            not taken one.
         sketch: The sketch of those weights.
-        state: The digest of its optimizer state, or 0 if it has not taken one.
+        optimizer_digest: The digest of its optimizer state, or 0 if it has not taken one.
         verified: See `Ballot.verified`.
         total: See `StepLog.total`.
         ended_by: The workers whose scripts have ended the run before step `total`, if the ring has
             agreed on that.
-        interrupted: See `StepLog.interrupted`.
+        interrupted: See `StepLog.end.interrupted`.
     """
 
     worker: str
     incarnation: int
     role: str
-    held: int
-    current: bool
-    result: bool = False
+    last_result_step: int
+    up_to_date: bool
+    can_resend: bool = False
     owners: tuple[Range, ...] = ()
     computed: tuple[int, ...] = ()
     plan: SlotPlan | None = None
     chain: int = 0
-    digest: int = 0
-    memory: int = -1
+    initial_digest: int = 0
+    last_step_in_memory: int = -1
     restorable: int = -1
     leaving: bool = False
     finished: bool = False
-    weights: int = 0
+    weights_digest: int = 0
     sketch: int = 0
-    state: int = 0
+    optimizer_digest: int = 0
     verified: bool = True
     total: int = 0
     ended_by: tuple[str, ...] = ()
@@ -91,6 +102,9 @@ class HandshakeReport:
 @dataclasses.dataclass(frozen=True, slots=True)
 class RecoveryPlan:
     """How a rebuilt ring resumes: its step, its assignment, and the workers that must sync.
+
+    A plan with a `leader` or with `need_digest` is preliminary: the members only act on that field,
+    and then repeat the handshake.
 
     Attributes:
         step: The step in progress, which follows `furthest_step`.
@@ -136,12 +150,12 @@ def plan_recovery(reports: Sequence[HandshakeReport], slots: int, generation: in
     Raises:
         Diverged: The results or the weights differ, and there is no majority.
     """
-    current = _reports_with_state(reports)
-    if not current:
+    with_state = _reports_with_state(reports)
+    if not with_state:
         return _cold_start(reports)
 
-    furthest = max(report.held for report in current)
-    holders = [report for report in current if report.held == furthest]
+    furthest = max(report.last_result_step for report in with_state)
+    holders = [report for report in with_state if report.last_result_step == furthest]
     diverged, need_digest = _find_diverged(holders)
     if need_digest:
         description = (
@@ -151,16 +165,16 @@ def plan_recovery(reports: Sequence[HandshakeReport], slots: int, generation: in
         return RecoveryPlan(furthest + 1, description, furthest, need_digest=need_digest)
 
     wrong = {mismatch.worker for mismatch in diverged}
-    current = [report for report in current if report.worker not in wrong]
+    intact = [report for report in with_state if report.worker not in wrong]
     holders = [report for report in holders if report.worker not in wrong]
 
     # A member that lacks more than the furthest result resyncs. This can happen after a plan has
     # replaced all owners. It also resyncs if no member can resend that result, because its holders
     # only have it as part of a copied state.
-    senders = [report.worker for report in holders if report.result]
+    senders = [report.worker for report in holders if report.can_resend]
     oldest = furthest - 1 if senders else furthest
-    current = [report for report in current if report.held >= oldest]
-    lacking = tuple(report.worker for report in current if report.held < furthest)
+    current = [report for report in intact if report.last_result_step >= oldest]
+    lacking = tuple(report.worker for report in current if report.last_result_step < furthest)
     donor = senders[0] if lacking else None
 
     ring = [report.worker for report in reports]
@@ -192,8 +206,10 @@ def plan_recovery(reports: Sequence[HandshakeReport], slots: int, generation: in
 
 def _reports_with_state(reports: Sequence[HandshakeReport]) -> list[HandshakeReport]:
     """Return the reports of the up-to-date members, and of those with the same untrained state."""
-    untrained = {report.digest for report in reports if report.current and report.digest}
-    return [report for report in reports if report.current or report.digest in untrained]
+    untrained = {
+        report.initial_digest for report in reports if report.up_to_date and report.initial_digest
+    }
+    return [report for report in reports if report.up_to_date or report.initial_digest in untrained]
 
 
 def _count_kept_slots(holders: Sequence[HandshakeReport], owners: Sequence[Range]) -> int:
@@ -230,21 +246,25 @@ def _find_diverged(
 
     Results are compared first, because a different result is enough to explain different weights.
     """
-    furthest = holders[0].held
+    furthest = holders[0].last_result_step
     ballots = [Ballot(report.worker, report.chain, report.verified) for report in holders]
     results = verification.majority_vote("result", f"of step {furthest}", ballots)
 
     where = f"in step {furthest + 1}"
     voters = _without_outvoted(holders, results.wrong)
     ballots = [
-        Ballot(voter.worker, voter.weights, voter.verified, voter.sketch) for voter in voters
+        Ballot(voter.worker, voter.weights_digest, voter.verified, voter.sketch) for voter in voters
     ]
     weights = verification.majority_vote("weights", where, ballots)
     if weights.need_digest:
         return (), weights.need_digest
 
     voters = _without_outvoted(voters, weights.wrong)
-    ballots = [Ballot(voter.worker, voter.state, voter.verified) for voter in voters if voter.state]
+    ballots = [
+        Ballot(voter.worker, voter.optimizer_digest, voter.verified)
+        for voter in voters
+        if voter.optimizer_digest
+    ]
     if all(report.finished for report in holders):
         # After the last step, a tie between optimizer states cannot be repaired, but the weights
         # are still valid.
@@ -352,12 +372,12 @@ def _cold_start(reports: Sequence[HandshakeReport]) -> RecoveryPlan:
     """Choose the member with the latest state, preferring memory and then the lowest rank."""
 
     def progress(report: HandshakeReport) -> tuple[int, int]:
-        available_steps = max(report.memory + 1, report.restorable)
-        return available_steps, report.memory
+        available_steps = max(report.last_step_in_memory + 1, report.restorable)
+        return available_steps, report.last_step_in_memory
 
     leader = max(reports, key=progress)
-    if leader.memory >= 0 and leader.memory + 1 >= leader.restorable:
-        action = f"has a snapshot of step {leader.memory} in memory"
+    if leader.last_step_in_memory >= 0 and leader.last_step_in_memory + 1 >= leader.restorable:
+        action = f"has a snapshot of step {leader.last_step_in_memory} in memory"
     elif leader.restorable >= 0:
         action = f"restores the checkpoint of step {leader.restorable}"
     else:
@@ -418,6 +438,13 @@ def decide_step(
     A script that started later, for example on a replacement worker, may exit at a different step,
     because its untracked variables have different values. Such a script cannot end the run or
     continue it alone. If it exits the loop first, the remaining workers repeat the step without it.
+    For example, a `break` in a script that has run since step 0 ends the run, but one in a script
+    that has joined it at step 50 does not.
+
+    Args:
+        current: The members that are up to date.
+        used: The number of slots that contain samples, or None if all do.
+        too_few: Returns whether the given members are on too few nodes to continue.
     """
     if not requests.left_loop:
         return step_agreement.decide(
@@ -433,7 +460,8 @@ def decide_step(
 
     with_state = set(current) | {owner.worker for owner in owners}
     staying = with_state.intersection(ring) - requests.left_loop - requests.leaving
-    ends_run = requests.left_since <= requests.runs_since or not staying
+    has_oldest_script_left = requests.left_since <= requests.runs_since
+    ends_run = has_oldest_script_left or not staying
     next_owners: tuple[Range, ...] = ()
     if not ends_run:
         next_owners, _ = reassign_slots(owners, ring, staying, slots)

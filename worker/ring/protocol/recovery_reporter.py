@@ -1,7 +1,4 @@
-"""Measures each recovery of the ring, and emits its spans and events.
-
-The protocol's decisions depend only on `awaits_first_commit`.
-"""
+"""Measures each recovery of the ring, and emits its spans and events."""
 
 from __future__ import annotations
 
@@ -17,15 +14,14 @@ from .recovery_plan import RecoveryPlan
 class RecoveryReporter:
     """Times the phases of a recovery, from the stall to the first commit of the new ring.
 
-    The usual order of calls is `stalled`, `entered_ring`, `connecting`, `connected`, `recovered`
-    and `committed`. If a new ring fails too, the sequence repeats but keeps the first stall's time.
+    The usual order of calls is `on_stalled`, `on_entered_ring`, `on_connecting`, `on_connected`,
+    `on_recovered` and `on_committed`. If a new ring fails too, the sequence repeats but keeps the
+    first stall's time.
     """
 
     def __init__(self, worker: str, output: ProtocolOutput, membership: Membership) -> None:
         # The trace of the latest membership change.
         self.latest_trace = ""
-        # The ring has recovered, but has not committed a step yet.
-        self.awaits_first_commit = False
 
         self._worker = worker
         self._output = output
@@ -38,13 +34,14 @@ class RecoveryReporter:
         # The time and the cause of a break that was reported.
         self._last_break: tuple[float, str] | None = None
 
+        # The start of the recovery in progress, or None while the ring commits steps.
         self._stalled_since: float | None = None
 
-    def membership_changed(self, trace: str) -> None:
+    def on_membership_changed(self, trace: str) -> None:
         """Record the trace of a new generation."""
         self.latest_trace = trace
 
-    def stalled(self) -> None:
+    def on_stalled(self) -> None:
         """Record that the ring has stopped committing steps.
 
         The recovery is measured from the first such call.
@@ -52,32 +49,33 @@ class RecoveryReporter:
         if self._stalled_since is None:
             self._stalled_since = self._output.now
 
-    def broken(self, cause: str) -> None:
+    def on_broken(self, cause: str) -> None:
         """Record that this worker has reported a broken link."""
         self._last_break = self._output.now, cause
 
-    def entered_ring(self) -> None:
+    def on_entered_ring(self) -> None:
         """Select the trace for a new ring.
 
         A ring that is repaired without the broker is not traced.
         """
         self._trace = "" if self._membership.bypassed else self.latest_trace
 
-    def connecting(self) -> None:
+    def on_connecting(self) -> None:
         """Record that this worker starts to connect to its neighbors."""
         self._connect_start = self._output.now
 
-    def connected(self) -> None:
+    def on_connected(self) -> None:
         """Record that this worker has connected to its neighbors."""
         self._connect_end = self._output.now
 
-    def recovered(self, plan: RecoveryPlan) -> None:
+    def on_recovered(self, plan: RecoveryPlan) -> None:
         """Emit the spans and the `RingLinked` event of a rebuilt ring that is ready to train."""
         output = self._output
         membership = self._membership
-        self.awaits_first_commit = True
         if membership.bypassed:
-            self.stalled()  # This ensures that its first commit is reported.
+            # The ring has excluded failed workers without the broker. Only the duration of such a
+            # repair is reported, which counts from now unless a stall was recorded earlier.
+            self.on_stalled()
             return
 
         start = self._connect_start
@@ -104,19 +102,16 @@ class RecoveryReporter:
         )
         output.publish(linked, trace)
 
-    def committed(self, commit: Committed, start: float, *, publish: bool) -> None:
-        """Report the first step that a rebuilt ring commits.
-
-        With `publish`, also publish the recovery time.
-        """
+    def on_first_commit(self, commit: Committed, start: float) -> None:
+        """Emit the span of a rebuilt ring's first all-reduce, which began at `start`."""
         output = self._output
-        bypassed = self._membership.bypassed
-        if self.awaits_first_commit:
-            self.awaits_first_commit = False
-            attributes = {"step": commit.step, "computed_again": commit.computed_again}
-            output.emit(
-                op.RecordSpan("ring.first_commit", start, output.now, self._trace, attributes)
-            )
+        attributes = {"step": commit.step, "computed_again": commit.computed_again}
+        output.emit(op.RecordSpan("ring.first_commit", start, output.now, self._trace, attributes))
+
+    def on_committed(self, commit: Committed, *, publish: bool) -> None:
+        """End the recovery in progress, if any. With `publish`, also publish its duration."""
+        output = self._output
+        bypassed_workers = self._membership.bypassed
         if self._stalled_since is None:
             return
 
@@ -128,12 +123,12 @@ class RecoveryReporter:
         worker = self._worker
         generation = commit.generation
         step = commit.step
-        if bypassed:
+        if bypassed_workers:
             output.publish(
                 RingRepaired(
                     worker=worker,
                     generation=generation,
-                    without=bypassed,
+                    without=bypassed_workers,
                     step=step,
                     seconds=seconds,
                 )

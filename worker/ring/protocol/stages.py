@@ -12,7 +12,7 @@ from .membership import Membership
 from .output import ProtocolOutput
 from .recovery_reporter import RecoveryReporter
 from .step_log import StepLog
-from .verification import WeightsCheck
+from .weights_check import WeightsCheck
 
 
 class RingStage(enum.Enum):
@@ -72,7 +72,7 @@ class Stages:
     def end_ring(self) -> None:
         """Abandon the current ring, and wait for the next generation."""
         self.current = RingStage.IDLE
-        self._weights.requested = False
+        self._weights.withdraw_request()
         self._membership.activate_pending_world()
         self._output.wake()
 
@@ -81,6 +81,10 @@ class Stages:
         self._output.fail(error)
         self.current = RingStage.STOPPED
 
+    def end_ring_after_divergence(self, side: str, reason: str) -> None:
+        """End the ring, and report its link on `side` as broken to obtain a new generation."""
+        self.on_link_failed(ev.LinkFailed(side, reason, diverged=True))
+
     def on_link_failed(self, failure: ev.LinkFailed) -> None:
         """End the ring. Report the failure, unless a membership change explains it."""
         # The neighbor has seen that all final states agree.
@@ -88,8 +92,8 @@ class Stages:
             self.end_ring()
             self.current = RingStage.CLOSING
             return
-        self._reporter.stalled()
-        self._output.enter("wait")
+        self._reporter.on_stalled()
+        self._output.report_phase("wait")
         if not self._membership.interrupted and self._membership.pending_world is None:
             self._report_broken_link(failure)
         self.end_ring()
@@ -127,4 +131,4 @@ class Stages:
                 diverged=failure.diverged,
             )
         )
-        self._reporter.broken(f"{peer}: {failure.reason}")
+        self._reporter.on_broken(f"{peer}: {failure.reason}")

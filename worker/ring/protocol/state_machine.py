@@ -39,7 +39,8 @@ from .stages import RingStage, Stages
 from .state_source import StateSource
 from .step_log import StepLog
 from .stepping import Stepping
-from .verification import WeightsCheck
+from .training_tasks import TrainingTasks
+from .weights_check import WeightsCheck
 
 _LEAVE_POLL_INTERVAL = 0.5
 
@@ -48,7 +49,7 @@ _QUIET_EVENTS = frozenset(
         ev.Connected,
         ev.CopyRequestWithdrawn,
         ev.CopyStarted,
-        ev.LedgerStored,
+        ev.LedgerWaitEnded,
         ev.LoopEntered,
         ev.PhaseEntered,
         ev.PlanReceived,
@@ -101,6 +102,14 @@ class RingProtocol:
             weights=self.weights,
             audit=self.audit,
         )
+        self._training_tasks = TrainingTasks(
+            log=self.log,
+            source=self.source,
+            leaving=self.leaving,
+            divergence=self.divergence,
+            weights=self.weights,
+            audit=self.audit,
+        )
         self.stepping = Stepping(
             config,
             self.output,
@@ -141,7 +150,7 @@ class RingProtocol:
         self._handlers = self._route_events()
         self._operations = self._route_stages()
 
-    def handle(self, event: ev.Event, now: float) -> None:
+    def handle(self, event: ev.ProtocolEvent, now: float) -> None:
         """Update the protocol state in response to an event that occurred at time `now`."""
         self.output.now = now
         self._handlers[type(event)](event)
@@ -161,12 +170,12 @@ class RingProtocol:
         output.now = now
         task = None
         if output.error is None:
-            task = self._select_task()
+            task = self._assign_task()
 
         if isinstance(task, (tasks.Compute, tasks.Audit)):
-            output.enter("compute")
+            output.report_phase("compute")
         elif task is None and output.phase in {"compute", "user"}:
-            output.enter("reduce")
+            output.report_phase("reduce")
         return task
 
     def next_operation(self, now: float) -> op.Operation | None:
@@ -197,8 +206,11 @@ class RingProtocol:
 
     # -------------------------------------------------------------------------------------- Routing
 
-    def _select_task(self) -> tasks.Task | None:
-        """Choose a task by priority: rejoin, replace the state, run a step, leave, or start."""
+    def _assign_task(self) -> tasks.Task | None:
+        """Assign a task by priority: rejoin, replace the state, run a step, leave, or start.
+
+        A `Rejoin` task starts a new incarnation of this worker.
+        """
         joining = self.joining
         exit_reason = self.leaving.exit_reason
         if self.membership.evicted and exit_reason is None:
@@ -207,7 +219,9 @@ class RingProtocol:
         if (task := joining.load_task()) is not None:
             return task
         if self.log.training_step is not None and not joining.syncing:
-            return self.stepping.task(self.log.training_step, finished=self.finishing.finished)
+            return self._training_tasks.take_next_task(
+                self.log.training_step, finished=self.finishing.finished
+            )
         if exit_reason is not None:
             return tasks.Leave(exit_reason)
         return joining.begin_task()
@@ -227,15 +241,15 @@ class RingProtocol:
             RingStage.REDUCING: self.stepping.reducing,
             RingStage.DRAINING: self.stepping.draining,
             RingStage.SWITCHING: self.stepping.switching,
-            RingStage.FINISHING: self.finishing.finishing,
-            RingStage.FINAL_CHECK: self.finishing.final_check,
-            RingStage.CLOSING: self.finishing.closing,
+            RingStage.FINISHING: self.finishing.store_ledger,
+            RingStage.FINAL_CHECK: self.finishing.gather_digests,
+            RingStage.CLOSING: self.finishing.send_goodbye,
             RingStage.STOPPED: op.Stop,
         }
 
-    def _route_events(self) -> dict[type[ev.Event], Callable[[Any], None]]:
+    def _route_events(self) -> dict[type[ev.ProtocolEvent], Callable[[Any], None]]:
         return {
-            ev.PhaseEntered: lambda event: self.output.enter(event.phase),
+            ev.PhaseEntered: lambda event: self.output.report_phase(event.phase),
             ev.Failed: lambda event: self.output.fail(event.error),
             ev.MembershipChanged: self._on_membership_changed,
             ev.DeathsReported: self._on_deaths_reported,
@@ -258,11 +272,11 @@ class RingProtocol:
             ev.CopyStarted: self._on_copy_started,
             ev.CopyFinished: self.source.on_copy_finished,
             ev.CopyFailed: self.source.on_copy_failed,
-            ev.SaveRequested: lambda event: self.checkpoints.request(event.step),
+            ev.CheckpointDue: lambda event: self.checkpoints.request(event.step),
             ev.Saved: lambda event: self.checkpoints.committed(event.step),
             ev.PeerLeaving: self.leaving.on_peer_leaving,
             ev.LeaveRequested: self.leaving.on_leave_requested,
-            ev.StopRequested: self.leaving.on_stop_requested,
+            ev.RunStopRequested: self.leaving.on_stop_requested,
             ev.RunEnded: self.leaving.on_run_ended,
             ev.LoopEntered: self.leaving.on_loop_entered,
             ev.LoopLeft: self._on_loop_left,
@@ -278,7 +292,7 @@ class RingProtocol:
             ev.ResultSent: self.recovery.on_result_sent,
             ev.ResultReceived: self.recovery.on_result_received,
             ev.ResultCorrupted: self.recovery.on_result_corrupted,
-            ev.LedgerStored: self.finishing.on_ledger_stored,
+            ev.LedgerWaitEnded: self.finishing.on_ledger_wait_ended,
             ev.FinalDigestsReceived: self.finishing.on_final_digests_received,
             ev.GoodbyeSent: self.finishing.on_goodbye_sent,
         }
@@ -299,12 +313,12 @@ class RingProtocol:
 
         is_waiting = operation is None and self.stages.current is RingStage.IDLE
         if is_waiting and self.output.phase not in {"starting", "sync"}:
-            self.output.enter("wait")
+            self.output.report_phase("wait")
         return operation
 
     def _react_to_generation(self, world: WorldChanged) -> op.StartCatchUp | None:
         """Exit, start a recovery, or stay outside the ring of a generation."""
-        is_new = world.generation > self.membership.examined_generation
+        is_new = world.generation > self.membership.last_skipped_generation
         has_finished = is_new and world.status == "finished"
         if has_finished or self.leaving.may_exit(world):
             self.leaving.exit(world.reason or "the run has ended")
@@ -321,9 +335,9 @@ class RingProtocol:
 
     def _stay_outside(self, world: WorldChanged) -> op.StartCatchUp | None:
         """Record an eviction, or start to catch up if this worker is waiting for admission."""
-        if self.membership.stay_outside(world):
-            # The training thread has to request the return, so that a script that hangs is not
-            # admitted again.
+        if self.membership.skip_generation(world):
+            # Only the training thread registers the worker again, through a `Rejoin` task, so that
+            # a script that hangs is not admitted again.
             self.joining.doubt_state()
             self.output.wake()
 
@@ -337,16 +351,16 @@ class RingProtocol:
     def _on_membership_changed(self, event: ev.MembershipChanged) -> None:
         if not self.membership.is_new(event.world):
             return
-        self.reporter.membership_changed(event.trace)
+        self.reporter.on_membership_changed(event.trace)
         is_immediate = self.membership.receive(event.world, is_training=self.stages.is_training)
         has_had_ring = self.membership.generation > 0
         if is_immediate and has_had_ring:
-            self.reporter.stalled()
+            self.reporter.on_stalled()
 
     def _on_deaths_reported(self, event: ev.DeathsReported) -> None:
         self.membership.receive_deaths(event.deaths)
         if self.membership.outdated:
-            self.reporter.stalled()
+            self.reporter.on_stalled()
 
     def _on_state_restored(self, event: ev.StateRestored) -> None:
         if self.joining.accept_restored(event):

@@ -29,15 +29,15 @@ class StateSource:
         """Return whether the training thread must copy its state before `step`."""
         return any(not request.started and step >= request.min_step for request in self.requests)
 
-    def is_needed(self, observed: ev.Observations, now: float, step: int) -> bool:
-        """Return whether a joining worker is catching up from this worker, or may reconnect.
-
-        A newly observed interruption starts the period in which the worker may reconnect.
-        """
+    def observe(self, observed: ev.Observations, now: float, step: int) -> None:
+        """Start the period in which a worker may reconnect, if a stream was newly interrupted."""
         if observed.interrupted_streams > self._interrupted_streams:
             self._interrupted_streams = observed.interrupted_streams
+            # The period includes the next step, because one step may outlast the grace period.
             self._reconnect_deadline = now + RECONNECT_GRACE, step + 1
 
+    def is_needed(self, observed: ev.Observations, now: float, step: int) -> bool:
+        """Return whether a joining worker is catching up from this worker, or may reconnect."""
         if observed.open_streams > 0:
             return True
         if self._reconnect_deadline is None:
@@ -67,7 +67,7 @@ class StateSource:
         self.requests = [request for request in self.requests if request.copy is None]
 
     def on_copy_failed(self, event: ev.CopyFailed) -> None:
-        """Answer the requests that waited for the copy with its error."""
+        """Answer the requests that waited for the copy with its error, which is never empty."""
         for request in self.requests:
             if request.started:
                 request.error = event.error

@@ -15,7 +15,11 @@ from .tasks import Result
 
 
 class ProtocolStatus:
-    """The current state of a `RingProtocol`. To change it, send an event."""
+    """The current state of a `RingProtocol`. To change it, send an event.
+
+    The protocol changes under `RingDriver.lock`. Any thread may read a single value without that
+    lock, but must hold it to obtain several consistent values or to iterate over a mapping.
+    """
 
     __slots__ = ("_protocol",)
 
@@ -56,7 +60,7 @@ class ProtocolStatus:
     def interrupted(self) -> bool:
         """Whether a membership change or a shutdown has interrupted the current ring.
 
-        The lock need not be held.
+        The driver's lock need not be held.
         """
         return self._protocol.membership.interrupted
 
@@ -133,12 +137,12 @@ class ProtocolStatus:
     @property
     def ended_by(self) -> frozenset[str]:
         """The workers whose scripts have ended the run early."""
-        return self._protocol.log.ended_by
+        return self._protocol.log.end.ended_by
 
     @property
     def run_interrupted(self) -> bool:
         """Whether the ring ends at `total` only because its workers were asked to leave."""
-        return self._protocol.log.interrupted
+        return self._protocol.log.end.interrupted
 
     @property
     def must_resume(self) -> bool:
@@ -148,7 +152,7 @@ class ProtocolStatus:
     @property
     def data_exhausted(self) -> bool:
         """Whether the run ends because its data stream has ended."""
-        return self._protocol.log.data_exhausted
+        return self._protocol.log.end.data_exhausted
 
     @property
     def up_to_date(self) -> bool:
@@ -214,16 +218,17 @@ class ProtocolStatus:
     def slots_of(self, step: int) -> list[int]:
         """Return the indices of this worker's nonempty micro-batches in `step`.
 
-        The lock need not be held.
+        The driver's lock need not be held.
         """
         return self._protocol.log.slots_of(step)
 
     def digests(self, step: int) -> tuple[int, int]:
         """Return the digests of the weights and of the optimizer state in `step`.
 
-        A missing digest is 0.
+        A missing digest is 0. Only the latest digests are kept, so `step` must be the training
+        thread's current step.
         """
-        return self._protocol.weights.digest_of(step), self._protocol.weights.state
+        return self._protocol.weights.digest_of(step), self._protocol.weights.optimizer_digest
 
     def remaining_grace(self, now: float) -> float:
         """Return the seconds left for checkpoints, or infinity unless this worker is leaving."""

@@ -25,6 +25,14 @@ class _CachedSlots(NamedTuple):
     slots: list[int]
 
 
+class RunEnd(NamedTuple):
+    """Why a run ends before its last scheduled step. The defaults mean that it does not."""
+
+    ended_by: frozenset[str] = frozenset()  # The workers whose scripts have left the loop.
+    interrupted: bool = False  # The ring ends only because its workers were asked to leave.
+    data_exhausted: bool = False
+
+
 class StepLog:
     """The position of one worker in the sequence of steps.
 
@@ -34,6 +42,16 @@ class StepLog:
     stays in `results` until `training_step` has passed it. A slot of `step` is free until
     `start_slot`, and is `computed` from `add_slots` until the step commits or the slot is
     reassigned.
+
+    Apart from a commit (`append`), these methods change the position:
+
+        method            called after                      discards
+        assign            a recovery or a repeated step     the slots that changed owners
+        move_to           a restore or a received state     nothing
+        restart_at        the start of a sync               all slots and results
+        move_training_to  the training thread has advanced  the unfinished slots
+
+    Callers must hold `RingDriver.lock`, except for `slots_of` and to read a single attribute.
     """
 
     def __init__(
@@ -54,12 +72,7 @@ class StepLog:
         self.training_step: int | None = None
         # The run ends with the state before this step.
         self.total = total
-        # The workers whose scripts have ended the run early.
-        self.ended_by: frozenset[str] = frozenset()
-
-        self.data_exhausted = False
-        # The ring ends at `total` only because its workers were asked to leave.
-        self.interrupted = False
+        self.end = RunEnd()
         # The rolling hash of all results before `step`.
         self.chain = 0
         # The slot assignment of `step`.
@@ -68,9 +81,9 @@ class StepLog:
         self.shape = shape
         # The shape of the slots that the training thread computes.
         self.slot_shape = shape
-        # This worker's finished slots of `step`, and the sum that has each.
+        # Maps each finished slot of `step` to the gradient sum that includes it.
         self.computed: dict[int, SlotSum] = {}
-
+        # The metrics and other data of those slots that the control message carries.
         self.notes: dict[int, SlotNote] = {}
         # The results that are not applied yet, and always the latest one.
         self.results: dict[int, Result] = {}
@@ -110,10 +123,7 @@ class StepLog:
         return self.training_step is not None and self.training_step >= self.total
 
     def slots_of(self, step: int) -> list[int]:
-        """Return the indices of this worker's nonempty micro-batches in `step`.
-
-        The lock need not be held.
-        """
+        """Return the indices of this worker's nonempty micro-batches in `step`."""
         used = self.data.used_slots(step)
         slots: list[int] = []
         for owner in self.owners:
@@ -189,6 +199,7 @@ class StepLog:
         self.step = step
         self.owners = owners
         own = set(self.own_slots())
+        # Only slots that are added to an existing share of this step are traced as recomputed.
         self._reassigned_slots = own - before if before else set()
         self._release_sums(
             [slot_sum for slot_sum in self.computed.values() if not own.issuperset(slot_sum.slots)]
@@ -223,7 +234,7 @@ class StepLog:
         self.owners = commit.decision.owners
         if commit.decision.stop and self.step < self.total:
             self.total = self.step
-            self.interrupted = True
+            self.end = self.end._replace(interrupted=True)
         self._reassigned_slots.clear()
         self.release_slots()
         self.release_applied_results()
@@ -268,15 +279,14 @@ class StepLog:
     def end_before(self, step: int, ended_by: frozenset[str], *, interrupted: bool) -> None:
         """End the run before `step`, because workers have left the loop or have to leave."""
         self.total = step
-        self.ended_by = ended_by
-        self.interrupted = interrupted
+        self.end = self.end._replace(ended_by=ended_by, interrupted=interrupted)
         # A worker that lacks the last result may still need its slots of that step.
         if self.step >= step:
             self.release_slots()
 
     def check_can_reach(self, step: int) -> None:
         """Raise `StaleGeneration` if this worker has agreed to end before the ring's `step`."""
-        ends_early = bool(self.ended_by) or self.interrupted
+        ends_early = bool(self.end.ended_by) or self.end.interrupted
         if ends_early and self.total < step:
             raise StaleGeneration(
                 f"this worker stopped training after step {self.total - 1}, but the other workers "
@@ -287,4 +297,4 @@ class StepLog:
     def on_data_exhausted(self, event: ev.DataExhausted) -> None:
         """End the run, because the data stream has ended."""
         self.total = min(self.total, event.step)
-        self.data_exhausted = True
+        self.end = self.end._replace(data_exhausted=True)

@@ -1,10 +1,9 @@
-"""The steps of a running ring: the training thread's tasks, the all-reduce, and the commit."""
+"""The steps of a running ring: the all-reduce and the commit."""
 
 from __future__ import annotations
 
 from reknit.network.reduction.block_sum import SlotSum
 from reknit.worker.ring.collective.step_agreement import (
-    NEVER,
     Committed,
     StepDecision,
     StepRequests,
@@ -12,7 +11,7 @@ from reknit.worker.ring.collective.step_agreement import (
 
 from . import events as ev
 from . import instructions as op
-from . import recovery_plan, tasks
+from . import recovery_plan
 from .audit_state import AuditState
 from .checkpoint_requests import CheckpointRequests
 from .config import Config
@@ -27,16 +26,18 @@ from .stages import RingStage, Stages
 from .state_source import StateSource
 from .step_log import StepLog
 from .tasks import Result
-from .verification import WeightsCheck
+from .verification import NO_DIGEST
+from .weights_check import WeightsCheck
+
+_NO_SWITCH = 0  # No graceful membership change is pending. Generations are numbered from 1.
 
 
 class Stepping:
     """Runs one step after another, from the end of a recovery until the ring ends.
 
-    In each step, the training thread polls `task` to compute its slots and digests. Meanwhile
-    `reducing` issues the all-reduce, which calls back into `computed_slots`, `requests` and, on one
-    worker, `decide`. `on_all_reduce_finished` commits the result, and `task` then returns it for
-    the training thread to apply.
+    In each step, the training thread computes its slots and digests (see `TrainingTasks`).
+    Meanwhile `reducing` issues the all-reduce, which calls back into `computed_slots`, `requests`
+    and, on one worker, `decide`. `on_all_reduce_finished` commits the result.
     """
 
     def __init__(
@@ -78,73 +79,18 @@ class Stepping:
         # The number of slots of the step in progress that changed owners in the recovery.
         self._recomputed_slots = 0
         # The generation of the latest graceful change that was agreed on.
-        self._switch_generation = 0
+        self._switch_generation = _NO_SWITCH
+        # The ring has recovered, but has not committed a step yet.
+        self._awaits_first_commit = False
 
     def start(self, plan: RecoveryPlan) -> None:
         """Start to train in a ring that has recovered."""
         self._up_to_date = plan.up_to_date
         self._recomputed_slots = plan.reassigned_slots
+        self._awaits_first_commit = True
         self._stages.enter(RingStage.REDUCING)
 
     # ------------------------------------------------------------------------------ Training thread
-
-    def task(self, step: int, *, finished: bool) -> tasks.Task | None:
-        """Return the next task of a training thread that is at `step`.
-
-        `finished` means that the run is complete.
-        """
-        log = self._log
-        if self._source.is_copy_due(step):
-            return tasks.Copy(step)
-
-        result = log.results.get(step)
-        if self._needs_digest(step, result):
-            return tasks.Verify(step)
-        if result is not None:
-            return self._result_task(step, result)
-        if self._leaving.exit_reason is not None:
-            return tasks.Leave(self._leaving.exit_reason)
-        if step == log.total and finished:
-            return tasks.Done()
-        return self._slot_task(step)
-
-    def _result_task(self, step: int, result: Result) -> tasks.Audit | tasks.Apply | None:
-        """Apply a result after any replay that is due. Return None if the weights are wrong."""
-        if not self._divergence.check_weights(step, result):
-            return None
-        slot = self._audit.next_replay(result.commit)
-        if slot is not None:
-            return tasks.Audit(step, slot)
-        return tasks.Apply(step, result)
-
-    def _slot_task(self, step: int) -> tasks.Compute | tasks.Audit | None:
-        """Start one of this worker's slots, or else a redundant one, unless a digest is awaited."""
-        is_in_progress = step == self._log.step and step < self._log.total
-        if not is_in_progress or self._weights.requested:
-            return None
-
-        if (slot := self._log.free_slot()) is not None:
-            self._weights.invalidate()
-            return self._log.start_slot(slot)
-        if (slot := self._audit.next_slot()) is not None:
-            return tasks.Audit(step, slot)
-        return None
-
-    def _needs_digest(self, step: int, result: Result | None) -> bool:
-        """Return whether the weights must be hashed for a result, a handshake or this step."""
-        weights = self._weights
-        log = self._log
-        if not weights.enabled or weights.step == step:
-            return False
-        if result is not None:
-            return result.commit.decision.weights != 0
-        if step != log.step:
-            return False
-        if weights.requested:
-            return True
-        # The digest follows the last slot, so that it also detects a change of the weights between
-        # two slots.
-        return log.free_slot() is None and self._audit.next_slot() is None
 
     def on_step_started(self, event: ev.StepStarted) -> None:
         """Record the training thread's step."""
@@ -187,7 +133,7 @@ class Stepping:
             owners=log.owners,
             shape=log.shape,
             chain=log.chain,
-            announce_shape=self._reporter.awaits_first_commit,
+            announce_shape=self._awaits_first_commit,
         )
         self._all_reduce_start = self._output.now
         return self._all_reduce
@@ -216,29 +162,19 @@ class Stepping:
         leaving = self._leaving
         now = self._output.now
         weights_digest, optimizer_digest = self._digests()
+        self._source.observe(observed, now, log.step)
         is_source = self._source.is_needed(observed, now, log.step)
         pending_world = self._membership.pending_world
-        switch = 0 if pending_world is None else pending_world.generation
-
-        # `recovery_plan.decide_step` compares when the exited and the running scripts entered the
-        # loop, to decide whether a `break` ends the run.
-        left_loop: frozenset[str] = frozenset()
-        left_since = NEVER
-        runs_since = NEVER
-        if not leaving.left_loop:
-            runs_since = leaving.loop_start
-        elif log.own_slots():  # The step lacks nothing if a worker without slots has left.
-            left_loop = frozenset({log.worker})
-            if not leaving.is_leaving:
-                left_since = leaving.loop_start
+        switch = _NO_SWITCH if pending_world is None else pending_world.generation
+        loop = leaving.loop_status()
 
         return StepRequests(
             plan=log.plan,
-            leaving=leaving.requests(),
-            saving=self._checkpoints.status(
+            leaving=leaving.leaving_workers(),
+            saving=self._checkpoints.begin_step(
                 now, log.step, observed.saving, training_step=log.training_step
             ),
-            ledger=observed.ledger_stored,
+            ledger=observed.last_stored_step,
             chain=log.chain,
             weights=weights_digest,
             state=optimizer_digest,
@@ -249,17 +185,17 @@ class Stepping:
             attempts=self._audit.report(),
             reference=self._audit.reference(),
             exact_gradients=self._config.exact_gradients,
-            left_loop=left_loop,
-            left_since=left_since,
-            runs_since=runs_since,
+            left_loop=loop.left_loop,
+            left_since=loop.left_since,
+            runs_since=loop.runs_since,
         )
 
     def _digests(self) -> tuple[int, int]:
-        """Return the digests of the weights and of the optimizer state. A 0 is not compared."""
+        """Return the digests of the weights and of the optimizer state that the step compares."""
         weights_digest = self._joining.weights_digest()
         if weights_digest and self._log.own_slots():
-            return weights_digest, self._weights.state
-        return 0, 0
+            return weights_digest, self._weights.optimizer_digest
+        return NO_DIGEST, NO_DIGEST
 
     def decide(self, requests: StepRequests) -> StepDecision:
         """Turn the merged requests of all workers into this step's decision.
@@ -290,9 +226,8 @@ class Stepping:
             self._divergence.handle_failed_audit(step, decision.audit)
             return
         if decision.ends_run:
-            self.end_run_before(
-                step, decision.left_loop, interrupted=decision.left_loop <= decision.leaving
-            )
+            were_all_asked_to_leave = decision.left_loop.issubset(decision.leaving)
+            self.end_run_before(step, decision.left_loop, interrupted=were_all_asked_to_leave)
             return
         if decision.left_loop:
             self._log.assign(step, decision.owners)
@@ -315,9 +250,12 @@ class Stepping:
         )
         is_first = owners[0].worker == self._config.worker
         self.commit(result, publish=is_first)
-        self._reporter.committed(committed, self._all_reduce_start, publish=is_first)
+        if self._awaits_first_commit:
+            self._awaits_first_commit = False
+            self._reporter.on_first_commit(committed, self._all_reduce_start)
+        self._reporter.on_committed(committed, publish=is_first)
         if decision.switch:
-            self._reporter.stalled()
+            self._reporter.on_stalled()
             self._switch_generation = decision.switch
             self._stages.enter(RingStage.DRAINING)
 
@@ -326,18 +264,22 @@ class Stepping:
         commit = result.commit
         decision = result.commit.decision
         self._checkpoints.follow(self._output.now, commit)
-        exhausted = [slot for slot, note in decision.lanes if note.ended and note.last]
-        if len(exhausted) == self._config.slots:
+        if self._is_data_exhausted(decision):
             self._log.on_data_exhausted(ev.DataExhausted(commit.step + 1))
 
-        self._weights.compare(commit.step, decision.weights)
+        self._weights.mark_verified_if_equal(commit.step, decision.weights)
         self._log.append(result)
         self._audit.follow(commit)
         self._output.emit(op.Commit(result, publish))
         if publish and decision.checkpoint:
             # The event log should have the records of all saved steps.
             self._output.emit(op.FlushLedger())
-        self._leaving.follow(commit)
+        self._leaving.on_step_committed(commit)
+
+    def _is_data_exhausted(self, decision: StepDecision) -> bool:
+        """Return whether the data stream of every slot has reached the end of its last epoch."""
+        exhausted = [slot for slot, note in decision.lanes if note.ended and note.last]
+        return len(exhausted) == self._config.slots
 
     def end_run_before(self, step: int, ended_by: frozenset[str], *, interrupted: bool) -> None:
         """End the run before `step`, because workers have left the loop or have to leave."""

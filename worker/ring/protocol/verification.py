@@ -15,7 +15,9 @@ from typing import Literal
 
 from reknit._utils.errors import ReknitError
 
-# ------------------------------------------------------------------------------------ Majority vote
+NO_DIGEST = 0
+"""Stands for a missing digest in the messages between workers. No real digest has this value."""
+
 
 # What a digest covers: a step's result, the parameters and buffers, or the optimizer's tensors.
 Subject = Literal["result", "weights", "state"]
@@ -47,7 +49,7 @@ class Ballot:
     """One worker's digest, which counts as its vote when the workers' states are compared.
 
     Attributes:
-        digest: 0 if the member has not computed it.
+        digest: `NO_DIGEST` if the member has not computed it.
         verified: False if the member has received its state and has not compared it since.
         sketch: One byte from each of eight regions of the data, or 0 if unknown.
     """
@@ -63,7 +65,7 @@ class Mismatch:
     """Describes a worker whose state digest differs from the correct digest.
 
     Attributes:
-        right: The correct digest.
+        correct_digest: The digest that the worker should have.
         by: The evidence. "majority": the member was outvoted. "script": it was outvoted, and its
             data differs almost everywhere, which indicates the script. "own": it found that a
             result had changed in its own memory.
@@ -72,7 +74,7 @@ class Mismatch:
     worker: str
     what: Subject
     digest: int
-    right: int
+    correct_digest: int
     by: Literal["majority", "own", "script"]
 
     def describe(self, step: int) -> str:
@@ -90,11 +92,11 @@ class VoteResult:
     """The outcome of `majority_vote`.
 
     Attributes:
-        right: The correct digest, or 0 if it is not known.
+        correct_digest: `NO_DIGEST` if it is not known.
         need_digest: If not empty, the vote is undecided until these members have voted.
     """
 
-    right: int = 0
+    correct_digest: int = NO_DIGEST
     wrong: tuple[Mismatch, ...] = ()
     need_digest: tuple[str, ...] = ()
 
@@ -107,20 +109,23 @@ def majority_vote(subject: Subject, where: str, ballots: Sequence[Ballot]) -> Vo
     worker has that digest. `subject` and `where` describe the compared data in the results and the
     error message.
 
+    For example, if verified workers have the digests A and A, and unverified workers have A, B and
+    B, then A wins with two votes against one.
+
     Raises:
         Diverged: The digests differ, all workers have voted, and there is no majority.
     """
     digests = {ballot.digest for ballot in ballots if ballot.digest}
     if len(digests) <= 1:
-        return VoteResult(right=next(iter(digests), 0))
+        return VoteResult(correct_digest=next(iter(digests), NO_DIGEST))
     missing = tuple(ballot.worker for ballot in ballots if not ballot.digest)
     counts = collections.Counter(
         ballot.digest for ballot in ballots if ballot.digest and ballot.verified
     )
     for digest in digests:
-        counts.setdefault(digest, 1)
+        counts.setdefault(digest, 1)  # A digest that only unverified workers have gets one vote.
 
-    right, count = counts.most_common(1)[0]
+    correct_digest, count = counts.most_common(1)[0]
     voters = counts.total() + len(missing)
     if 2 * count <= voters:
         if missing:
@@ -137,12 +142,18 @@ def majority_vote(subject: Subject, where: str, ballots: Sequence[Ballot]) -> Vo
             ),
         )
 
-    outvoted = [ballot for ballot in ballots if ballot.digest not in (0, right)]
+    outvoted = [ballot for ballot in ballots if ballot.digest not in (NO_DIGEST, correct_digest)]
     mismatches = tuple(
-        Mismatch(ballot.worker, subject, ballot.digest, right, _cause(ballot, right, ballots))
+        Mismatch(
+            ballot.worker,
+            subject,
+            ballot.digest,
+            correct_digest,
+            _cause(ballot, correct_digest, ballots),
+        )
         for ballot in outvoted
     )
-    return VoteResult(right, mismatches)
+    return VoteResult(correct_digest, mismatches)
 
 
 def find_minority(subject: Subject, where: str, ballots: Sequence[Ballot]) -> tuple[Mismatch, ...]:
@@ -153,95 +164,16 @@ def find_minority(subject: Subject, where: str, ballots: Sequence[Ballot]) -> tu
         return ()
 
 
-def _cause(wrong: Ballot, right: int, ballots: Sequence[Ballot]) -> Literal["majority", "script"]:
+def _cause(
+    wrong: Ballot, correct_digest: int, ballots: Sequence[Ballot]
+) -> Literal["majority", "script"]:
     """Attribute a mismatch to the script if the data differs in too many regions for a bit flip."""
-    sketches = [ballot.sketch for ballot in ballots if ballot.digest == right and ballot.sketch]
+    sketches = [
+        ballot.sketch for ballot in ballots if ballot.digest == correct_digest and ballot.sketch
+    ]
     if not sketches or not wrong.sketch:
         return "majority"
 
     difference = (wrong.sketch ^ sketches[0]).to_bytes(8)
     differing_regions = len(difference) - difference.count(0)
     return "script" if differing_regions >= _SCRIPT_THRESHOLD else "majority"
-
-
-# ----------------------------------------------------------------------------------- Weight digests
-
-
-@dataclasses.dataclass(slots=True)
-class WeightsCheck:
-    """The latest digest of this worker's weights, and the outcomes of comparing it with peers.
-
-    Attributes:
-        enabled: This is the same on all workers of a run.
-        step: The step that the digest belongs to, if there is a valid digest.
-        digest: The digest of the parameters and buffers.
-        sketch: See `WeightsDigest.sketch`.
-        state: The digest of the optimizers' tensors. It is only taken at checkpoints and after the
-            last step.
-        verified: See `Ballot`.
-        requested: The handshake waits for a digest, which must be taken before the next slot.
-        mismatch: Describes a mismatch that this worker has detected itself, until it starts to
-            resync.
-        corrupted: The weights are known to be wrong, and no state was received since.
-        self_detected: How often this worker has found that its weights differ from the agreed ones.
-        script_mismatches: How often a mismatch was attributed to this worker's script.
-    """
-
-    enabled: bool = False
-    step: int | None = None
-    digest: int = 0
-    sketch: int = 0
-    state: int = 0
-    verified: bool = True
-    requested: bool = False
-    mismatch: str = ""
-    corrupted: bool = False
-    self_detected: int = 0
-    script_mismatches: int = 0
-
-    def digest_of(self, step: int) -> int:
-        """Return the digest of the weights in `step`, or 0 if it has not been computed."""
-        return self.digest if step == self.step else 0
-
-    def record(self, step: int, digest: int, *, state: int = 0, sketch: int = 0) -> None:
-        """Store the digests of the weights and of the optimizer state in `step`."""
-        self.step = step
-        self.digest = digest
-        self.state = state
-        self.sketch = sketch
-
-    def invalidate(self) -> None:
-        """Discard the stored digests, so that the training thread computes them again."""
-        self.step = None
-        self.digest = 0
-        self.state = 0
-
-    def reset_for_sync(self) -> None:
-        """Discard the digest and mark the weights as unverified, before a sync replaces them."""
-        self.invalidate()
-        self.verified = False
-        self.mismatch = ""
-
-    def record_corruption(self, reason: str, mismatch: Mismatch) -> None:
-        """Record that this worker has found corruption in its weights or in a stored result."""
-        self.mismatch = reason
-        self.corrupted = True
-        if mismatch.what == "weights":
-            # No vote classifies this mismatch. If it recurs after a resync, the worker must be
-            # evicted eventually.
-            self.self_detected += 1
-            if self.self_detected > 1:
-                self.script_mismatches += 1
-
-    def compare(self, step: int, agreed: int) -> bool:
-        """Return False if this worker's weight digest differs from `agreed`.
-
-        Unknown digests count as equal.
-        """
-        own = self.digest_of(step)
-        if not agreed or not own:
-            return True
-        if own != agreed:
-            return False
-        self.verified = True
-        return True

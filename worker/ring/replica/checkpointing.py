@@ -161,7 +161,7 @@ class Checkpointer:
         run = self._driver.context.run
         match event:
             case CheckpointRequested():
-                self._driver.send(ev.SaveRequested(event.at_step))
+                self._driver.send(ev.CheckpointDue(event.at_step))
             case CheckpointCommitted() if run_of(event.checkpoint) == run:
                 self._driver.send(ev.Saved(event.step))
             case CheckpointRestored() if event.run == run and event.checkpoint:

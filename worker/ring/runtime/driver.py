@@ -69,7 +69,7 @@ class Network:
         """Return whether the training thread may run an all-reduce."""
         return False
 
-    def all_reduce(self, operation: op.AllReduce) -> ev.Event:
+    def all_reduce(self, operation: op.AllReduce) -> ev.ProtocolEvent:
         """Run an all-reduce on the calling thread, and return its result or its failure."""
         raise NotImplementedError
 
@@ -157,7 +157,7 @@ class RingDriver:
         self.partial_slot = PartialSlot(self.protocol, self.lock, self._abort_links)
         self._loss_of = evaluate_loss
 
-    def send(self, event: ev.Event) -> None:
+    def send(self, event: ev.ProtocolEvent) -> None:
         """Pass an event to the ring protocol, and perform the resulting side effects.
 
         This is thread-safe.
@@ -241,7 +241,7 @@ class RingDriver:
         """
         # A signal handler, such as that of a DataLoader whose worker has died, can raise an
         # exception at any point.
-        reply: ev.Event = ev.LinkFailed(
+        reply: ev.ProtocolEvent = ev.LinkFailed(
             "next", "", invalidated="an exception has interrupted the all-reduce"
         )
         try:

@@ -177,7 +177,7 @@ class RingThread(Network):
         has_slots = bool(self._driver.protocol.log.own_slots())
         return has_slots and not self._script_handles_signals()
 
-    def all_reduce(self, operation: op.AllReduce) -> ev.Event:
+    def all_reduce(self, operation: op.AllReduce) -> ev.ProtocolEvent:
         """Run an all-reduce on the calling thread, and return its result or its failure."""
         reply = self._reply_to(operation)
         assert reply is not None
@@ -220,7 +220,7 @@ class RingThread(Network):
         finally:
             self.links.abort()
 
-    def _reply_to(self, operation: op.Operation) -> ev.Event | None:
+    def _reply_to(self, operation: op.Operation) -> ev.ProtocolEvent | None:
         """Perform an operation, and convert its cancellation or a broken link into an event."""
         try:
             return self._perform(operation)
@@ -248,7 +248,7 @@ class RingThread(Network):
                 result.holds -= 1
                 self._driver.pool.sent(result)
 
-    def _perform(self, operation: op.Operation) -> ev.Event | None:  # noqa: C901, PLR0911, PLR0912 - One case each.
+    def _perform(self, operation: op.Operation) -> ev.ProtocolEvent | None:  # noqa: C901, PLR0911, PLR0912 - One case each.
         match operation:
             case op.AllReduce():
                 return self._all_reduce(operation)
@@ -280,7 +280,7 @@ class RingThread(Network):
                 self.links.drain()
             case op.StoreLedger():
                 self._store_ledger()
-                return ev.LedgerStored()
+                return ev.LedgerWaitEnded()
             case op.GatherFinalDigests(rank, size, weights, state):
                 items = self._all_gather(rank, size, [weights, state])
                 return ev.FinalDigestsReceived(
@@ -359,7 +359,7 @@ class RingThread(Network):
 
         def requests() -> StepRequests | None:
             observations = ev.Observations(
-                ledger_stored=driver.ledger.stored,
+                last_stored_step=driver.ledger.stored,
                 saving=driver.save_activity(),
                 open_streams=len(server.clients),
                 interrupted_streams=server.interrupted_streams,

@@ -92,7 +92,7 @@ class JobEventListener:
             case JobStopRequested():
                 # The request is for this run, because the subscription started when this worker
                 # did.
-                driver.send(ev.StopRequested())
+                driver.send(ev.RunStopRequested())
             case WorkerRefused() if self._is_this_worker(event):
                 driver.send(ev.Failed(RefusedByJob(event.reason)))
             case AgentJoined(again=True, run=driver.context.run, node=driver.context.node):

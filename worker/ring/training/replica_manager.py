@@ -364,7 +364,9 @@ class ReplicaManager:
         digest = weights.take()
         is_saved = step in (self._driver.state.total, self.checkpointer.checkpoint_step)
         state = self._optimizer_digest() if is_saved else 0
-        self._driver.send(ev.DigestComputed(step, digest, state=state, sketch=weights.sketch()))
+        self._driver.send(
+            ev.DigestComputed(step, digest, optimizer_digest=state, sketch=weights.sketch())
+        )
 
     def _optimizer_digest(self) -> int:
         cpu_start = time.thread_time()

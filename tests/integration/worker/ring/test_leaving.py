@@ -133,7 +133,7 @@ def test_workers_can_leave_after_processing_paused_generation(rings):
     wait_until(lambda: a.driver.state.step > 2 and b.driver.state.step > 2)
     rings.world(["a", "b"], status="paused")
     wait_until(
-        lambda: all(w.driver.protocol.membership.examined_generation == 2 for w in (a, b)),
+        lambda: all(w.driver.protocol.membership.last_skipped_generation == 2 for w in (a, b)),
         what="both workers have processed the generation",
     )
     for worker in (a, b):

@@ -40,7 +40,7 @@ class Ring:
         owners = split(4, names)
         for step in range(self.step, self.step + steps):
             statuses = [
-                one.status(step + 1, step, activity, training_step=step)
+                one.begin_step(step + 1, step, activity, training_step=step)
                 for one in self.workers.values()
             ]
             requests = StepRequests(
@@ -122,10 +122,10 @@ def test_ring_stops_immediately_when_all_workers_leave() -> None:
 
 def test_worker_waits_for_a_ring_during_half_of_its_grace_period() -> None:
     worker = Ring().workers["a"]
-    assert (worker.is_unsaved(0.0, 7), worker.remaining_grace(0.0)) == (False, math.inf)
+    assert (worker.waits_for_ring(0.0, 7), worker.remaining_grace(0.0)) == (False, math.inf)
     worker.leave_requested(0.0, 7)
     worker.committed(7)
-    assert [worker.is_unsaved(*at) for at in ((1.0, 7), (1.0, 8), (16.0, 8))] == [
+    assert [worker.waits_for_ring(*at) for at in ((1.0, 7), (1.0, 8), (16.0, 8))] == [
         False,
         True,
         False,
@@ -136,7 +136,11 @@ def test_worker_waits_for_a_ring_during_half_of_its_grace_period() -> None:
 def test_worker_does_not_wait_when_checkpoints_are_disabled() -> None:
     worker = CheckpointRequests(None, GRACE, 0.0)
     worker.leave_requested(0.0, 7)
-    assert (worker.is_unsaved(0.0, 7), worker.is_unwritten(0.0), worker.is_urgent(29.0)) == (
+    assert (
+        worker.waits_for_ring(0.0, 7),
+        worker.waits_for_commit(0.0),
+        worker.is_urgent(29.0),
+    ) == (
         False,
         False,
         False,

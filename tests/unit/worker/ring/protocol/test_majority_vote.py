@@ -62,12 +62,16 @@ def test_majority_vote_identifies_diverged_workers(votes, right, wrong):
         assert find_minority("weights", "in step 7", ballots(votes)) == ()
         return
     verdict = majority_vote("weights", "in step 7", ballots(votes))
-    assert (verdict.right, " ".join(w.worker for w in verdict.wrong), verdict.need_digest) == (
+    assert (
+        verdict.correct_digest,
+        " ".join(w.worker for w in verdict.wrong),
+        verdict.need_digest,
+    ) == (
         right,
         wrong,
         (),
     )
-    assert all(w.right == right and w.what == "weights" for w in verdict.wrong)
+    assert all(w.correct_digest == right and w.what == "weights" for w in verdict.wrong)
 
 
 @pytest.mark.parametrize(
@@ -81,7 +85,11 @@ def test_majority_vote_identifies_diverged_workers(votes, right, wrong):
 )
 def test_missing_digest_is_requested_when_it_can_decide_vote(votes, requested):
     verdict = majority_vote("weights", "in step 7", ballots(votes))
-    assert (" ".join(verdict.need_digest), verdict.right, verdict.wrong) == (requested, 0, ())
+    assert (" ".join(verdict.need_digest), verdict.correct_digest, verdict.wrong) == (
+        requested,
+        0,
+        (),
+    )
 
 
 def test_missing_digest_is_not_requested_when_vote_is_decided():
@@ -114,7 +122,7 @@ def test_verdict_is_independent_of_member_order(members, rng):
             verdict = majority_vote("weights", "", some)
         except Diverged:
             return "no majority"
-        return verdict.right, set(verdict.wrong), set(verdict.need_digest)
+        return verdict.correct_digest, set(verdict.wrong), set(verdict.need_digest)
 
     shuffled = list(members)
     rng.shuffle(shuffled)
@@ -133,10 +141,10 @@ def test_verdict_names_exactly_differing_workers(members):
         assert set(verdict.need_digest) <= missing
         return
     assert {w.worker for w in verdict.wrong} == {
-        b.worker for b in members if b.digest not in (0, verdict.right)
+        b.worker for b in members if b.digest not in (0, verdict.correct_digest)
     }
     reported = [b for b in members if b.digest]
-    assert not reported or any(b.digest == verdict.right for b in reported)
+    assert not reported or any(b.digest == verdict.correct_digest for b in reported)
 
 
 @given(st.integers(2, 9), st.data())
@@ -156,9 +164,9 @@ def test_minority_never_wins(size, data):
         raise AssertionError("the correct workers are a majority") from None
     if verdict.need_digest:
         assert missing
-    elif verdict.right:
+    elif verdict.correct_digest:
         reported = {b.digest for b in members if b.digest}
-        assert verdict.right == 1 or len(reported) == 1
+        assert verdict.correct_digest == 1 or len(reported) == 1
 
 
 @given(any_ballots)

@@ -46,7 +46,7 @@ from support.ring.protocol_cluster import STEPS, Cluster, Tamper
 
 def world(
     generation: int, names: str, status: str = "running", *, run: str = "run", planned: bool = False
-) -> ev.Event:
+) -> ev.ProtocolEvent:
     members = tuple(
         Member(worker=name, incarnation=1, node=name, pid=7, address="") for name in names
     )
@@ -67,7 +67,7 @@ def training_worker() -> RingProtocol:
     state.handle(ev.Connected(), 0)
     report = state.next_operation(0).report
     state.handle(
-        ev.ReportsReceived(tuple(dataclasses.replace(report, worker=name) for name in "abc")), 0
+        ev.ReportsReceived(tuple(msgspec.structs.replace(report, worker=name) for name in "abc")), 0
     )
     assert isinstance(state.next_operation(0), op.AllReduce)
     state.handle(ev.StepStarted(0), 0)
@@ -144,11 +144,11 @@ def test_training_worker_reacts_to_events(name: str) -> None:
         (0, [], True),
         (9, [], False),
         (0, [ev.LeaveRequested("drain")], False),
-        (0, [ev.StopRequested()], False),
+        (0, [ev.RunStopRequested()], False),
     ],
 )
 def test_worker_must_resume_if_only_its_peers_stop_before_the_last_step(
-    step: int, events: list[ev.Event], must_resume: bool
+    step: int, events: list[ev.ProtocolEvent], must_resume: bool
 ) -> None:
     state = training_worker()
     for event in events:
@@ -202,7 +202,10 @@ def test_restored_state_is_ignored_when_a_later_handshake_has_started_a_sync() -
     state.handle(ev.Connected(), 0)
     own = state.next_operation(0).report
     state.handle(
-        ev.ReportsReceived((own, dataclasses.replace(own, worker="b", current=True, held=149))), 0
+        ev.ReportsReceived(
+            (own, msgspec.structs.replace(own, worker="b", up_to_date=True, last_result_step=149))
+        ),
+        0,
     )
     assert isinstance(state.next_operation(0), op.FetchState)
     state.take_effects()
@@ -219,11 +222,11 @@ def test_handshake_is_repeated_when_a_worker_discards_its_state_after_reporting_
     state = training_worker()
     own = start_handshake(state, 3, "ab")
     state.divergence.discard_state("diverged", Mismatch("a", "weights", 1, 2, "majority"))
-    state.handle(ev.ReportsReceived((own, dataclasses.replace(own, worker="b"))), 0)
+    state.handle(ev.ReportsReceived((own, msgspec.structs.replace(own, worker="b"))), 0)
     assert any(
         isinstance(getattr(effect, "event", None), RingBroken) for effect in state.take_effects()
     )
-    assert not start_handshake(state, 4, "ab").current
+    assert not start_handshake(state, 4, "ab").up_to_date
 
 
 @pytest.mark.parametrize(("held", "total"), [(4, 5), (5, 10)])
@@ -232,9 +235,14 @@ def test_interruption_is_adopted_unless_the_ring_has_trained_beyond_it(
 ) -> None:
     state = training_worker()
     own = start_handshake(state, 3, "abc")
-    interrupted = dataclasses.replace(own, worker="b", held=4, total=5, interrupted=True)
+    interrupted = msgspec.structs.replace(
+        own, worker="b", last_result_step=4, total=5, interrupted=True
+    )
     state.handle(
-        ev.ReportsReceived((own, interrupted, dataclasses.replace(own, worker="c", held=held))), 0
+        ev.ReportsReceived(
+            (own, interrupted, msgspec.structs.replace(own, worker="c", last_result_step=held))
+        ),
+        0,
     )
     assert (state.log.total, ProtocolStatus(state).must_resume) == (total, total < 10)
 
@@ -243,7 +251,9 @@ def test_interrupted_worker_fails_when_the_ring_has_continued() -> None:
     state = training_worker()
     state.stepping.end_run_before(0, frozenset(), interrupted=True)
     own = start_handshake(state, 3, "ab")
-    other = dataclasses.replace(own, worker="b", held=3, total=10, interrupted=False)
+    other = msgspec.structs.replace(
+        own, worker="b", last_result_step=3, total=10, interrupted=False
+    )
     state.handle(ev.ReportsReceived((own, other)), 0)
     assert "the other workers have continued" in str(ProtocolStatus(state).error)
 

@@ -27,8 +27,13 @@ def ranges(text: str) -> tuple[Range, ...]:
 
 
 def entry(worker: str, held: int, **fields) -> HandshakeReport:
-    values = {"role": "active", "current": True, "result": True, "chain": 100 + held} | fields
-    return HandshakeReport(worker=worker, incarnation=1, held=held, **values)
+    values = {
+        "role": "active",
+        "up_to_date": True,
+        "can_resend": True,
+        "chain": 100 + held,
+    } | fields
+    return HandshakeReport(worker=worker, incarnation=1, last_result_step=held, **values)
 
 
 @pytest.mark.parametrize(
@@ -112,7 +117,7 @@ def test_latest_result_is_resent_to_worker_that_lacks_it():
 
 def test_state_is_synced_when_latest_result_is_no_longer_held():
     owners = ranges("a:0-4 b:4-8")
-    d = plan_recovery([entry("a", 6, owners=owners, result=False), entry("b", 5)], 8, 3)
+    d = plan_recovery([entry("a", 6, owners=owners, can_resend=False), entry("b", 5)], 8, 3)
     assert (d.result_sender, d.result_receivers, d.syncing, d.up_to_date) == (
         None,
         (),
@@ -143,7 +148,7 @@ def test_dead_workers_slots_go_to_neighbors():
 
 def test_joining_worker_syncs_from_holder_of_latest_result():
     owners = ranges("a:0-4 b:4-8")
-    joining = entry("c", -1, current=False)
+    joining = entry("c", -1, up_to_date=False)
     d = plan_recovery([entry("a", 5, owners=()), entry("b", 6, owners=owners), joining], 8, 3)
     assert d.syncing == (("c", "b"),)
     assert d.up_to_date == {"a", "b"}
@@ -152,7 +157,7 @@ def test_joining_worker_syncs_from_holder_of_latest_result():
 
 def test_joining_workers_are_spread_over_sources():
     owners = ranges("a:0-4 b:4-8")
-    joining_workers = [entry(n, -1, current=False) for n in ("c", "d")]
+    joining_workers = [entry(n, -1, up_to_date=False) for n in ("c", "d")]
     d = plan_recovery(
         [entry("a", 6, owners=owners), entry("b", 6, owners=owners), *joining_workers], 8, 3
     )
@@ -160,7 +165,7 @@ def test_joining_workers_are_spread_over_sources():
 
 
 def test_cold_start_prefers_memory_then_checkpoint_then_the_first():
-    cold = {"current": False}
+    cold = {"up_to_date": False}
     assert plan_recovery([entry("a", -1, **cold), entry("b", -1, **cold)], 8, 1).leader == "a"
     assert (
         plan_recovery([entry("a", -1, **cold), entry("b", -1, restorable=40, **cold)], 8, 1).leader
@@ -168,13 +173,17 @@ def test_cold_start_prefers_memory_then_checkpoint_then_the_first():
     )
     assert (
         plan_recovery(
-            [entry("a", -1, restorable=40, **cold), entry("b", 50, memory=50, **cold)], 8, 1
+            [entry("a", -1, restorable=40, **cold), entry("b", 50, last_step_in_memory=50, **cold)],
+            8,
+            1,
         ).leader
         == "b"
     )
     assert (
         plan_recovery(
-            [entry("a", -1, restorable=60, **cold), entry("b", 50, memory=50, **cold)], 8, 1
+            [entry("a", -1, restorable=60, **cold), entry("b", 50, last_step_in_memory=50, **cold)],
+            8,
+            1,
         ).leader
         == "a"
     )
@@ -182,8 +191,8 @@ def test_cold_start_prefers_memory_then_checkpoint_then_the_first():
 
 def test_equal_initial_states_need_no_transfer():
     d = plan_recovery(
-        [entry("a", -1, digest=7), entry("b", -1, digest=7, current=False),
-         entry("c", -1, digest=8, current=False)], 8, 1,
+        [entry("a", -1, initial_digest=7), entry("b", -1, initial_digest=7, up_to_date=False),
+         entry("c", -1, initial_digest=8, up_to_date=False)], 8, 1,
     )  # fmt: skip
     assert d.up_to_date == {"a", "b"}
     assert d.syncing == (("c", "a"),) or d.syncing == (("c", "b"),)
@@ -224,7 +233,7 @@ def test_minority_resyncs_from_majority():
 def test_slots_computed_with_diverged_weights_are_reassigned():
     owners = ranges("a:0-3 b:3-6 c:6-8")
     d = plan_recovery(
-        [entry(n, 6, owners=owners, weights=w, computed=c)
+        [entry(n, 6, owners=owners, weights_digest=w, computed=c)
          for n, w, c in (("a", 2, (0, 1, 2)), ("b", 1, (3, 4, 5)), ("c", 2, (6, 7)))], 8, 3,
     )  # fmt: skip
     assert (d.diverged, d.up_to_date) == ((Mismatch("b", "weights", 1, 2, "majority"),), {"a", "c"})
@@ -236,13 +245,13 @@ def test_slots_computed_with_diverged_weights_are_reassigned():
 def test_missing_digest_is_requested_before_any_decision():
     owners = ranges("a:0-4 b:4-8")
     entries = [
-        entry("a", 6, owners=owners, weights=1),
-        entry("b", 6, owners=owners, weights=2),
+        entry("a", 6, owners=owners, weights_digest=1),
+        entry("b", 6, owners=owners, weights_digest=2),
         entry("c", 6),
     ]
     d = plan_recovery(entries, 8, 3)
     assert (d.need_digest, d.diverged, d.owners, d.syncing) == (("c",), (), (), ())
-    decided = plan_recovery([*entries[:2], entry("c", 6, weights=2)], 8, 3)
+    decided = plan_recovery([*entries[:2], entry("c", 6, weights_digest=2)], 8, 3)
     assert ([w.worker for w in decided.diverged], decided.need_digest) == (["a"], ())
     assert decided.owners == ranges("b:0-8")
 
@@ -251,20 +260,27 @@ def test_differing_weights_without_majority_raise():
     owners = ranges("a:0-4 b:4-8")
     with pytest.raises(Diverged, match=r"different weights in step 7, .*no majority"):
         plan_recovery(
-            [entry("a", 6, owners=owners, weights=1), entry("b", 6, owners=owners, weights=2)], 8, 3
+            [
+                entry("a", 6, owners=owners, weights_digest=1),
+                entry("b", 6, owners=owners, weights_digest=2),
+            ],
+            8,
+            3,
         )
 
 
 def test_weights_of_different_steps_are_not_compared():
     owners = ranges("a:0-4 b:4-8")
-    d = plan_recovery([entry("a", 6, owners=owners, weights=1), entry("b", 5, weights=2)], 8, 3)
+    d = plan_recovery(
+        [entry("a", 6, owners=owners, weights_digest=1), entry("b", 5, weights_digest=2)], 8, 3
+    )
     assert (d.diverged, d.result_receivers) == ((), ("b",))
 
 
 def test_no_digest_is_requested_when_results_already_identify_diverged_worker():
     owners = ranges("a:0-3 b:3-6 c:6-8")
     entries = [
-        entry(n, 6, owners=owners, chain=c, weights=w)
+        entry(n, 6, owners=owners, chain=c, weights_digest=w)
         for n, c, w in (("a", 2, 5), ("b", 1, 6), ("c", 2, 0))
     ]
     d = plan_recovery(entries, 8, 3)
@@ -274,7 +290,8 @@ def test_no_digest_is_requested_when_results_already_identify_diverged_worker():
 
 def test_final_states_diverge_only_against_majority():
     three = [
-        entry(n, 6, weights=1, state=s, finished=True) for n, s in (("a", 8), ("b", 9), ("c", 8))
+        entry(n, 6, weights_digest=1, optimizer_digest=s, finished=True)
+        for n, s in (("a", 8), ("b", 9), ("c", 8))
     ]
     assert [(w.worker, w.what) for w in plan_recovery(three, 8, 3).diverged] == [("b", "state")]
     assert plan_recovery(three[:2], 8, 3).diverged == ()
@@ -285,7 +302,7 @@ def test_final_states_diverge_only_against_majority():
 
 def test_differing_states_without_majority_raise_mid_run():
     """Otherwise a checkpoint could be written from unverified state."""
-    two = [entry(n, 6, weights=1, state=s) for n, s in (("a", 8), ("b", 9))]
+    two = [entry(n, 6, weights_digest=1, optimizer_digest=s) for n, s in (("a", 8), ("b", 9))]
     with pytest.raises(Diverged, match="different states in step 7"):
         plan_recovery(two, 8, 3)
 
@@ -307,8 +324,8 @@ def test_diverged_workers_get_no_slots_and_sync_from_healthy_ones(members):
         if r.end > r.first
     )
     entries = [
-        entry(f"w{i}", held, current=current, owners=owners if held == 6 else (),
-              chain=100 * held + chain, weights=weights, verified=verified)
+        entry(f"w{i}", held, up_to_date=current, owners=owners if held == 6 else (),
+              chain=100 * held + chain, weights_digest=weights, verified=verified)
         for i, (held, current, chain, weights, verified) in enumerate(members)
     ]  # fmt: skip
     try:
@@ -322,9 +339,11 @@ def test_diverged_workers_get_no_slots_and_sync_from_healthy_ones(members):
     if d.need_digest or d.leader:
         assert not d.owners
         return
-    furthest = [e for e in entries if e.worker in d.up_to_date and e.held == d.furthest_step]
+    furthest = [
+        e for e in entries if e.worker in d.up_to_date and e.last_result_step == d.furthest_step
+    ]
     assert len({e.chain for e in furthest}) <= 1
-    assert len({e.weights for e in furthest if e.weights}) <= 1
+    assert len({e.weights_digest for e in furthest if e.weights_digest}) <= 1
     assert micro_batch_assignment.covers(d.owners, 8)
     if any(e.owners for e in furthest):
         assert not wrong & {r.worker for r in d.owners}
@@ -332,7 +351,7 @@ def test_diverged_workers_get_no_slots_and_sync_from_healthy_ones(members):
 
 def test_report_round_trips_through_msgpack():
     plan = SlotPlan(4, 1, ranges("a:0-6 b:6-8"))
-    e = entry("a", 6, owners=ranges("a:0-8"), computed=(1, 2), plan=plan, digest=2**63 + 1)
+    e = entry("a", 6, owners=ranges("a:0-8"), computed=(1, 2), plan=plan, initial_digest=2**63 + 1)
     from reknit._utils import msgpack_codec
 
     assert msgpack_codec.decode(msgpack_codec.encode(e), recovery_plan.HandshakeReport) == e

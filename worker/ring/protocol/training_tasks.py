@@ -1,0 +1,92 @@
+"""Selects the training thread's tasks within a step."""
+
+from __future__ import annotations
+
+from . import tasks
+from .audit_state import AuditState
+from .divergence import DivergenceHandler
+from .leaving import Leaving
+from .state_source import StateSource
+from .step_log import StepLog
+from .tasks import Result
+from .verification import NO_DIGEST
+from .weights_check import WeightsCheck
+
+
+class TrainingTasks:
+    """Decides whether the training thread copies, hashes, applies a result or computes a slot."""
+
+    def __init__(
+        self,
+        *,
+        log: StepLog,
+        source: StateSource,
+        leaving: Leaving,
+        divergence: DivergenceHandler,
+        weights: WeightsCheck,
+        audit: AuditState,
+    ) -> None:
+        self._log = log
+        self._source = source
+        self._leaving = leaving
+        self._divergence = divergence
+        self._weights = weights
+        self._audit = audit
+
+    def take_next_task(self, step: int, *, finished: bool) -> tasks.Task | None:
+        """Assign the next task to a training thread that is at `step`, or None if it must wait.
+
+        `finished` means that the run is complete.
+        """
+        log = self._log
+        if self._source.is_copy_due(step):
+            return tasks.Copy(step)
+
+        result = log.results.get(step)
+        if self._needs_digest(step, result):
+            return tasks.Verify(step)
+        if result is not None:
+            return self._result_task(step, result)
+        if self._leaving.exit_reason is not None:
+            return tasks.Leave(self._leaving.exit_reason)
+        if step == log.total and finished:
+            return tasks.Done()
+        return self._slot_task(step)
+
+    def _result_task(self, step: int, result: Result) -> tasks.Audit | tasks.Apply | None:
+        """Apply a result after any replay that is due. Return None if the weights are wrong."""
+        if not self._divergence.check_weights(step, result):
+            return None
+        slot = self._audit.next_replay(result.commit)
+        if slot is not None:
+            return tasks.Audit(step, slot)
+        return tasks.Apply(step, result)
+
+    def _slot_task(self, step: int) -> tasks.Compute | tasks.Audit | None:
+        """Start one of this worker's slots, or else a redundant one, unless a digest is awaited."""
+        is_in_progress = step == self._log.step and step < self._log.total
+        if not is_in_progress or self._weights.requested:
+            return None
+
+        if (slot := self._log.free_slot()) is not None:
+            self._weights.invalidate()
+            return self._log.start_slot(slot)
+        if (slot := self._audit.next_slot()) is not None:
+            return tasks.Audit(step, slot)
+        return None
+
+    def _needs_digest(self, step: int, result: Result | None) -> bool:
+        """Return whether the weights must be hashed for a result, a handshake or this step."""
+        weights = self._weights
+        log = self._log
+        if not weights.enabled or weights.step == step:
+            return False
+        if result is not None:
+            return result.commit.decision.weights != NO_DIGEST
+        if step != log.step:
+            return False
+        if weights.requested:
+            return True
+        # The digest follows the last slot, so that it also detects a change of the weights between
+        # two slots.
+        return log.free_slot() is None and self._audit.next_slot() is None

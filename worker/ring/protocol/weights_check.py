@@ -1,0 +1,110 @@
+"""Stores the latest digest of a worker's weights, and the outcomes of comparing it with peers."""
+
+from __future__ import annotations
+
+import dataclasses
+
+from .verification import NO_DIGEST, Mismatch
+
+
+@dataclasses.dataclass(slots=True)
+class WeightsCheck:
+    """What one worker knows about the correctness of its weights.
+
+    Other classes only read the attributes. These vary independently, through the following methods:
+
+        attribute    set by                                 cleared by
+        the digests  record                                 invalidate, reset_for_sync
+        requested    request_digest                         withdraw_request
+        verified     mark_verified_if_equal                 reset_for_sync
+        corrupted    record_corruption, record_lost_vote    record_replacement
+
+    Attributes:
+        enabled: Whether the workers of this run compare their weights.
+        step: The step that the digest belongs to, if there is a valid digest.
+        digest: The digest of the parameters and buffers.
+        sketch: Hashes of eight small regions of the weights. See `Ballot.sketch`.
+        optimizer_digest: It is only taken at checkpoints and after the last step.
+        verified: False from a sync until the weights have matched those of the peers.
+        requested: The handshake waits for a digest, which must be taken before the next slot.
+        mismatch: Describes a mismatch that this worker has detected itself, until it starts to
+            resync.
+        corrupted: The weights are known to be wrong, and no state was received since.
+        self_detected: How often this worker has found that its weights differ from the agreed ones.
+        script_mismatches: How often a mismatch was attributed to this worker's script.
+    """
+
+    enabled: bool = False
+    step: int | None = None
+    digest: int = NO_DIGEST
+    sketch: int = NO_DIGEST
+    optimizer_digest: int = NO_DIGEST
+    verified: bool = True
+    requested: bool = False
+    mismatch: str = ""
+    corrupted: bool = False
+    self_detected: int = 0
+    script_mismatches: int = 0
+
+    def digest_of(self, step: int) -> int:
+        """Return the digest of the weights in `step`, or `NO_DIGEST` if there is none."""
+        return self.digest if step == self.step else NO_DIGEST
+
+    def record(self, step: int, digest: int, *, optimizer_digest: int, sketch: int) -> None:
+        """Store the digests of the weights and of the optimizer state in `step`."""
+        self.step = step
+        self.digest = digest
+        self.optimizer_digest = optimizer_digest
+        self.sketch = sketch
+
+    def invalidate(self) -> None:
+        """Discard the stored digests, so that the training thread computes them again."""
+        self.step = None
+        self.digest = NO_DIGEST
+        self.optimizer_digest = NO_DIGEST
+        self.sketch = NO_DIGEST
+
+    def request_digest(self) -> None:
+        """Make the training thread hash the weights before its next slot."""
+        self.requested = True
+
+    def withdraw_request(self) -> None:
+        """Let the training thread compute slots again."""
+        self.requested = False
+
+    def reset_for_sync(self) -> None:
+        """Discard the digest and mark the weights as unverified, before a sync replaces them."""
+        self.invalidate()
+        self.verified = False
+        self.mismatch = ""
+
+    def record_corruption(self, reason: str, mismatch: Mismatch) -> None:
+        """Record that this worker has found corruption in its weights or in a stored result."""
+        self.mismatch = reason
+        self.corrupted = True
+        if mismatch.what == "weights":
+            # No vote classifies this mismatch. If it recurs after a resync, the worker must be
+            # evicted eventually.
+            self.self_detected += 1
+            if self.self_detected > 1:
+                self.script_mismatches += 1
+
+    def record_lost_vote(self, mismatch: Mismatch) -> None:
+        """Record that the majority has outvoted this worker."""
+        self.corrupted = True
+        if mismatch.by == "script":
+            self.script_mismatches += 1
+
+    def record_replacement(self) -> None:
+        """Record that a peer's state has arrived, which replaces any corrupted weights."""
+        self.corrupted = False
+
+    def differs_from(self, step: int, agreed: int) -> bool:
+        """Return whether this worker's digest and the agreed one both exist, and differ."""
+        own = self.digest_of(step)
+        return own != agreed and NO_DIGEST not in (own, agreed)
+
+    def mark_verified_if_equal(self, step: int, agreed: int) -> None:
+        """Count the weights as verified if their digest in `step` is the agreed one."""
+        if agreed != NO_DIGEST and self.digest_of(step) == agreed:
+            self.verified = True
