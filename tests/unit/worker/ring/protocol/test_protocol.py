@@ -390,6 +390,11 @@ SCENARIOS = {
         "bc",
         {0, 1, 6, 7},
     ),
+    "failure of the sender while a worker waits for the result": Scenario(
+        [(sending_result("a", 3), KILL, "a"), (in_stage("b", RingStage.RESENDING, 2), KILL, "d")],
+        "bc",
+        {0, 1, 6, 7},
+    ),
     "failure during the final check": Scenario(
         [(in_stage("b", RingStage.FINAL_CHECK), KILL, "b")], "acd", set()
     ),

@@ -50,6 +50,14 @@ def test_verdict_names_the_earliest_cause() -> None:
     assert "data position" in detail
 
 
+@pytest.mark.parametrize("field", ["weights", "torch_generators"])
+def test_verdict_names_the_data_position_when_the_loop_does_not_yield_batches(field: str) -> None:
+    """If a loop over a range calls next(iterator), the digests of its batches never differ."""
+    outcome, detail = verdict([compare(trace(), trace(**{field: 1}))], deterministic_kernels=True)
+    assert outcome == "differs"
+    assert "data position" in detail
+
+
 @pytest.mark.parametrize(
     ("first", "second", "expected"),
     [
