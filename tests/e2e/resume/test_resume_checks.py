@@ -67,6 +67,14 @@ def test_resume_that_differs_can_stop_the_job_without_a_checkpoint(sandbox: Sand
     assert list_manifests(sandbox.directory / "checkpoints", "checked") == []
 
 
+def test_item_that_ignores_its_state_fails_the_job_without_another_restart(
+    sandbox: Sandbox,
+) -> None:
+    job = run_script(sandbox, code=1, MISTAKE="forgets", KILL_AT="25")
+    assert "counter was not restored correctly" in job.shown
+    assert job.shown.count("resuming after") == 1
+
+
 def start_epochs(sandbox: Sandbox, *flags: str, ranks: int = 1, **variables: str) -> Command:
     launcher = reknit_run(ranks, "--job=checked", "--checkpoint-dir=checkpoints", *flags)
     return start(sandbox, launcher, "omitted_item", "", **WITH_TORCH, **variables)

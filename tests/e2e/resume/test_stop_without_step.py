@@ -12,6 +12,7 @@ from collections.abc import Iterable
 import psutil
 import pytest
 
+from harness.events import job_events
 from harness.job import reknit_run
 from harness.sandbox import WITH_TORCH, Command, Sandbox
 from harness.waiting import TIMEOUT, until
@@ -110,6 +111,16 @@ def test_long_step_is_saved_too_and_the_handler_of_the_script_runs(sandbox: Sand
     wait_for_exit(node)
     assert node.shown.count("HANDLED") == 2
     assert latest_saved_step(sandbox) == 12
+
+
+def test_replica_is_saved_while_the_job_waits_for_a_lost_node(sandbox: Sandbox) -> None:
+    first, second = start_in_long_step(sandbox, "ab")
+    send(processes_of(second), signal.SIGKILL)
+    job_events(sandbox, JOB, follow=True).wait_for("worker.failed")
+    first.process.terminate()
+    wait_for_exit(first)
+    assert SAVED in first.shown
+    assert latest_saved_step(sandbox) == 8
 
 
 def test_replica_is_saved_when_the_node_with_the_broker_is_unresponsive(

@@ -11,7 +11,7 @@ class Forgetful:
         return {"seen": self.seen}
 
     def load_state_dict(self, state):
-        if MISTAKE != "forgets on purpose":
+        if MISTAKE not in ("forgets", "forgets on purpose"):
             self.seen = state["seen"]
 
 MISTAKE = os.environ.get("MISTAKE")
