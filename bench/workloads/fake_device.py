@@ -20,7 +20,7 @@ from torch.utils._pytree import tree_leaves, tree_map
 from torch.utils.backend_registration import _setup_privateuseone_for_python_backend
 
 from reknit.worker.ring.collective import transport
-from reknit.worker.ring.collective.group_transport import GlooGroup
+from reknit.worker.ring.collective.process_groups import GlooGroup
 
 _setup_privateuseone_for_python_backend(rename="fake")
 DEVICE = torch.device("fake", 0)

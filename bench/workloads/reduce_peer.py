@@ -218,7 +218,7 @@ class RingPeer:
             ],
             requests=lambda: StepRequests(chain=self._chain),
             decide=lambda requests: StepDecision(
-                self._owners, chain=requests.chain, servers=requests.servers
+                self._owners, chain=requests.chain, servers_changed=requests.servers_changed
             ),
         )
         _, self._chain = work.run() if self._transport is None else self._transport.reduce(work)

@@ -19,7 +19,8 @@ from reknit.network.reduction.block_sum import SlotSum
 from reknit.worker.reduction import flat_layout
 from reknit.worker.reduction.flat_layout import Section, Shape
 from reknit.worker.ring.collective import group_transport
-from reknit.worker.ring.collective.group_transport import GroupFactory, GroupTransport
+from reknit.worker.ring.collective.group_transport import GroupTransport
+from reknit.worker.ring.collective.process_groups import GroupFactory
 from reknit.worker.ring.collective.shared_buffers import SharedBuffers
 from reknit.worker.ring.collective.sliced_transport import SlicedTransport
 from reknit.worker.ring.protocol import events as ev

@@ -11,7 +11,7 @@ import torch
 from torch.distributed import Store
 
 from reknit.worker.ring.collective import transport
-from reknit.worker.ring.collective.group_transport import GlooGroup
+from reknit.worker.ring.collective.process_groups import GlooGroup
 from support import cases
 
 

@@ -8,8 +8,8 @@ from collections.abc import Callable
 from typing import Any
 
 from reknit.network.links.frames import PIECE
-from reknit.worker.ring.collective import group_transport
-from reknit.worker.ring.collective.all_reduce import Reduction, RingRoute
+from reknit.worker.ring.collective import group_transport, ordered_reduce
+from reknit.worker.ring.collective.all_reduce import Reduction, RingRoute, _ControlExchange
 from reknit.worker.ring.runtime.partial_slot import PartialSlot
 from support.scripts import on_device
 from support.worker_group import Gate
@@ -66,7 +66,7 @@ def train(ring: Any, gate: Gate, *, hold_step: int, **options: Any) -> dict[str,
     def before_assemble(work: Reduction) -> None:
         nonlocal reducing
         reducing = work.step
-        work.local_sums(1)
+        work.wait_for_first_chunk()
         reach("assemble", reducing)
 
     def before_transfers(tick: int, _place: int, route: RingRoute, buckets: int) -> None:
@@ -75,7 +75,7 @@ def train(ring: Any, gate: Gate, *, hold_step: int, **options: Any) -> dict[str,
         if tick == buckets + route.last_position - 1:
             reach("reduced_buckets", reducing)
 
-    group_transport.BUCKET_BYTES = PIECE
+    ordered_reduce.BUCKET_BYTES = PIECE
     _wrap(PartialSlot, "advance", after=lambda slot, _end: reach("backward", slot._step))
     _wrap(Reduction, "assemble", before=before_assemble)
     _wrap(
@@ -84,7 +84,9 @@ def train(ring: Any, gate: Gate, *, hold_step: int, **options: Any) -> dict[str,
         before=lambda *_: reach("rendezvous", reducing),
         after=lambda *_: reach("connect", reducing),
     )
-    _wrap(group_transport, "outgoing_buckets", before=before_transfers)
+    _wrap(ordered_reduce, "outgoing_buckets", before=before_transfers)
     _wrap(Reduction, "conclude", before=lambda *_: reach("trailer", reducing))
-    _wrap(Reduction, "_take_step_decision", before=lambda *_: reach("control_message", reducing))
+    _wrap(
+        _ControlExchange, "receive_decision", before=lambda *_: reach("control_message", reducing)
+    )
     return on_device.train(ring, gate, **options)

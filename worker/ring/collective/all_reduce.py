@@ -56,8 +56,8 @@ _TAIL_BYTES = 16 << 10
 """Small chunks within this many bytes of the end are sent in one system call with the control
 message.
 """
-_BEYOND_END = sys.maxsize
-"""A byte offset or a chunk index beyond the end of any buffer."""
+_ALL_BYTES = sys.maxsize
+"""A byte offset beyond the end of any buffer."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -79,6 +79,11 @@ class RingRoute:
     def is_last(self) -> bool:
         """Whether this worker owns the last slot, and therefore completes each sum."""
         return self.position == self.last_position
+
+    @property
+    def has_single_owner(self) -> bool:
+        """Whether one worker owns all slots, so that the other workers only receive its result."""
+        return self.last_position == 0
 
     @property
     def forwards_result(self) -> bool:
@@ -136,19 +141,11 @@ class GradientChunkSource(Protocol):
 
 @dataclasses.dataclass(slots=True)
 class Reduction:
-    """The inputs and the progress of one step's all-reduce.
+    """The inputs, the buffer shape and the result of one step's all-reduce.
 
-    An instance serves one attempt at a step, on one thread. A transport uses it in one of three
-    ways:
-
-    * `run` performs the whole all-reduce over the ring's links.
-    * A process group or the reduction servers add the gradients between `assemble` and `conclude`.
-    * `SlicedTransport` only reads the inputs, and writes `result` itself.
-
-    Each chunk arrives as up to three frames, in this order: `OPEN_BLOCK` has the sum of a block of
-    slots that earlier workers have left incomplete, `REDUCE` has the partial sum, and `FINAL` has
-    the result. The control message has the index ``len(chunks)``. It is sent as `REDUCE` while it
-    collects requests, and as `FINAL` once it holds the decision.
+    An instance serves one attempt at a step, on one thread, and is passed to a transport. `run`
+    performs the whole all-reduce over the ring's links. A transport that adds the gradients
+    elsewhere can call `assemble` before that, and `conclude` afterward.
     """
 
     step: int
@@ -188,22 +185,8 @@ class Reduction:
     chunks: tuple[BufferChunk, ...] = ()
 
     _result: Buffer | None = dataclasses.field(default=None, init=False)
-    # Whether `_reserve_buffer` has reserved shared memory that `_forward` must send next.
-    _has_reservation: bool = dataclasses.field(default=False, init=False)
-    # The digests of the partial sums that have left and reached this worker.
-    _sent_digest: xxhash.xxh3_64 = dataclasses.field(default_factory=xxhash.xxh3_64, init=False)
-    _received_digest: xxhash.xxh3_64 = dataclasses.field(default_factory=xxhash.xxh3_64, init=False)
-    # The index of the next chunk to receive, for each kind of frame that this worker accepts.
-    _next_chunk_by_kind: dict[Kind, int] = dataclasses.field(default_factory=dict, init=False)
-    # The index of the next chunk to add. The control message counts as the chunk after the last.
-    _chunks_reduced: int = dataclasses.field(default=0, init=False)
-    # The encoded requests of the earlier workers, until this worker adds its own.
-    _incoming_requests: bytes = dataclasses.field(default=b"", init=False)
-    # Whether `_check_shape` has passed.
-    _has_checked_shape: bool = dataclasses.field(default=False, init=False)
     # This worker's sums, once all of their bytes are ready.
     _complete_sums: Sequence[SlotSum] | None = dataclasses.field(default=None, init=False)
-    _step_decision: StepDecision | None = dataclasses.field(default=None, init=False)
 
     def __post_init__(self) -> None:
         """Split the gradient buffer into the chunks that are sent around the ring."""
@@ -223,26 +206,26 @@ class Reduction:
     def run(self) -> tuple[StepDecision, int]:
         """Run the all-reduce, and return the step's decision and the new rolling hash."""
         if self.route.is_first:
-            self.local_sums(1)
-            announced = self._shape_announcement()
-            if announced:
-                self._send(Kind.SHAPE, 0, 0, announced)
+            self.wait_for_first_chunk()
+            announcement = self._adopt_local_shape()
+            if announcement:
+                self.send(Kind.SHAPE, 0, 0, announcement)
         digest = xxhash.xxh3_64(self.chain.to_bytes(8, "little"))
-        return self._exchange(digest, first_chunk=0)
+        return _ChunkExchange(self, _ControlExchange(self), digest, first_chunk=0).run()
 
     def local_shape(self) -> Shape:
         """Return the shape of this worker's slots."""
         return self.shape if self.own_shape is None else self.own_shape()
 
-    def _shape_announcement(self) -> bytes:
-        """Return the encoded shape if the first worker must announce it, or else empty bytes."""
+    def _adopt_local_shape(self) -> bytes:
+        """Switch to this worker's shape. Return it encoded if it must be announced, or else b""."""
         shape = self.local_shape()
         if self._reshape(shape):
             self.announce_shape = True
         return shape.encode() if self.announce_shape else b""
 
     def _reshape(self, shape: Shape) -> bool:
-        """Switch the all-reduce to a buffer shape, and return whether the shape has changed."""
+        """Switch to a buffer shape, and return whether it differs. If so, `result` is dropped."""
         if shape.matches(self.shape):
             return False
         self.shape = shape
@@ -250,32 +233,19 @@ class Reduction:
         self._result = None
         return True
 
-    def _receive_shape(self, header: Header) -> None:
-        """Adopt and forward the first worker's shape, which must precede all chunks."""
-        assert self.previous is not None
-        payload = self.previous.receive_payload(header)
-        has_started = any(self._next_chunk_by_kind.values()) or self._chunks_reduced > 0
-        if header.step != self.step or self.route.is_first or has_started:
-            raise LinkBroken(
-                "previous", f"protocol error: unexpected {header} during step {self.step}"
-            )
-        if self.route.position + 1 < self.route.size:
-            self._send(Kind.SHAPE, 0, 0, payload)
-        self._adopt_shape(payload)
-
-    def _adopt_shape(self, payload: bytes) -> None:
+    def adopt_announced_shape(self, payload: bytes) -> None:
+        """Switch to the encoded shape that the first worker has announced."""
         try:
             shape = Shape.decode(payload)
         except WireError as error:
             raise LinkBroken("previous", str(error)) from error
         self._reshape(shape)
 
-    def _check_shape(self) -> None:
+    def check_shape(self) -> None:
         """Raise `SchemaMismatch` unless this worker's slots have the shape of the all-reduce."""
         local_shape = self.local_shape()
         if not local_shape.matches(self.shape):
             raise SchemaMismatch(self.step, local_shape.schema, self.shape.schema)
-        self._has_checked_shape = True
 
     def assemble(self) -> None:
         """Wait until all workers have their first chunk, and agree on the buffer shape.
@@ -286,25 +256,50 @@ class Reduction:
             SchemaMismatch: If this worker's buffers contain different tensors than those of the
                 first worker.
         """
-        sums = self.local_sums(1)
-        announced = self._shape_announcement() if self.route.is_first else b""
+        sums = self.wait_for_first_chunk()
+        announced = self._adopt_local_shape() if self.route.is_first else b""
         announced, *_ = all_gather(
             self.route.position, self.route.size, self.previous, self.following, announced
         )
         if announced and not self.route.is_first:
-            self._adopt_shape(announced)
+            self.adopt_announced_shape(announced)
         if sums:
-            self._check_shape()
+            self.check_shape()
+
+    def wait_for_first_chunk(self) -> Sequence[SlotSum]:
+        """Wait until the start of this worker's sums is ready, and return them."""
+        return self.local_sums(end=1)
 
     def complete_sums(self) -> Sequence[SlotSum]:
         """Wait until all of this worker's slots are computed, and return their sums."""
-        return self.local_sums(_BEYOND_END)
+        return self.local_sums(_ALL_BYTES)
 
     def local_sums(self, end: int) -> Sequence[SlotSum]:
         """Wait until the first `end` bytes of this worker's sums are ready, and return them."""
-        sums = self._ready_sums(end, blocking=True)
+        sums = self.ready_sums(end, blocking=True)
         assert sums is not None
         return sums
+
+    def ready_sums(self, end: int, *, blocking: bool) -> Sequence[SlotSum] | None:
+        """Return this worker's sums once `end` bytes are ready.
+
+        Without `blocking`, this may return None.
+        """
+        if self._complete_sums is not None:
+            return self._complete_sums
+        chunk_source = self.chunk_source
+        if chunk_source is None:
+            self._complete_sums = self.wait_for_sums()
+            return self._complete_sums
+
+        while (complete := chunk_source.ready(_ALL_BYTES)) is None:
+            if chunk_source.partial:
+                sums = chunk_source.ready(end)
+                if sums is not None or not blocking:
+                    return sums
+            chunk_source.wait(end)
+        self._complete_sums = complete
+        return complete
 
     @np.errstate(invalid="ignore", over="ignore")
     def conclude(
@@ -315,10 +310,11 @@ class Reduction:
         `sent` and `received` are checksums of the partial sums that have left and reached this
         worker.
         """
-        self._sent_digest.update(sent)
-        self._received_digest.update(received)
+        control = _ControlExchange(self)
+        control.sent_digest.update(sent)
+        control.received_digest.update(received)
         gradient_chunks = [chunk for chunk in self.chunks if chunk.end <= self.shape.gradient_bytes]
-        return self._exchange(digest, first_chunk=len(gradient_chunks))
+        return _ChunkExchange(self, control, digest, first_chunk=len(gradient_chunks)).run()
 
     @property
     def receives_open_block(self) -> bool:
@@ -333,192 +329,7 @@ class Reduction:
         next_slot = self.route.slots_before + self.route.local_slots
         return self.route.position < self.route.last_position and self.blocks.is_open(next_slot)
 
-    def _exchange(self, digest: xxhash.xxh3_64, first_chunk: int) -> tuple[StepDecision, int]:
-        """Reduce the chunks from index `first_chunk` on, and then exchange the control message."""
-        self._chunks_reduced = first_chunk
-        # Position 0 receives no partial sums, and position L no final chunks. Kinds that are
-        # missing here are rejected.
-        self._next_chunk_by_kind = {}
-        if not self.route.is_first:
-            self._next_chunk_by_kind[Kind.REDUCE] = first_chunk
-        if self.receives_open_block:
-            self._next_chunk_by_kind[Kind.OPEN_BLOCK] = first_chunk
-        if not self.route.is_last:
-            self._next_chunk_by_kind[Kind.FINAL] = first_chunk
-
-        while not self._is_done():
-            sums = self._sums_for_next_chunk()
-            if sums is None:
-                self._receive_frame(digest)
-            elif self._chunks_reduced < len(self.chunks):
-                self._add(None, sums, digest)
-            else:
-                self._send_control_message(digest.intdigest())
-        assert self._step_decision is not None
-        return self._step_decision, digest.intdigest()
-
-    def _is_done(self) -> bool:
-        """Return whether this worker has made or received the step's decision."""
-        if self.route.is_last:
-            return self._chunks_reduced > len(self.chunks)
-        return self._next_chunk_by_kind[Kind.FINAL] > len(self.chunks)
-
-    def _sums_for_next_chunk(self) -> Sequence[SlotSum] | None:
-        """Return this worker's sums for the next chunk, or None to receive a frame first.
-
-        The worker blocks on its backward pass only if no frame can arrive. Otherwise it waits for
-        both, so that it does not stall its neighbors.
-        """
-        route = self.route
-        next_chunks = self._next_chunk_by_kind
-        # The first worker needs no partial sums, so all of them count as received.
-        received = next_chunks.get(Kind.REDUCE, len(self.chunks) + 1)
-        expects_sums = received <= len(self.chunks)
-        while self._chunks_reduced < received:
-            expects_results = not route.is_last and next_chunks[Kind.FINAL] < self._chunks_reduced
-            if expects_results and route.is_first and self._is_congested():
-                return None
-
-            expects_frames = expects_sums or expects_results
-            sums = self._ready_sums(self._next_end, blocking=not expects_frames)
-            if sums is not None or self._wait_for_frame_or_chunk():
-                return sums
-        return None
-
-    @property
-    def _next_end(self) -> int:
-        """The end of the next chunk to reduce. The control message needs the complete gradients."""
-        if self._chunks_reduced < len(self.chunks):
-            return self.chunks[self._chunks_reduced].end
-        return _BEYOND_END
-
-    def _ready_sums(self, end: int, *, blocking: bool) -> Sequence[SlotSum] | None:
-        """Return this worker's sums once `end` bytes are ready.
-
-        Without `blocking`, this may return None.
-        """
-        if self._complete_sums is not None:
-            return self._complete_sums
-        chunk_source = self.chunk_source
-        if chunk_source is None:
-            self._complete_sums = self.wait_for_sums()
-            return self._complete_sums
-
-        while (complete := chunk_source.ready(_BEYOND_END)) is None:
-            if chunk_source.partial:
-                sums = chunk_source.ready(end)
-                if sums is not None or not blocking:
-                    return sums
-            chunk_source.wait(end)
-        self._complete_sums = complete
-        return complete
-
-    def _is_congested(self) -> bool:
-        """Return whether the send queue is full while an incoming frame is waiting."""
-        assert self.previous is not None
-        assert self.following is not None
-        queued = self.following.issued - self.following.done
-        if queued < _MAX_QUEUED_CHUNKS:
-            return False
-        return bool(_readable(0, self.previous))
-
-    def _wait_for_frame_or_chunk(self) -> bool:
-        """Wait for a frame or a local gradient chunk, and return whether a frame has arrived."""
-        assert self.previous is not None
-        assert self.chunk_source is not None
-        return self.previous.fileno() in _readable(None, self.previous, self.chunk_source)
-
-    def _receive_frame(self, digest: xxhash.xxh3_64) -> None:
-        """Receive and process the next all-reduce frame from the previous worker in the ring."""
-        assert self.previous is not None
-        header = self.previous.receive_header()
-        if header.kind is Kind.SHAPE:
-            self._receive_shape(header)
-            return
-
-        self._check(header)
-        self._next_chunk_by_kind[header.kind] += 1
-        is_control = header.piece == len(self.chunks)
-        if header.kind is Kind.OPEN_BLOCK:
-            self.previous.receive_into(self._open_block(self.chunks[header.piece]).data)
-        elif header.kind is Kind.FINAL:
-            if is_control:
-                payload = self.previous.receive_payload(header)
-                self._step_decision = self._take_step_decision(payload, digest.intdigest())
-            else:
-                self._receive_final(header.piece, digest)
-        elif is_control:
-            self._incoming_requests = self.previous.receive_payload(header)
-        else:
-            self._receive_partial_sum(header.piece, digest)
-
-    def _receive_partial_sum(self, number: int, digest: xxhash.xxh3_64) -> None:
-        """Add this worker's gradients to an incoming chunk, or store it until they are ready."""
-        sums = None
-        if number == self._chunks_reduced:
-            sums = self._ready_sums(self._next_end, blocking=False)
-        if sums is None:
-            self._receive(self.chunks[number])
-        else:
-            self._add(self.previous, sums, digest)
-
-    def _add(self, link: Link | None, sums: Sequence[SlotSum], digest: xxhash.xxh3_64) -> None:
-        """Add this worker's gradients to the next chunk's partial sum, and send it.
-
-        The partial sum is read from `link` if that is given, and otherwise from the result buffer.
-        """
-        route = self.route
-        # A worker whose slots are all empty has nothing to compare.
-        if sums and not self._has_checked_shape:
-            self._check_shape()
-
-        chunk = self.chunks[self._chunks_reduced]
-        stored = self.result[chunk.start : chunk.end]
-        # Adding directly into the link's shared memory saves a copy, except in three cases. The
-        # last worker must keep the sum as its result. An open block's frame would be sent between
-        # the reservation and the frame that must follow it. A single term needs no addition.
-        is_only_term = route.is_first and len(sums) == 1
-        reserves = not (route.is_last or self.sends_open_block or is_only_term)
-        out = self._reserve_buffer(stored) if reserves else stored
-
-        total = None
-        if not route.is_first:
-            total = stored if link is None else link.payload(stored)
-        open_block = self._open_block(chunk) if self.receives_open_block else None
-        _hash_transfers(self._received_digest, self.previous, open_block, total)
-
-        def add(left: Buffer, right: Buffer, target: Target) -> Buffer:
-            destination = out if target == "total" else self._open_block(chunk)
-            return addition.add(chunk.dtype, left, right, destination)
-
-        terms = [(item.slots, item.buffer[chunk.start : chunk.end]) for item in sums]
-        total, open_block = self.blocks.add(total, open_block, terms, add)
-        assert total is not None
-        can_send_in_place = route.is_first and not route.is_last and not reserves
-        if total is not out and not can_send_in_place:
-            out[:] = total
-            total = out
-        if link is not None:
-            link.release()
-        self._send_sums(total, open_block, digest)
-
-    def _send_sums(self, total: Buffer, open_block: Buffer | None, digest: xxhash.xxh3_64) -> None:
-        """Hash the sums of the chunk that was just added, and send them to the next worker."""
-        if self.route.is_last:
-            kind = Kind.FINAL
-            coverage = self.slots
-            digest.update(total.data)
-        else:
-            kind = Kind.REDUCE
-            coverage = self.route.slots_before + self.route.local_slots
-            _hash_transfers(self._sent_digest, self.following, open_block, total)
-
-        if open_block is not None:
-            self._forward(Kind.OPEN_BLOCK, self._chunks_reduced, coverage, open_block)
-        self._forward(kind, self._chunks_reduced, coverage, total)
-        self._chunks_reduced += 1
-
-    def _open_block(self, chunk: BufferChunk) -> Buffer:
+    def open_block_memory(self, chunk: BufferChunk) -> Buffer:
         """Return the memory for a chunk of the sum of the open block."""
         if not (self.receives_open_block or self.sends_open_block):
             # The block is added to the total before the next chunk.
@@ -527,124 +338,368 @@ class Reduction:
             self.open_block = self.allocate(self.shape)
         return self.open_block[chunk.start : chunk.end]
 
-    def _send_control_message(self, new_chain: int) -> None:
+    def send(self, kind: Kind, chunk: int, coverage: int, payload: bytes) -> None:
+        """Send a frame of this step to the next worker, if there is one."""
+        if self.following is not None:
+            self.following.send(kind, self.step, chunk, coverage, payload)
+
+
+class _ControlExchange:
+    """Verifies, extends and forwards the control message of one all-reduce.
+
+    The message has the chunk index ``len(chunks)``. It is sent as `REDUCE` while it collects
+    requests, and as `FINAL` once it holds the decision.
+
+    Attributes:
+        sent_digest: The digest of the partial sums that have left this worker.
+        received_digest: The digest of those that have reached it.
+        decision: The step's decision, once this worker has made or received it.
+    """
+
+    def __init__(self, work: Reduction) -> None:
+        self._work = work
+        self.sent_digest = xxhash.xxh3_64()
+        self.received_digest = xxhash.xxh3_64()
+        self.decision: StepDecision | None = None
+        self._incoming_requests = b""
+
+    def receive_requests(self, payload: bytes) -> None:
+        """Keep the encoded requests of the earlier workers for `contribute`."""
+        self._incoming_requests = payload
+
+    def contribute(self, new_chain: int) -> None:
         """Add this worker's requests to the control message. The last active worker decides.
 
         `new_chain` is the rolling hash that includes this step's result.
         """
-        route = self.route
-        number = len(self.chunks)
-        requests = self.requests()
+        work = self._work
+        route = work.route
+        number = len(work.chunks)
+        requests = work.requests()
         if not route.is_first:
             incoming = decode_control(self._incoming_requests, StepRequests)
             compare_digests(
                 incoming,
-                self.step,
-                chain=self.chain,
-                weights=requests.weights,
-                state=requests.state,
+                work.step,
+                chain=work.chain,
+                weights=requests.weights_digest,
+                state=requests.optimizer_digest,
             )
-            if incoming.sent != self._received_digest.intdigest():
-                reason = f"diverged: the partial sums of step {self.step} were corrupted in transit"
+            if incoming.sent_digest != self.received_digest.intdigest():
+                reason = f"diverged: the partial sums of step {work.step} were corrupted in transit"
                 raise LinkBroken("previous", reason, diverged=True)
             requests = step_agreement.merge(incoming, requests)
         if not route.is_last:
-            requests = replace(requests, sent=self._sent_digest.intdigest())
-            self._send(
+            requests = replace(requests, sent_digest=self.sent_digest.intdigest())
+            work.send(
                 Kind.REDUCE,
                 number,
                 route.slots_before + route.local_slots,
                 step_agreement.encode(requests),
             )
         else:
-            self._step_decision = replace(self.decide(requests), after=new_chain)
-            self._send(Kind.FINAL, number, self.slots, step_agreement.encode(self._step_decision))
+            self.decision = replace(work.decide(requests), chain_after=new_chain)
+            work.send(Kind.FINAL, number, work.slots, step_agreement.encode(self.decision))
 
-        # The only active worker waits for the message to return.
-        if route.last_position == 0 and self.previous is not None:
-            self._next_chunk_by_kind[Kind.FINAL] = number
-            header = self.previous.receive_header()
-            self._check(header)
-            self.previous.receive_payload(header)
-        self._chunks_reduced += 1
-
-    def _take_step_decision(self, payload: bytes, new_chain: int) -> StepDecision:
+    def receive_decision(self, payload: bytes, new_chain: int) -> None:
         """Verify the decision against this worker's digests, and forward it."""
+        work = self._work
         decision = decode_control(payload, StepDecision)
-        weights = self.weights_digest() if self.route.last_position == 0 else 0
-        compare_digests(decision, self.step, chain=self.chain, weights=weights)
-        if decision.after != new_chain:
+        weights = work.weights_digest() if work.route.has_single_owner else 0
+        compare_digests(decision, work.step, chain=work.chain, weights=weights)
+        if decision.chain_after != new_chain:
             raise LinkBroken(
                 "previous",
-                f"diverged: the result of step {self.step} has rolling hash {new_chain:016x} on "
-                f"this worker, but {decision.after:016x} on the last active worker",
+                f"diverged: the result of step {work.step} has rolling hash {new_chain:016x} on "
+                f"this worker, but {decision.chain_after:016x} on the last active worker",
                 diverged=True,
             )
-        if self.route.forwards_result or self.route.last_position == 0:
-            self._send(Kind.FINAL, len(self.chunks), self.slots, payload)
-        return decision
+        if work.route.forwards_result or work.route.has_single_owner:
+            work.send(Kind.FINAL, len(work.chunks), work.slots, payload)
+        self.decision = decision
 
-    def _receive_final(self, number: int, digest: xxhash.xxh3_64) -> None:
-        view = self._receive(self.chunks[number])
-        if self.route.forwards_result:
-            self._forward(Kind.FINAL, number, self.slots, view)
-        digest.update(view.data)
+
+class _ChunkExchange:
+    """Receives, adds and forwards the chunks of one all-reduce, and then its control message.
+
+    Each chunk arrives as up to three frames, in this order: `OPEN_BLOCK` has the sum of a block of
+    slots that earlier workers have left incomplete, `REDUCE` has the partial sum, and `FINAL` has
+    the result.
+
+    Args:
+        digest: The rolling hash, which is extended with each chunk of the result.
+        first_chunk: The index of the first chunk that no other transport has reduced.
+    """
+
+    def __init__(
+        self, work: Reduction, control: _ControlExchange, digest: xxhash.xxh3_64, first_chunk: int
+    ) -> None:
+        self._work = work
+        self._route = work.route
+        self._previous = work.previous
+        self._following = work.following
+        self._control = control
+        self._digest = digest
+        self._has_checked_shape = False
+        # The index of the next chunk to add. The control message counts as the chunk after the
+        # last.
+        self._chunks_reduced = first_chunk
+        # The index of the next chunk to receive, for each kind of frame that this worker accepts.
+        # Position 0 receives no partial sums, and position L no final chunks. Kinds that are
+        # missing here are rejected.
+        self._next_chunk_by_kind: dict[Kind, int] = {}
+        if not self._route.is_first:
+            self._next_chunk_by_kind[Kind.REDUCE] = first_chunk
+        if self._work.receives_open_block:
+            self._next_chunk_by_kind[Kind.OPEN_BLOCK] = first_chunk
+        if not self._route.is_last:
+            self._next_chunk_by_kind[Kind.FINAL] = first_chunk
+
+    def run(self) -> tuple[StepDecision, int]:
+        """Return the step's decision and the new rolling hash."""
+        while self._control.decision is None:
+            sums = self._sums_for_next_chunk()
+            if sums is None:
+                self._receive_frame()
+            elif self._has_chunks_to_add:
+                self._add(None, sums)
+            else:
+                self._send_control_message()
+        return self._control.decision, self._digest.intdigest()
+
+    @property
+    def _control_index(self) -> int:
+        return len(self._work.chunks)
+
+    @property
+    def _has_chunks_to_add(self) -> bool:
+        return self._chunks_reduced < len(self._work.chunks)
+
+    def _sums_for_next_chunk(self) -> Sequence[SlotSum] | None:
+        """Return this worker's sums for the next chunk, or None to receive a frame first.
+
+        The worker blocks on its backward pass only if no frame can arrive. Otherwise it waits for
+        both, so that it does not stall its neighbors.
+        """
+        route = self._route
+        next_chunks = self._next_chunk_by_kind
+        if route.is_first:  # It needs no partial sums, so all of them count as received.
+            received = self._control_index + 1
+            expects_sums = False
+        else:
+            received = next_chunks[Kind.REDUCE]
+            expects_sums = received <= self._control_index
+        while self._chunks_reduced < received:
+            expects_results = not route.is_last and next_chunks[Kind.FINAL] < self._chunks_reduced
+            if expects_results and route.is_first and self._is_congested():
+                return None
+
+            expects_frames = expects_sums or expects_results
+            sums = self._work.ready_sums(self._next_end, blocking=not expects_frames)
+            if sums is not None or self._wait_for_frame_or_chunk():
+                return sums
+        return None
+
+    @property
+    def _next_end(self) -> int:
+        """The end of the next chunk to reduce. The control message needs the complete gradients."""
+        if self._has_chunks_to_add:
+            return self._work.chunks[self._chunks_reduced].end
+        return _ALL_BYTES
+
+    def _is_congested(self) -> bool:
+        """Return whether the send queue is full while an incoming frame is waiting."""
+        assert self._previous is not None
+        assert self._following is not None
+        queued = self._following.issued - self._following.done
+        if queued < _MAX_QUEUED_CHUNKS:
+            return False
+        return bool(_readable(0, self._previous))
+
+    def _wait_for_frame_or_chunk(self) -> bool:
+        """Wait for a frame or a local gradient chunk, and return whether a frame has arrived."""
+        assert self._previous is not None
+        assert self._work.chunk_source is not None
+        return self._previous.fileno() in _readable(None, self._previous, self._work.chunk_source)
+
+    def _receive_frame(self) -> None:
+        """Receive and process the next all-reduce frame from the previous worker in the ring."""
+        assert self._previous is not None
+        header = self._previous.receive_header()
+        if header.kind is Kind.SHAPE:
+            self._receive_shape(header)
+            return
+
+        self._check(header)
+        self._next_chunk_by_kind[header.kind] += 1
+        is_control = header.piece == self._control_index
+        if header.kind is Kind.OPEN_BLOCK:
+            self._previous.receive_into(
+                self._work.open_block_memory(self._work.chunks[header.piece]).data
+            )
+        elif header.kind is Kind.FINAL:
+            if is_control:
+                payload = self._previous.receive_payload(header)
+                self._control.receive_decision(payload, self._digest.intdigest())
+            else:
+                self._receive_final(header.piece)
+        elif is_control:
+            self._control.receive_requests(self._previous.receive_payload(header))
+        else:
+            self._receive_partial_sum(header.piece)
+
+    def _receive_shape(self, header: Header) -> None:
+        """Adopt and forward the first worker's shape, which must precede all chunks."""
+        assert self._previous is not None
+        payload = self._previous.receive_payload(header)
+        has_started = any(self._next_chunk_by_kind.values()) or self._chunks_reduced > 0
+        if header.step != self._work.step or self._route.is_first or has_started:
+            raise LinkBroken(
+                "previous", f"protocol error: unexpected {header} during step {self._work.step}"
+            )
+        if self._route.position + 1 < self._route.size:
+            self._work.send(Kind.SHAPE, 0, 0, payload)
+        self._work.adopt_announced_shape(payload)
+
+    def _receive_partial_sum(self, number: int) -> None:
+        """Add this worker's gradients to an incoming chunk, or store it until they are ready."""
+        sums = None
+        if number == self._chunks_reduced:
+            sums = self._work.ready_sums(self._next_end, blocking=False)
+        if sums is None:
+            self._receive(self._work.chunks[number])
+        else:
+            self._add(self._previous, sums)
+
+    def _add(self, link: Link | None, sums: Sequence[SlotSum]) -> None:
+        """Add this worker's gradients to the next chunk's partial sum, and send it.
+
+        The partial sum is read from `link` if that is given, and otherwise from the result buffer.
+        """
+        route = self._route
+        # A worker whose slots are all empty has nothing to compare.
+        if sums and not self._has_checked_shape:
+            self._work.check_shape()
+            self._has_checked_shape = True
+
+        chunk = self._work.chunks[self._chunks_reduced]
+        stored = self._work.result[chunk.start : chunk.end]
+        adds_in_link = self._should_add_in_link(sums)
+        reserved = self._reserve(stored.nbytes) if adds_in_link else None
+        out = stored if reserved is None else reserved
+
+        total = None
+        if not route.is_first:
+            total = stored if link is None else link.payload(stored)
+        open_block = self._work.open_block_memory(chunk) if self._work.receives_open_block else None
+        _hash_transfers(self._control.received_digest, self._previous, open_block, total)
+
+        def add(left: Buffer, right: Buffer, target: Target) -> Buffer:
+            destination = out if target == "total" else self._work.open_block_memory(chunk)
+            return addition.add(chunk.dtype, left, right, destination)
+
+        terms = [(item.slots, item.buffer[chunk.start : chunk.end]) for item in sums]
+        total, open_block = self._work.blocks.add(total, open_block, terms, add)
+        assert total is not None
+        can_send_in_place = route.is_first and not route.is_last and not adds_in_link
+        if total is not out and not can_send_in_place:
+            out[:] = total
+            total = out
+        if link is not None:
+            link.release()
+        self._send_sums(total, open_block, is_reserved=reserved is not None)
+
+    def _should_add_in_link(self, sums: Sequence[SlotSum]) -> bool:
+        """Return whether to add directly into the link's shared memory, which saves a copy."""
+        if self._route.is_last:  # It must keep the sum as its result.
+            return False
+        if (
+            self._work.sends_open_block
+        ):  # That frame would separate the reservation from its own frame.
+            return False
+        is_only_term = self._route.is_first and len(sums) == 1
+        return not is_only_term  # A single term needs no addition.
+
+    def _reserve(self, size: int) -> Buffer | None:
+        """Reserve shared memory for the next outgoing frame, if the link has any."""
+        return None if self._following is None else self._following.reserve(size)
+
+    def _send_sums(self, total: Buffer, open_block: Buffer | None, *, is_reserved: bool) -> None:
+        """Hash the sums of the chunk that was just added, and send them to the next worker."""
+        if self._route.is_last:
+            kind = Kind.FINAL
+            coverage = self._work.slots
+            self._digest.update(total.data)
+        else:
+            kind = Kind.REDUCE
+            coverage = self._route.slots_before + self._route.local_slots
+            _hash_transfers(self._control.sent_digest, self._following, open_block, total)
+
+        if open_block is not None:
+            self._forward(Kind.OPEN_BLOCK, self._chunks_reduced, coverage, open_block)
+        self._forward(kind, self._chunks_reduced, coverage, total, is_reserved=is_reserved)
+        self._chunks_reduced += 1
+
+    def _send_control_message(self) -> None:
+        self._control.contribute(self._digest.intdigest())
+        # The only active worker waits for the message to return.
+        if self._route.has_single_owner and self._previous is not None:
+            self._next_chunk_by_kind[Kind.FINAL] = self._control_index
+            header = self._previous.receive_header()
+            self._check(header)
+            self._previous.receive_payload(header)
+        self._chunks_reduced += 1
+
+    def _receive_final(self, number: int) -> None:
+        view = self._receive(self._work.chunks[number])
+        if self._route.forwards_result:
+            self._forward(Kind.FINAL, number, self._work.slots, view)
+        self._digest.update(view.data)
 
     def _receive(self, chunk: BufferChunk) -> Buffer:
-        assert self.previous is not None
-        view = self.result[chunk.start : chunk.end]
-        self.previous.receive_into(view.data)
+        assert self._previous is not None
+        view = self._work.result[chunk.start : chunk.end]
+        self._previous.receive_into(view.data)
         return view
 
-    def _reserve_buffer(self, fallback: Buffer) -> Buffer:
-        """Reserve shared memory for the next outgoing chunk, or return `fallback`.
+    def _forward(
+        self, kind: Kind, chunk: int, coverage: int, values: Buffer, *, is_reserved: bool = False
+    ) -> None:
+        """Send a chunk to the next worker.
 
-        Call `_forward` next.
+        Args:
+            coverage: The number of slots in its sum.
+            is_reserved: Whether `values` is the memory that `_reserve` has returned.
         """
-        if self.following is None:
-            return fallback
-        reserved = self.following.reserve(fallback.nbytes)
-        if reserved is None:
-            return fallback
-        self._has_reservation = True
-        return reserved
-
-    def _forward(self, kind: Kind, chunk: int, coverage: int, values: Buffer) -> None:
-        """Send a chunk to the next worker. `coverage` is the number of slots in its sum."""
-        if self.following is None:
+        if self._following is None:
             return
-        if self._has_reservation:
-            self._has_reservation = False
-            self.following.send_reserved(kind, self.step, chunk, coverage, values.nbytes)
+        if is_reserved:
+            self._following.send_reserved(kind, self._work.step, chunk, coverage, values.nbytes)
         elif self._is_in_tail(chunk):
-            self.following.send_with_next(kind, self.step, chunk, coverage, values.data)
+            self._following.send_with_next(kind, self._work.step, chunk, coverage, values.data)
         else:
-            self.following.send(kind, self.step, chunk, coverage, values.data)
+            self._following.send(kind, self._work.step, chunk, coverage, values.data)
 
     def _is_in_tail(self, chunk: int) -> bool:
         """Return whether a chunk is one of the few small ones before the control message."""
-        remaining_chunks = len(self.chunks) - chunk
-        remaining_bytes = self.chunks[-1].end - self.chunks[chunk].start
-        return remaining_chunks <= len(self.shape.sections) and remaining_bytes < _TAIL_BYTES
-
-    def _send(self, kind: Kind, chunk: int, coverage: int, payload: bytes) -> None:
-        if self.following is not None:
-            self.following.send(kind, self.step, chunk, coverage, payload)
+        remaining_chunks = len(self._work.chunks) - chunk
+        remaining_bytes = self._work.chunks[-1].end - self._work.chunks[chunk].start
+        return remaining_chunks <= len(self._work.shape.sections) and remaining_bytes < _TAIL_BYTES
 
     def _check(self, header: Header) -> None:
         """Raise `LinkBroken` unless a header belongs to a frame that may arrive next."""
         number = self._next_chunk_by_kind.get(header.kind)
-        covered = self.slots if header.kind is Kind.FINAL else self.route.slots_before
+        covered = self._work.slots if header.kind is Kind.FINAL else self._route.slots_before
         size = None  # The control message has no fixed size.
-        if number is not None and header.piece < len(self.chunks):
-            size = self.chunks[header.piece].nbytes
+        if number is not None and header.piece < len(self._work.chunks):
+            size = self._work.chunks[header.piece].nbytes
 
-        is_next = (header.step, header.piece, header.coverage) == (self.step, number, covered)
+        is_next = (header.step, header.piece, header.coverage) == (self._work.step, number, covered)
         if not (is_next and self._accepts_payload(header, size)):
             raise LinkBroken(
                 "previous",
-                f"protocol error: received {header}, expected step {self.step}, chunk {number}, "
-                f"coverage {covered}, {size} bytes",
+                f"protocol error: received {header}, expected step {self._work.step}, chunk "
+                f"{number}, coverage {covered}, {size} bytes",
             )
 
     def _accepts_payload(self, header: Header, size: int | None) -> bool:
@@ -652,9 +707,8 @@ class Reduction:
         if size is None:
             return header.kind is not Kind.OPEN_BLOCK
         # A chunk of the open block must precede the same chunk of the partial sum.
-        lacks_open_block = (
-            self._next_chunk_by_kind.get(Kind.OPEN_BLOCK, _BEYOND_END) <= header.piece
-        )
+        next_open_block = self._next_chunk_by_kind.get(Kind.OPEN_BLOCK)
+        lacks_open_block = next_open_block is not None and next_open_block <= header.piece
         if header.kind is Kind.REDUCE and lacks_open_block:
             return False
         return header.length == size
@@ -705,7 +759,7 @@ def decode_control(payload: bytes, kind: type[C]) -> C:
 
 
 def compare_digests(
-    other: StepRequests | StepDecision, step: int, *, chain: int, weights: int, state: int = 0
+    other: StepRequests | StepDecision, step: int, *, chain: int, weights: int = 0, state: int = 0
 ) -> None:
     """Raise `LinkBroken` if a peer's state digests differ from this worker's.
 
@@ -716,15 +770,15 @@ def compare_digests(
             f"the rolling hash before step {step} is {other.chain:016x} on the peer, but "
             f"{chain:016x} on this worker"
         )
-    elif _digests_differ(other.weights, weights):
+    elif _digests_differ(other.weights_digest, weights):
         reason = (
-            f"the weight digest for step {step} is {other.weights:016x} on the peer, but "
+            f"the weight digest for step {step} is {other.weights_digest:016x} on the peer, but "
             f"{weights:016x} on this worker"
         )
-    elif _digests_differ(other.state, state):
+    elif _digests_differ(other.optimizer_digest, state):
         reason = (
-            f"the optimizer digest for step {step} is {other.state:016x} on the peer, but "
-            f"{state:016x} on this worker"
+            f"the optimizer digest for step {step} is {other.optimizer_digest:016x} on the peer, "
+            f"but {state:016x} on this worker"
         )
     else:
         return

@@ -12,6 +12,10 @@ The member that has copied its state publishes the digests of one of its micro-b
 *reference*) in these steps. If the joining worker reproduces them and misses no check before its
 first slot, the intervals count from the copy. Otherwise they count from its first slot.
 
+For example, the state is copied before step 100, so the steps 100, 101, 102, 104 and 108 get a
+reference. A worker that reproduces them and computes its first slot in step 110 is checked in that
+step, and then in 116 and 132. Without them, it is checked in 110, 111, 112, 114, 118 and so on.
+
 Gradients are only required to match if the workers' kernels are deterministic. Otherwise a step
 with different gradients is committed, and the check only enforces that the workers have the same
 data and skip the same micro-batches.
@@ -21,8 +25,8 @@ from __future__ import annotations
 
 import collections
 import dataclasses
+import enum
 from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import Literal
 
 from reknit.events import Range
 
@@ -46,24 +50,32 @@ SAMPLE_ORDER_SLOT = -2
 """A special slot index under which the workers compare the sample order that a custom sampler has
 drawn.
 """
+NO_SLOT = -1
+"""The slot of a verdict that has found no difference."""
 NO_GRADIENT = -1
 """The gradient digest of a micro-batch in which no parameter has received a gradient."""
 NO_STEP = -1
 """Stands for a missing step in the wire format. It is less than any real step."""
 
-Cause = Literal["", "contested", "chance", "kernels", "data", "machine", "unknown", "left out"]
-"""The outcome of computing the same micro-batch slot several times and comparing the results.
 
-* "": All attempts agree.
-* "contested": The attempts differ, and more are needed to find the cause.
-* "left out": A script has caught an error and skipped a slot that other workers can compute.
-* "chance": The slot is not deterministic on any worker.
-* "kernels": Only the values of the gradients differ, and the workers' kernels do not guarantee
-  identical values.
-* "data": The workers have different samples.
-* "machine": Some workers compute a different gradient from the same samples.
-* "unknown": The gradients differ, and it is impossible to tell which one is correct.
-"""
+class Cause(enum.StrEnum):
+    """The outcome of computing one slot several times. The values are part of the wire format."""
+
+    NO_DIFFERENCE = ""
+    # The attempts differ, and more are needed to find the cause.
+    CONTESTED = "contested"
+    # A script has caught an error and skipped a slot that other workers can compute.
+    SKIPPED = "left out"
+    # The slot differs between the attempts of one worker, and no majority blames that worker.
+    NONDETERMINISTIC = "chance"
+    # Only the values of the gradients differ, and the kernels do not guarantee identical values.
+    INEXACT_KERNELS = "kernels"
+    # The workers have different samples.
+    DIFFERENT_DATA = "data"
+    # Some workers compute a different gradient from the same samples.
+    FAULTY_WORKER = "machine"
+    # The gradients differ, and it is impossible to determine which one is correct.
+    NO_MAJORITY = "unknown"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -95,8 +107,8 @@ class AuditAttempt:
     left_out: bool = False
     # The worker has received its state, and none of its slots was compared since.
     new: bool = False
-    # The step of the copy that a reference follows, or whose references a new worker has
-    # reproduced.
+    # The step before which the state was copied for a join: 100 in the module's example. A joining
+    # worker adopts it from the references that it reproduces.
     since: int = NO_STEP
 
 
@@ -107,9 +119,9 @@ class AuditVerdict:
     The field names are part of the wire format.
     """
 
-    cause: Cause = ""
-    # The contested slot, or -1.
-    slot: int = -1
+    cause: Cause = Cause.NO_DIFFERENCE
+    # The slot that differs, or `SAMPLE_ORDER_SLOT`.
+    slot: int = NO_SLOT
     # The workers whose slots must not be used.
     wrong: tuple[str, ...] = ()
     # A correct worker, if one is known. It reports the verdict.
@@ -124,33 +136,38 @@ class AuditVerdict:
     @property
     def commits(self) -> bool:
         """Whether the comparison allows the step to be committed."""
-        return self.cause in ("", "chance", "kernels")
+        return self.cause in (Cause.NO_DIFFERENCE, Cause.NONDETERMINISTIC, Cause.INEXACT_KERNELS)
 
 
 AGREED = AuditVerdict()
 """The verdict of a step in which no micro-batch was computed redundantly."""
 
 
-def is_audit_due(step: int, start_step: int = 0) -> bool:
+def is_audit_due(step: int, start_step: int | None = 0) -> bool:
     """Return whether a step includes redundant computation.
 
-    `start_step` is the first step of the worker that joined most recently. The interval between
-    checks doubles after the initial steps, because differences in a script's untracked state can
-    take many steps to appear.
+    `start_step` is the first step of the worker that joined most recently, if it is known. The
+    interval between checks doubles after the initial steps, because differences in a script's
+    untracked state can take many steps to appear.
     """
     if step % AUDIT_INTERVAL == 0:
         return True
-    elapsed = step - start_step
-    if elapsed < 0:
+    if start_step is None or step < start_step:
         return False
+    elapsed = step - start_step
     is_power_of_two = elapsed.bit_count() == 1
     return elapsed < INITIAL_STEPS or is_power_of_two
 
 
 def select_checks(
-    step: int, owners: Sequence[Range], used: int, start_step: int = 0
+    step: int, owners: Sequence[Range], used: int, start_step: int | None = 0
 ) -> tuple[Check, ...]:
-    """Choose, in rotation, the micro-batch of a peer that each worker recomputes in a step."""
+    """Choose, in rotation, the micro-batch of a peer that each worker recomputes in a step.
+
+    Only the first `used` slots contain samples. With the workers a, b and c, turn 0 has the
+    distance 1: a checks the first slot of b, b that of c, and c that of a. Turn 1 has the distance
+    2: a checks the second slot of c, and so on.
+    """
     if not is_audit_due(step, start_step):
         return ()
     # The second term varies the choice between regular checks, in which the first is 0.
@@ -188,9 +205,11 @@ def evaluate(
     distinct = {(attempt.slot, attempt.gradient) for attempt in attempts}
     digests_per_slot = collections.Counter(slot for slot, _ in distinct)
     differing = [slot for slot, count in digests_per_slot.items() if count > 1]
-    if verdict.cause or not differing:
+    if verdict.cause is not Cause.NO_DIFFERENCE or not differing:
         return verdict
-    return AuditVerdict("kernels", min(differing), right=voters[0], checked=verdict.checked)
+    return AuditVerdict(
+        Cause.INEXACT_KERNELS, min(differing), right=voters[0], checked=verdict.checked
+    )
 
 
 def _without_gradient_value(attempt: AuditAttempt) -> AuditAttempt:
@@ -204,7 +223,7 @@ def _compare(attempts: Iterable[AuditAttempt], voters: Sequence[str]) -> AuditVe
     """Return the verdict for attempts that are expected to be bitwise identical.
 
     Sample orders are compared first, because a different order explains any other difference. A
-    slot whose attempts differ remains "contested" until every voter has computed it
+    slot whose attempts differ remains contested until every voter has computed it
     `RECOMPUTE_ATTEMPTS` times.
     """
     by_slot: dict[int, list[AuditAttempt]] = collections.defaultdict(list)
@@ -228,7 +247,7 @@ def _compare(attempts: Iterable[AuditAttempt], voters: Sequence[str]) -> AuditVe
         counts = collections.Counter(attempt.worker for attempt in by_slot[slot])
         if all(counts[worker] >= RECOMPUTE_ATTEMPTS for worker in voters):
             return _judge(slot, by_slot[slot], voters)
-    return AuditVerdict("contested", contested[0])
+    return AuditVerdict(Cause.CONTESTED, contested[0])
 
 
 def _agreement(attempts_by_slot: Iterable[Sequence[AuditAttempt]]) -> AuditVerdict:
@@ -258,11 +277,11 @@ def _judge(slot: int, attempts: Sequence[AuditAttempt], voters: Sequence[str]) -
     """Determine why the attempts of a slot differ, after all voters have repeated it."""
     failed = {attempt.worker for attempt in attempts if attempt.left_out}
     if failed and not failed.issuperset(voters):
-        return _blame("left out", slot, failed, voters)
+        return _blame(Cause.SKIPPED, slot, failed, voters)
 
     batches = _by_worker(attempts, lambda attempt: attempt.batch)
     if any(len(group) > 1 for group in batches.values()):
-        return AuditVerdict("chance", slot, right=voters[0], in_batch=True)
+        return AuditVerdict(Cause.NONDETERMINISTIC, slot, right=voters[0], in_batch=True)
     digests = {worker: next(iter(group)) for worker, group in batches.items()}
     if len(set(digests.values())) > 1:
         return _find_different_data(slot, digests, attempts, voters)
@@ -273,15 +292,15 @@ def _find_different_data(
     slot: int, digests: dict[str, int], attempts: Sequence[AuditAttempt], voters: Sequence[str]
 ) -> AuditVerdict:
     """Identify the workers whose data differs. Any dataset is acceptable if all workers use it."""
-    right = _majority(digests, voters, attempts)
-    if not right:
-        right = digests[_find_reference_worker(attempts, voters)]
-    wrong = [worker for worker in voters if digests[worker] != right]
-    return _blame("data", slot, wrong, voters)
+    correct_digest = _majority(digests, voters, attempts)
+    if correct_digest is None:
+        correct_digest = digests[_first_established_voter(attempts, voters)]
+    wrong = [worker for worker in voters if digests[worker] != correct_digest]
+    return _blame(Cause.DIFFERENT_DATA, slot, wrong, voters)
 
 
-def _find_reference_worker(attempts: Iterable[AuditAttempt], voters: Sequence[str]) -> str:
-    """Return the first voter that has not joined recently, whose data serves as the reference."""
+def _first_established_voter(attempts: Iterable[AuditAttempt], voters: Sequence[str]) -> str:
+    """Return the first voter that has not joined recently, or else the first voter."""
     new = {attempt.worker for attempt in attempts if attempt.new}
     return next((worker for worker in voters if worker not in new), voters[0])
 
@@ -296,24 +315,26 @@ def _find_faulty_workers(
     """
     gradients = _by_worker(attempts, lambda attempt: attempt.gradient)
     stable = {worker: next(iter(group)) for worker, group in gradients.items() if len(group) == 1}
-    right = _majority(stable, voters, attempts)
-    if right:
-        wrong = [worker for worker in voters if stable.get(worker) != right]
-        return _blame("machine", slot, wrong, voters)
+    correct_digest = _majority(stable, voters, attempts)
+    if correct_digest is not None:
+        wrong = [worker for worker in voters if stable.get(worker) != correct_digest]
+        return _blame(Cause.FAULTY_WORKER, slot, wrong, voters)
     if len(stable) < len(gradients):
-        return AuditVerdict("chance", slot, right=voters[0])
+        return AuditVerdict(Cause.NONDETERMINISTIC, slot, right=voters[0])
 
     new = {attempt.worker for attempt in attempts if attempt.new}
     if 0 < len(new) < len(gradients):
-        return _blame("machine", slot, new, voters)
-    return AuditVerdict("unknown", slot, tuple(voters))
+        return _blame(Cause.FAULTY_WORKER, slot, new, voters)
+    return AuditVerdict(Cause.NO_MAJORITY, slot, tuple(voters))
 
 
 def _blame(cause: Cause, slot: int, wrong: Collection[str], voters: Sequence[str]) -> AuditVerdict:
     """Return a verdict against some voters, which the first of the remaining voters reports."""
     faulty = tuple(worker for worker in voters if worker in wrong)
     correct = [worker for worker in voters if worker not in wrong]
-    return AuditVerdict(cause, slot, wrong=faulty, right=correct[0], in_batch=cause == "data")
+    return AuditVerdict(
+        cause, slot, wrong=faulty, right=correct[0], in_batch=cause == Cause.DIFFERENT_DATA
+    )
 
 
 def _by_worker(
@@ -327,22 +348,22 @@ def _by_worker(
 
 def _majority(
     digests: dict[str, int], voters: Collection[str], attempts: Iterable[AuditAttempt]
-) -> int:
-    """Return the digest that more than half of the voters have computed, or 0 if there is none.
+) -> int | None:
+    """Return the digest that more than half of the voters have computed, if any.
 
     Joining workers alone cannot outvote the workers that have trained so far, because they may all
     lack the same untracked state.
     """
     if not digests:
-        return 0
+        return None
     winner, count = collections.Counter(digests.values()).most_common(1)[0]
     if 2 * count <= len(voters):
-        return 0
+        return None
 
     established = {attempt.worker for attempt in attempts if not attempt.new}
     established_digests = {digest for worker, digest in digests.items() if worker in established}
     if established_digests and winner not in established_digests:
-        return 0
+        return None
     return winner
 
 
@@ -383,23 +404,23 @@ def describe(
             f"different order than the sampler of {verdict.right}. Check whether it depends on "
             "the time, a process ID, hash(), the order of a set, or untracked state."
         )
-    if verdict.cause == "data":
+    if verdict.cause == Cause.DIFFERENT_DATA:
         return (
             f"the data or labels of {wrong} differ from those of {verdict.right} in {slot}. Check "
             "for different files or file order, an unseeded split (see --seed), and values from "
             "hash() or a set" + _unverified_steps(verdict, step, compared)
         )
-    if verdict.cause == "machine":
+    if verdict.cause == Cause.FAULTY_WORKER:
         return (
             f"{wrong} computes a different gradient than {verdict.right} from the same weights "
             f"and data in {slot}. " + _GRADIENT_HINT + _unverified_steps(verdict, step, compared)
         )
-    if verdict.cause == "left out":
+    if verdict.cause == Cause.SKIPPED:
         return (
             f"{wrong} skipped a micro-batch that {verdict.right} computed, {slot}, because its "
             "script caught an exception"
         )
-    if verdict.cause == "unknown":
+    if verdict.cause == Cause.NO_MAJORITY:
         return (
             f"{wrong} compute different gradients from the same weights and data in {slot}, and "
             "no majority shows which is correct"
@@ -409,7 +430,7 @@ def describe(
 
 def _describe_nondeterminism(verdict: AuditVerdict, slot: str) -> str:
     """Return the message for a difference that no worker is at fault for."""
-    if verdict.cause == "kernels":
+    if verdict.cause == Cause.INEXACT_KERNELS:
         return f"the same weights and data gave different gradients in {slot}. {_KERNELS_HINT}"
 
     if verdict.in_batch:

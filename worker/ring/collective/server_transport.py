@@ -138,7 +138,7 @@ class ServerTransport:
     def _flag_changed_servers(self, requests: Callable[[], StepRequests]) -> StepRequests:
         """Return this worker's requests, with a flag if its server connections have changed."""
         if self._exchange.is_outdated:
-            return replace(requests(), servers=True)
+            return replace(requests(), servers_changed=True)
         return requests()
 
     def _follow(self, decision: StepDecision) -> None:
@@ -147,7 +147,7 @@ class ServerTransport:
         # message.
         keeps_owners = decision.commits and decision.owners == self._owners
         roles_change = self._exchange.has_servers and not keeps_owners
-        self._must_agree = decision.servers or roles_change
+        self._must_agree = decision.servers_changed or roles_change
         self._owners = decision.owners if decision.commits else ()
 
     def close(self) -> None:

@@ -19,9 +19,11 @@ docs/design/ring-worker.md.
 
 from __future__ import annotations
 
+import enum
 import functools
 import math
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import msgspec
 import numpy as np
@@ -55,6 +57,20 @@ _REQUESTS = 2
 _HASHES = 3
 
 
+class _Mode(enum.Enum):
+    """How the workers of the current ring have agreed to add their gradients."""
+
+    NOT_NEGOTIATED = enum.auto()  # This includes a single worker, which has no peers.
+    SHARED_MEMORY = enum.auto()
+    RING_LINKS = enum.auto()  # Some worker cannot map all buffers.
+
+
+class _Agreement(NamedTuple):
+    mode: _Mode
+    memories: dict[str, Buffer]  # In the mode `SHARED_MEMORY`, the buffers of all workers by name.
+    is_layout_known: bool = False  # All workers have the same layout.
+
+
 class _Offer(msgspec.Struct, frozen=True, array_like=True):
     """The offsets of one worker's buffers for a step."""
 
@@ -80,7 +96,8 @@ class SlicedTransport:
         self._cpus = usable_cores()
         # A rebuilt ring has new `Link` objects, so this one identifies the ring of `_memories`.
         self._link: Link | None = None
-        # The buffers of all workers by name, or empty if some are unreachable.
+        self._mode = _Mode.NOT_NEGOTIATED
+        # See `_Agreement.memories`.
         self._memories: dict[str, Buffer] = {}
         # The previous ring's mappings. Unmapping is slow, so it waits until the second step.
         self._retired_memories: dict[str, Buffer] = {}
@@ -88,7 +105,7 @@ class SlicedTransport:
     @property
     def needs_complete_slots(self) -> bool:
         """Whether this ring's next all-reduce has to wait for all of this worker's slots."""
-        return self._link is None or bool(self._memories)
+        return self._mode is not _Mode.RING_LINKS
 
     def reduce(self, work: Reduction) -> tuple[StepDecision, int]:
         """All-reduce one step, and return the step's decision and the new rolling hash."""
@@ -98,8 +115,12 @@ class SlicedTransport:
             # This step ends a recovery, so it must not wait until a dead worker's memory is freed.
             self._link = work.previous
             self._retired_memories = self._memories
-            self._memories = self._agree(work)
-        if not self._memories or work.route.last_position == 0:
+            agreement = self._agree(work)
+            self._mode = agreement.mode
+            self._memories = agreement.memories
+            if agreement.is_layout_known:
+                work.announce_shape = False
+        if self._mode is not _Mode.SHARED_MEMORY or work.route.has_single_owner:
             return work.run()
 
         assert work.previous is not None
@@ -122,13 +143,14 @@ class SlicedTransport:
         If all workers do so, the next all-reduce maps them again.
         """
         self._link = None
+        self._mode = _Mode.NOT_NEGOTIATED
         self._memories = {}
         self._retired_memories = {}
 
-    def _agree(self, work: Reduction) -> dict[str, Buffer]:
-        """Map the buffers of all workers, and return them if every worker has succeeded."""
+    def _agree(self, work: Reduction) -> _Agreement:
+        """Map the buffers of all workers, and choose shared memory if all have succeeded."""
         if work.previous is None:
-            return {}
+            return _Agreement(_Mode.NOT_NEGOTIATED, {})
         gather = functools.partial(
             all_gather, work.route.position, work.route.size, work.previous, work.following
         )
@@ -138,7 +160,7 @@ class SlicedTransport:
             address = msgspec.to_builtins(self._buffers.address)
         addresses = gather(address)
         if None in addresses:
-            return {}
+            return _Agreement(_Mode.RING_LINKS, {})
 
         memories = self._map_reachable(msgspec.convert(addresses, list[Address]))
         layout = None
@@ -146,12 +168,8 @@ class SlicedTransport:
             layout = xxhash.xxh3_128_digest(work.shape.encode())
         layouts = gather(layout)
         if None in layouts:
-            return {}
-
-        # A layout that all workers know needs no announcement.
-        if len(set(layouts)) == 1:
-            work.announce_shape = False
-        return memories
+            return _Agreement(_Mode.RING_LINKS, {})
+        return _Agreement(_Mode.SHARED_MEMORY, memories, is_layout_known=len(set(layouts)) == 1)
 
     def _map_reachable(self, addresses: Sequence[Address]) -> dict[str, Buffer]:
         memories = {}
@@ -180,30 +198,30 @@ class SlicedTransport:
     def _reduce(self, work: Reduction, offers: Sequence[_Offer]) -> tuple[StepDecision, int]:
         """Add this worker's slice, copy the other slices, and agree on the step's decision."""
         result = work.result
-        position = work.route.position
+        own_position = work.route.position
         memories = self._memories
         terms = [
             (range(first, end), memories[offer.name][offset:])
             for offer in offers
             for first, end, offset in offer.sums
         ]
-        adders = tuple(adder for adder, offer in enumerate(offers) if offer.sums)
-        slices = _slices(work.shape.sections, adders)
-        for adder, chunk in slices:
-            if adder == position:
+        positions = tuple(position for position, offer in enumerate(offers) if offer.sums)
+        slices = _slices(work.shape.sections, positions)
+        for position, chunk in slices:
+            if position == own_position:
                 _add(work.blocks, chunk, terms, result[chunk.start : chunk.end])
 
         requests = _exchange_requests(work)
         results = [memories[offer.name][offer.result :] for offer in offers]
         digest = xxhash.xxh3_64(work.chain.to_bytes(_HASH_BYTES, "little"))
-        for adder, chunk in slices:
+        for position, chunk in slices:
             values = result[chunk.start : chunk.end]
-            if adder != position:
-                values[:] = results[adder][chunk.start : chunk.end]
+            if position != own_position:
+                values[:] = results[position][chunk.start : chunk.end]
             digest.update(values.data)
 
-        chain = digest.intdigest()
-        return _exchange_decision(work, requests, chain), chain
+        chain_after = digest.intdigest()
+        return _exchange_decision(work, requests, chain_after), chain_after
 
 
 def _exchange_requests(work: Reduction) -> list[StepRequests]:
@@ -222,31 +240,36 @@ def _exchange_requests(work: Reduction) -> list[StepRequests]:
     requests = [decode_control(payload, StepRequests) for payload in needed]
     if own is not None:
         compare_digests(
-            requests[0], work.step, chain=work.chain, weights=own.weights, state=own.state
+            requests[0],
+            work.step,
+            chain=work.chain,
+            weights=own.weights_digest,
+            state=own.optimizer_digest,
         )
     return requests
 
 
 def _exchange_decision(
-    work: Reduction, requests: Sequence[StepRequests], after: int
+    work: Reduction, requests: Sequence[StepRequests], chain_after: int
 ) -> StepDecision:
-    """Return the step's decision, provided that all active workers have the hash `after`."""
+    """Return the step's decision, provided that all active workers have the hash `chain_after`."""
     route = work.route
-    own = after.to_bytes(_HASH_BYTES, "little")
+    own = chain_after.to_bytes(_HASH_BYTES, "little")
     if route.is_last:
         merged = functools.reduce(step_agreement.merge, requests)
-        # `after` is part of the stored decision, which must not depend on the transport.
-        decision = replace(work.decide(merged), after=after)
+        # `chain_after` is part of the stored decision, which must not depend on the transport.
+        decision = replace(work.decide(merged), chain_after=chain_after)
         payloads = _exchange(work, _HASHES, own + step_agreement.encode(decision))
     else:
         payloads = _exchange(work, _HASHES, own)
         decision = decode_control(payloads[route.last_position][_HASH_BYTES:], StepDecision)
 
-    compare_digests(decision, work.step, chain=work.chain, weights=0)
+    # `_exchange_requests` has compared the weights of the active workers.
+    compare_digests(decision, work.step, chain=work.chain)
     if any(not payload.startswith(own) for payload in payloads[: route.last_position + 1]):
         reason = (
-            f"diverged: the result of step {work.step} has rolling hash {after:016x} only on some "
-            "workers"
+            f"diverged: the result of step {work.step} has rolling hash {chain_after:016x} only "
+            "on some workers"
         )
         raise LinkBroken("previous", reason, diverged=True)
     return decision
@@ -254,21 +277,22 @@ def _exchange_decision(
 
 @functools.lru_cache(maxsize=4)
 def _slices(
-    sections: tuple[Section, ...], adders: tuple[int, ...]
+    sections: tuple[Section, ...], positions: tuple[int, ...]
 ) -> tuple[tuple[int, BufferChunk], ...]:
-    """Divide a flat buffer equally among the given places.
+    """Divide each section of a flat buffer among the workers at the given ring positions.
 
-    Returns the chunks in order, each with its position.
+    Returns the chunks in order, each with the position that adds it. For example, a section of 20
+    KiB has five units of `_ALIGNMENT`. The first of two workers adds 12 KiB, and the second 8 KiB.
     """
     chunks = []
     for section in sections:
         units = math.ceil((section.end - section.start) / _ALIGNMENT)
-        share = math.ceil(units / len(adders)) * _ALIGNMENT
-        for number, adder in enumerate(adders):
+        share = math.ceil(units / len(positions)) * _ALIGNMENT
+        for number, position in enumerate(positions):
             start = section.start + number * share
             end = min(start + share, section.end)
             chunks += [
-                (adder, BufferChunk(section.dtype, offset, min(offset + PIECE, end)))
+                (position, BufferChunk(section.dtype, offset, min(offset + PIECE, end)))
                 for offset in range(start, end, PIECE)
             ]
     return tuple(chunks)
@@ -292,6 +316,8 @@ def _exchange(work: Reduction, number: int, payload: bytes) -> list[bytes]:
     """All-gather one payload from each worker, ordered by position.
 
     All workers send simultaneously, which saves one pass around the ring.
+    The header carries the exchange's `number` in the field `piece`, and the distance that the
+    payload has traveled in the field `coverage`.
     """
     previous = work.previous
     following = work.following
@@ -309,7 +335,7 @@ def _exchange(work: Reduction, number: int, payload: bytes) -> list[bytes]:
                 f"protocol error: received {header} in exchange {number} of step {work.step}",
             )
         payload = previous.receive_payload(header)
-        payloads[route.position - hop] = payload
+        payloads[(route.position - hop) % route.size] = payload
     return payloads
 
 

@@ -4,8 +4,8 @@ Each worker that computed micro-batches adds its requests to the message (`merge
 computed the last micro-batch derives a decision from them (`decide`), which is sent to all workers
 with the all-reduce result. No external service or additional round trip is needed.
 
-All functions are pure. The field names and the names of the two message classes are part of the
-wire format.
+All functions are pure. The encoded field names and the names of the two message classes are part of
+the wire format. So are the defaults, which the encoding omits: a digest of 0 was not computed.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from __future__ import annotations
 import dataclasses
 import enum
 from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import NamedTuple
 
 import msgspec
 
@@ -118,37 +119,39 @@ class StepRequests(msgspec.Struct, frozen=True, omit_defaults=True):
     leaving: frozenset[str] = frozenset()
     saving: SaveStatus = SaveStatus()
     # The latest step whose ledger record is known to be stored.
-    ledger: int = -1
+    ledger_stored: int = msgspec.field(default=-1, name="ledger")
     # The first owner's rolling hash before this step. Each worker compares it with its own.
     chain: int = 0
     # The first owner's digest of the weights, or 0.
-    weights: int = 0
+    weights_digest: int = msgspec.field(default=0, name="weights")
     # In slot order.
     notes: tuple[SlotNote, ...] = ()
     # The generation of a graceful change that all of these workers have received, or 0.
-    switch: int = 0
+    switch_generation: int = msgspec.field(default=0, name="switch")
     # A worker outside the ring is syncing from one of these workers.
     has_joining_worker: bool = False
     # The job was asked to stop.
     stopping: bool = False
     # The first owner's digest of the optimizers' tensors if a checkpoint was taken before this
     # step, or 0.
-    state: int = 0
+    optimizer_digest: int = msgspec.field(default=0, name="state")
     # The digest of the partial sums that the previous worker has sent.
-    sent: int = 0
+    sent_digest: int = msgspec.field(default=0, name="sent")
     # The results of the redundant computation.
     attempts: tuple[AuditAttempt, ...] = ()
     # All of these workers expect bitwise identical gradients in `attempts`.
     exact_gradients: bool = True
     # The workers whose scripts have left the loop. Their slots are empty.
     left_loop: frozenset[str] = frozenset()
-    # The earliest step at which one of the scripts that have left on their own had entered the
-    # loop.
+    # A script that leaves the loop ends the run only if no remaining script has run for longer. If
+    # a replacement that entered at step 50 breaks out while a script from step 0 continues,
+    # `left_since` is 50 and `runs_since` is 0, so the run continues.
+    # The earliest entry step of the scripts that have left the loop by themselves.
     left_since: int = NEVER
-    # The earliest step at which a script that is still in the loop had entered it.
+    # The earliest entry step of the scripts that are still in the loop.
     runs_since: int = NEVER
     # A worker's connections to the reduction servers have changed.
-    servers: bool = False
+    servers_changed: bool = msgspec.field(default=False, name="servers")
     # The digests of a micro-batch, for a joining worker to reproduce.
     reference: AuditAttempt | None = None
 
@@ -168,22 +171,22 @@ class StepDecision(msgspec.Struct, frozen=True, omit_defaults=True):
     # Copied from the requests.
     saving: SaveStatus = SaveStatus()
     # The ledger records up to this step are stored.
-    ledger: int = -1
+    ledger_stored: int = msgspec.field(default=-1, name="ledger")
     # All workers leave after this step.
     stop: bool = False
-    # `chain`, `weights` and `state` are copied from the requests.
+    # `chain`, `weights_digest` and `optimizer_digest` are copied from the requests.
     chain: int = 0
-    weights: int = 0
+    weights_digest: int = msgspec.field(default=0, name="weights")
     # The generation that the workers switch to after this step, or 0.
-    switch: int = 0
+    switch_generation: int = msgspec.field(default=0, name="switch")
     # The global means of the slots' metrics.
     metrics: Mapping[str, float] = {}
     # The index and the sample IDs of each slot whose gradient or loss is not finite.
     nonfinite: tuple[tuple[int, tuple[int, ...]], ...] = ()
     # The last owner's rolling hash after this step. It detects a result that was corrupted in
     # transit.
-    after: int = 0
-    state: int = 0
+    chain_after: int = msgspec.field(default=0, name="after")
+    optimizer_digest: int = msgspec.field(default=0, name="state")
     # If this verdict does not commit, all other fields must be ignored.
     audit: AuditVerdict = AGREED
     # See `StepRequests`. If this is not empty, the step is not committed, and `owners` applies to
@@ -198,7 +201,7 @@ class StepDecision(msgspec.Struct, frozen=True, omit_defaults=True):
     # The optimizer does not step yet. This gradient is added to the next one.
     accumulates: bool = msgspec.field(default=False, name="goes_on")
     # The workers agree on the reduction servers again before the next all-reduce.
-    servers: bool = False
+    servers_changed: bool = msgspec.field(default=False, name="servers")
     # See `StepRequests`.
     reference: AuditAttempt | None = None
 
@@ -234,13 +237,13 @@ def merge(left: StepRequests, right: StepRequests) -> StepRequests:
         plan=max(plans, key=lambda plan: plan.revision, default=None),
         leaving=left.leaving | right.leaving,
         saving=left.saving.merge(right.saving),
-        ledger=max(left.ledger, right.ledger),
+        ledger_stored=max(left.ledger_stored, right.ledger_stored),
         chain=left.chain,
-        weights=left.weights,
-        state=left.state,
+        weights_digest=left.weights_digest,
+        optimizer_digest=left.optimizer_digest,
         notes=tuple(sorted((*left.notes, *right.notes), key=lambda note: note.slot)),
         # All active workers must have received the generation.
-        switch=min(left.switch, right.switch),
+        switch_generation=min(left.switch_generation, right.switch_generation),
         has_joining_worker=left.has_joining_worker or right.has_joining_worker,
         stopping=left.stopping or right.stopping,
         attempts=(*left.attempts, *right.attempts),
@@ -248,7 +251,7 @@ def merge(left: StepRequests, right: StepRequests) -> StepRequests:
         left_loop=left.left_loop | right.left_loop,
         left_since=min(left.left_since, right.left_since),
         runs_since=min(left.runs_since, right.runs_since),
-        servers=left.servers or right.servers,
+        servers_changed=left.servers_changed or right.servers_changed,
         reference=min(references, key=lambda attempt: attempt.slot, default=None),
     )
 
@@ -266,10 +269,7 @@ def decide(
 ) -> StepDecision:
     """Assign the slots of the next step, and grant or defer the workers' other requests.
 
-    A new assignment from the shards service is used only if it `is_applicable`. The slots of
-    leaving workers go to the remaining workers. If all workers leave, the run stops after this
-    step. Unless the job was asked to stop, leaving is deferred in two cases: a syncing worker still
-    needs the state, or too few workers would remain and the state is not saved yet.
+    A new assignment from the shards service is used only if it `is_applicable`.
 
     Args:
         current: The workers that were up to date in the recovery handshake. Others may have caught
@@ -277,9 +277,77 @@ def decide(
         too_few: Returns whether the given remaining workers are too few to continue.
     """
     ranges = tuple(owners)
-    if requests.plan is not None and is_applicable(requests.plan, slots, generation, ring, ring):
-        ranges = requests.plan.ranges
+    # A plan may assign slots to any member, because `current` omits those that have caught up.
+    plan = requests.plan
+    if plan is not None and is_applicable(plan, slots, generation, ring, current=ring):
+        ranges = plan.ranges
 
+    accumulates = _accumulates(requests.notes, slots)
+    leaves = _decide_leaves(
+        requests,
+        ranges,
+        slots,
+        ring=ring,
+        current=current,
+        accumulates=accumulates,
+        too_few=too_few,
+    )
+    switch = 0
+    if requests.switch_generation > generation and not leaves.stop:
+        switch = requests.switch_generation
+
+    metrics = add(note.metrics for note in requests.notes)
+    voters = busy_workers(owners, used)
+    return StepDecision(
+        owners=nonempty_ranges(leaves.ranges),
+        leaving=frozenset() if leaves.are_deferred else requests.leaving,
+        checkpoint=not accumulates and _decide_checkpoint(requests, leaves),
+        saving=requests.saving,
+        ledger_stored=requests.ledger_stored,
+        stop=leaves.stop,
+        chain=requests.chain,
+        weights_digest=requests.weights_digest,
+        optimizer_digest=requests.optimizer_digest,
+        switch_generation=switch,
+        metrics=means(metrics),
+        weights_of_metrics=tuple(weight for _, weight in metrics.values()),
+        accumulates=accumulates,
+        servers_changed=requests.servers_changed,
+        reference=requests.reference,
+        nonfinite=tuple((note.slot, note.nonfinite) for note in requests.notes if note.nonfinite),
+        lanes=tuple((note.slot, note.lane) for note in requests.notes if note.lane is not None),
+        audit=audit.evaluate(requests.attempts, voters, exact_gradients=requests.exact_gradients),
+    )
+
+
+class _Leaves(NamedTuple):
+    """The answer to the workers' requests to leave."""
+
+    ranges: tuple[Range, ...]  # The assignment of the next step.
+    are_deferred: bool = False
+    stop: bool = False
+
+
+def _decide_leaves(
+    requests: StepRequests,
+    ranges: tuple[Range, ...],
+    slots: int,
+    *,
+    ring: Sequence[str],
+    current: Collection[str],
+    accumulates: bool,
+    too_few: Callable[[Collection[str]], bool],
+) -> _Leaves:
+    """Grant or defer all requests to leave. The first matching case applies.
+
+    1. No worker can take the slots, and the optimizer step is incomplete: defer.
+    2. No worker can take the slots, and a syncing worker still needs the state: defer.
+    3. No worker can take the slots: stop the run.
+    4. Too few workers would remain, and the state is not saved yet: defer.
+    5. Otherwise grant them, and divide the slots among the staying workers.
+
+    Cases 2 and 4 do not apply if the job was asked to stop.
+    """
     # Find the workers that take the slots. Up-to-date idle ones replace the busy ones if those all
     # leave.
     remaining = [worker for worker in ring if worker not in requests.leaving]
@@ -288,57 +356,33 @@ def decide(
     if not staying and not requests.stopping:  # A stopping run needs no successors.
         staying = [worker for worker in remaining if worker in current]
 
-    accumulates = _accumulates(requests.notes, slots)
-    stop = False
-    if not staying and not accumulates:
+    deferred = _Leaves(ranges, are_deferred=True)
+    if not staying:
+        if accumulates:
+            return deferred
         is_syncing = any(worker not in current for worker in remaining)
         is_state_needed = requests.has_joining_worker or is_syncing
-        stop = requests.stopping or not is_state_needed
+        if is_state_needed and not requests.stopping:
+            return deferred
+        return _Leaves((), stop=True)
 
+    awaits_save = requests.saving.awaited > requests.saving.saved and not requests.stopping
+    if awaits_save and too_few(remaining):
+        return deferred
+    if staying == busy:
+        return _Leaves(ranges)
+    return _Leaves(micro_batch_assignment.split(slots, staying))
+
+
+def _decide_checkpoint(requests: StepRequests, leaves: _Leaves) -> bool:
+    """Return whether to start a checkpoint that is due, or that a leaving worker waits for."""
+    if leaves.stop or requests.stopping:
+        return False  # A run that stops saves its final state in any case.
     saving = requests.saving
-    leaving = requests.leaving
-    is_due = saving.is_due
-    is_awaited = saving.awaited > saving.saved and not requests.stopping
-    must_save_first = is_awaited and too_few(remaining)
-    if stop:
-        ranges = ()
-    elif not staying or must_save_first:
-        # Defer all leaves, and start the checkpoint that a leaving worker waits for.
-        leaving = frozenset()
-        if saving.awaited > saving.taken:
-            is_due = True
-    elif staying != busy:
-        ranges = micro_batch_assignment.split(slots, staying)
-
-    # A run that stops saves its final state in any case.
-    is_ending = stop or requests.stopping
-    can_save = saving.activity is SaveActivity.IDLE and not accumulates
-    switch = 0
-    if requests.switch > generation and not stop:
-        switch = requests.switch
-
-    metrics = add(note.metrics for note in requests.notes)
-    voters = busy_workers(owners, used)
-    return StepDecision(
-        owners=nonempty_ranges(ranges),
-        leaving=leaving,
-        checkpoint=is_due and can_save and not is_ending,
-        saving=saving,
-        ledger=requests.ledger,
-        stop=stop,
-        chain=requests.chain,
-        weights=requests.weights,
-        state=requests.state,
-        switch=switch,
-        metrics=means(metrics),
-        weights_of_metrics=tuple(weight for _, weight in metrics.values()),
-        accumulates=accumulates,
-        servers=requests.servers,
-        reference=requests.reference,
-        nonfinite=tuple((note.slot, note.nonfinite) for note in requests.notes if note.nonfinite),
-        lanes=tuple((note.slot, note.lane) for note in requests.notes if note.lane is not None),
-        audit=audit.evaluate(requests.attempts, voters, exact_gradients=requests.exact_gradients),
-    )
+    if saving.activity is not SaveActivity.IDLE:
+        return False
+    is_awaited = leaves.are_deferred and saving.awaited > saving.taken
+    return saving.is_due or is_awaited
 
 
 def _accumulates(notes: Sequence[SlotNote], slots: int) -> bool:
@@ -370,7 +414,9 @@ _HEADS = {
     kind: msgpack_codec.pack([kind.__name__.lower(), None])[:-1]
     for kind in (StepRequests, StepDecision)
 }
-"""The prefix of each kind of control message, which is encoded as the pair of its kind and its
+"""The prefix of each kind of control message, which is encoded as the pair `[kind, content]`.
+
+MessagePack encodes None as one byte, so removing the last byte leaves all that precedes the
 content.
 """
 

@@ -26,9 +26,10 @@ from reknit.worker.process.accelerator import HOST, common_device
 from reknit.worker.reduction import flat_layout
 from reknit.worker.reduction.flat_layout import Shape
 
-from . import group_transport
+from . import group_transport, process_groups
 from .all_reduce import Reduction
-from .group_transport import GroupFactory, GroupTransport
+from .group_transport import GroupTransport
+from .process_groups import GroupFactory
 from .step_agreement import StepDecision
 
 
@@ -87,7 +88,7 @@ def process_group_transport(
     return TransportSpec(
         create=lambda device, interrupted: GroupTransport(device, make, interrupted),
         check_machine=check_machine,
-        check_parameters=functools.partial(group_transport.check_device, name, device_type),
+        check_parameters=functools.partial(process_groups.check_device, name, device_type),
         on_device=True,
         rolling_hash=group_transport.rolling_hash,
         usage=f" for {device_type} tensors",
@@ -97,9 +98,9 @@ def process_group_transport(
 TRANSPORTS = {
     "tcp": TransportSpec(lambda _device, _interrupted: TcpTransport()),
     "nccl": process_group_transport(
-        "nccl", "cuda", group_transport.NcclGroup, group_transport.check_nccl
+        "nccl", "cuda", process_groups.NcclGroup, process_groups.check_nccl
     ),
-    "gloo": process_group_transport("gloo", "cpu", group_transport.GlooGroup),
+    "gloo": process_group_transport("gloo", "cpu", process_groups.GlooGroup),
 }
 
 

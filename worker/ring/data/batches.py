@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import abc
 import dataclasses
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -129,47 +130,91 @@ def _size_warning(size: int | None, samples: int, missing: int) -> str | None:
     return None
 
 
+class Seeder:
+    """Seeds the global RNGs together with those that the script's objects hold."""
+
+    def __init__(self, dataset: Any, collate: Collate | None) -> None:
+        self._reachable = ReachableGenerators(dataset=dataset, collate=collate)
+        self._declared: list[tuple[str, Any]] = []
+        self._has_loaded = False
+
+    def declare(self, generators: list[tuple[str, Any]]) -> None:
+        """Set the RNGs of the ``State``. See `random_generators.find_declared`."""
+        self._declared = generators
+
+    def generators(self) -> list[Any]:
+        """Return the RNGs that `seed_data_and_state` seeds in addition to the global ones."""
+        return self._reachable.generators + [generator for _, generator in self._declared]
+
+    def seed_data(self, seed: int) -> None:
+        """Seed the global RNGs and those of the dataset and the collate function."""
+        seed_all(seed)
+        self._reachable.seed(seed)
+
+    def seed_data_and_state(self, seed: int) -> None:
+        """Seed the RNGs of `seed_data`, and those of the ``State``."""
+        self.seed_data(seed)
+        if self._declared:
+            seed_each(self._declared, seed)
+
+    def after_load(self) -> None:
+        """Search for RNGs again after the first load, in which a dataset may create one."""
+        if not self._has_loaded:
+            self._has_loaded = True
+            self._reachable.refresh()
+
+
 def _no_slots(_step: int) -> Sequence[int]:
     # A lambda could not be pickled for loader processes that are not started with `fork`.
     return ()
 
 
-class Batches:
-    """Provides the micro-batches of a map-style dataset according to a sample schedule.
-
-    This is also the base class for the other sources of micro-batches: data loaders, iterable
-    datasets, and scripts that generate their own data.
+class Batches(abc.ABC):
+    """A source of micro-batches that follows a sample schedule.
 
     In each step, the training thread calls `begin`, then `fetch` for each of its slots, and after
-    the all-reduce `applied` and `seed_after_micro_batches`. Other threads may call only the methods
-    that are marked as thread-safe.
+    the all-reduce `advance_after_commit` and `seed_after_micro_batches`. Other threads may call
+    only the methods that are marked as thread-safe.
+
+    A subclass implements `_load_slot`. The defaults of the other methods suit a dataset whose
+    position follows from the step.
+
+    Attributes:
+        first_order_digest: Identifies the first epoch's sample order, or is None if the schedule
+            determines that order.
     """
 
     def __init__(
-        self, dataset: Any, schedule: SampleSchedule, collate: Collate | None = None
+        self,
+        dataset: Any,
+        schedule: SampleSchedule,
+        collate: Collate | None = None,
+        *,
+        first_order_digest: int | None = None,
     ) -> None:
         self.schedule = schedule
         self.dataset = dataset
+        self.first_order_digest = first_order_digest
+        self.seeder = Seeder(dataset, collate)
         self._last_samples: _SlotSamples | None = None
-        self._fetch = Fetch(dataset, collate)
-        self._generators = ReachableGenerators(dataset=dataset, collate=collate)
         self._last_fetch = Fetched(None, 0)
-        self._has_fetched = False
-        # See `random_generators.find_declared`.
-        self.declared_generators: list[tuple[str, Any]] = []
-        # Returns the slots that this worker is expected to compute in a step. It is used for
-        # prefetching.
-        self.owned: Callable[[int], Sequence[int]] = _no_slots
-        # Digest of the first epoch's sample order, if a sampler determines that order.
-        self.first_order = 0
+        self._expected_slots: Callable[[int], Sequence[int]] = _no_slots
 
-    def close(self) -> None:
+    @abc.abstractmethod
+    def _load_slot(self, step: int, slot: int) -> Fetched:
+        """Load a micro-batch, and leave the RNGs in the state in which its forward pass starts."""
+
+    def prefetch_slots(self, expected_slots: Callable[[int], Sequence[int]]) -> None:
+        """Set the function that predicts this worker's slots in a step, for prefetching."""
+        self._expected_slots = expected_slots
+
+    def close(self) -> None:  # noqa: B027 - It is optional.
         """Release the resources that load micro-batches, such as data loader processes."""
 
-    def content(self, seconds: float, /) -> Content:
+    def fingerprint(self, seconds: float, /) -> Content:
         """Return a fingerprint of the dataset's content, within about ``seconds`` of CPU time."""
         return dataset_fingerprint.compute(
-            self.dataset, self.schedule.samples, self.seed, seconds=seconds
+            self.dataset, self.schedule.samples, self.seeder.seed_data, seconds=seconds
         )
 
     def epoch_of(self, step: int) -> int:
@@ -184,13 +229,13 @@ class Batches:
         """Return whether a data source of unknown length is exhausted."""
         return False
 
-    def applied(self, step: int, notes: Sequence[tuple[int, LaneNote]]) -> None:
+    def advance_after_commit(self, step: int, notes: Sequence[tuple[int, LaneNote]]) -> None:  # noqa: B027 - It is optional.
         """Advance the position in an iterable dataset after a step is committed.
 
         Does nothing for other datasets.
         """
 
-    def note(self, _step: int, _slot: int, /) -> LaneNote | None:
+    def position_after(self, _step: int, _slot: int, /) -> LaneNote | None:
         """Return the position after a micro-batch, or None unless the dataset is iterable."""
         return None
 
@@ -206,7 +251,7 @@ class Batches:
         """Return the position in the dataset for saving, or None if the step determines it."""
         return None
 
-    def restore(self, position: Any, step: int) -> None:
+    def restore(self, position: Any, step: int) -> None:  # noqa: B027 - It is optional.
         """Restore the dataset position that `export` saved before ``step``.
 
         ``position`` is None if none was saved.
@@ -217,7 +262,7 @@ class Batches:
         first, end = self.schedule.span(step)
         return end - first
 
-    def drawn(self, _step: int, /) -> EpochOrder | None:
+    def epoch_order(self, _step: int, /) -> EpochOrder | None:
         """Return the sample order of the step's epoch, if a sampler has already produced it.
 
         Thread-safe.
@@ -229,10 +274,10 @@ class Batches:
 
         Thread-safe.
         """
-        drawn = self.drawn(step)
-        if drawn is None:
+        order = self.epoch_order(step)
+        if order is None:
             return None
-        return self.schedule.epoch_of(step), drawn.digest
+        return self.schedule.epoch_of(step), order.digest
 
     @property
     def size(self) -> int:
@@ -257,29 +302,20 @@ class Batches:
         return ids
 
     def fetch(self, step: int, slot: int) -> Any:
-        """Seed the RNGs for micro-batch ``slot`` of ``step``, and load that micro-batch.
+        """Return micro-batch ``slot`` of ``step``, and seed the RNGs for its forward pass.
 
-        The forward pass continues from the resulting RNG state.
+        `size` and `size_warning` describe this batch until the next call.
         """
-        self.seed_all(slot_seed(self.schedule.seed, step, slot))
-        self._last_fetch = self._fetch(self.samples(step, slot))
-        if not self._has_fetched:
-            self._has_fetched = True
-            self._generators.refresh()
+        self._last_fetch = self._load_slot(step, slot)
         return self._last_fetch.batch
-
-    def seed(self, seed: int) -> None:
-        """Seed the global RNGs and those of the dataset and the collate function."""
-        seed_all(seed)
-        self._generators.seed(seed)
 
     def begin(self, step: int) -> None:
         """Seed the RNGs for the code that runs before the first micro-batch of ``step``."""
-        self.seed_all(slot_seed(self.schedule.seed, step, _BEFORE_FIRST_SLOT))
+        self.seeder.seed_data_and_state(slot_seed(self.schedule.seed, step, _BEFORE_FIRST_SLOT))
 
     def _seed_forward_pass(self, step: int, slot: int) -> None:
         """Seed the RNGs for a prefetched micro-batch, differently than for loading it."""
-        self.seed_all(slot_seed(self.schedule.seed, step, slot) ^ 1)
+        self.seeder.seed_data_and_state(slot_seed(self.schedule.seed, step, slot) ^ 1)
 
     def seed_after_micro_batches(self, step: int, passes: int = 0) -> None:
         """Seed the RNGs identically on all workers, for the code after a step's micro-batches.
@@ -287,18 +323,25 @@ class Batches:
         ``passes`` selects a different seed for each repeated pass over the micro-batches of the
         same step.
         """
-        self.seed_all(slot_seed(self.schedule.seed, step, self.schedule.slots + passes))
+        self.seeder.seed_data_and_state(
+            slot_seed(self.schedule.seed, step, self.schedule.slots + passes)
+        )
 
-    def generators(self) -> list[Any]:
-        """Return the RNGs that `seed_all` seeds in addition to the global ones."""
-        declared = [generator for _, generator in self.declared_generators]
-        return self._generators.generators + declared
 
-    def seed_all(self, seed: int) -> None:
-        """Seed the global RNGs, those of the dataset, and those in the ``State``."""
-        self.seed(seed)
-        if self.declared_generators:
-            seed_each(self.declared_generators, seed)
+class DatasetBatches(Batches):
+    """Loads the micro-batches of a map-style dataset on the training thread."""
+
+    def __init__(
+        self, dataset: Any, schedule: SampleSchedule, collate: Collate | None = None
+    ) -> None:
+        super().__init__(dataset, schedule, collate)
+        self._fetch = Fetch(dataset, collate)
+
+    def _load_slot(self, step: int, slot: int) -> Fetched:
+        self.seeder.seed_data_and_state(slot_seed(self.schedule.seed, step, slot))
+        fetched = self._fetch(self.samples(step, slot))
+        self.seeder.after_load()
+        return fetched
 
 
 def size_of(batch: Any, items: Sequence[Any]) -> int | None:
@@ -405,15 +448,13 @@ class Draws(Batches):
             samples=steps * slots, micro_batch=1, slots=slots, epochs=1, seed=seed, order="draws"
         )
         super().__init__(None, schedule)
-        # Each draw has weight 1 unless the script passes a different weight.
-        self._last_fetch = Fetched(None, 1)
 
-    def content(self, _seconds: float, /) -> Content:
+    def fingerprint(self, _seconds: float, /) -> Content:
         """Return an empty fingerprint, because there is no dataset to compare."""
         return Content()
 
-    def fetch(self, step: int, slot: int) -> Draw:
-        """Seed the RNGs for a micro-batch, and return its index and seed as a `Draw`."""
+    def _load_slot(self, step: int, slot: int) -> Fetched:
         seed = slot_seed(self.schedule.seed, step, slot)
-        self.seed_all(seed)
-        return Draw(self.samples(step, slot)[0], seed)
+        self.seeder.seed_data_and_state(seed)
+        # Each draw has weight 1 unless the script passes a different weight.
+        return Fetched(Draw(self.samples(step, slot)[0], seed), size=1)

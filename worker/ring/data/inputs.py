@@ -9,7 +9,7 @@ from torch.utils.data import DataLoader, IterableDataset, Subset
 from reknit._utils.errors import UnsupportedInRingMode, UsageError
 from reknit.job.sampling.sample_order import SampleSchedule
 
-from .batches import Batches, Collate, Draws, length_of
+from .batches import Batches, Collate, DatasetBatches, Draws, length_of
 from .loader import batches_of_loader, custom_collate
 from .stream import batches_of_stream
 
@@ -71,7 +71,7 @@ def batches_of(
     )
     if steps is not None:
         schedule = schedule.of_steps(steps)
-    return Batches(data, schedule, collate)
+    return DatasetBatches(data, schedule, collate)
 
 
 def _require_micro_batch(micro_batch: int | None) -> int:
@@ -141,7 +141,7 @@ def resolve_eval_inputs(
 
     batches = batches_of_loader(data, slots=1, epochs=1, seed=0)
     dataset = data.dataset
-    drawn = batches.drawn(0)
+    drawn = batches.epoch_order(0)
     if drawn is not None:
         dataset = Subset(dataset, [index for batch in drawn.batches for index in batch])
     if not micro_batch:

@@ -33,8 +33,14 @@ class _Sample(NamedTuple):
 
 
 class _ProbeResult(NamedTuple):
-    digest: int  # The digest of the first samples, or 0 if there are none that can be hashed.
+    # The digest of the first samples, or None if the partition is empty, fails or is not hashable.
+    digest: int | None
     read_num_workers: bool
+
+    @property
+    def has_samples(self) -> bool:
+        """Whether the probe has produced samples that can be compared."""
+        return self.digest is not None
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -43,7 +49,7 @@ class ResumePoint:
 
     position: int = 0
     state: Any = None  # The stream's own `state_dict()` at this position.
-    samples: int = 0  # Number of subsequent samples that `digest` covers.
+    sample_count: int = 0  # Number of subsequent samples that `digest` covers.
     digest: int = 0  # Digest of those samples.
 
 
@@ -56,18 +62,18 @@ class PartitionReader:
 
     Args:
         open_partition: Opens the partition from a saved state, or from the start for None.
-        seed: Seeds the random number generators for the sample at a position.
+        seed_fn: Seeds the random number generators for the sample at a position.
         saves_state_at: Returns whether the dataset's state should be recorded before a position.
     """
 
     def __init__(
         self,
         open_partition: Callable[[Any], Opened],
-        seed: Callable[[int], None],
+        seed_fn: Callable[[int], None],
         saves_state_at: Callable[[int], bool] = lambda _position: False,
     ) -> None:
         self._open_partition = open_partition
-        self._seed = seed
+        self._seed_fn = seed_fn
         self._saves_state_at = saves_state_at
         # Number of samples in the partition; None until its end has been reached.
         self.length: int | None = None
@@ -82,22 +88,29 @@ class PartitionReader:
         self._buffer: collections.deque[_Sample] = collections.deque()
 
     def samples(
-        self, begin: int, end: int, mark: ResumePoint | None = None, *, keep_from: int | None = None
+        self,
+        begin: int,
+        end: int,
+        resume_point: ResumePoint | None = None,
+        *,
+        keep_from: int | None = None,
     ) -> list[Any]:
         """Return the samples at positions ``[begin, end)``, or fewer if the partition ends.
 
         Args:
             begin: The first position.
             end: The position after the last one.
-            mark: The nearest saved position from which the partition can be reopened, if that is
-                necessary.
+            resume_point: The nearest saved position from which the partition can be reopened, if
+                that is necessary.
             keep_from: Samples from this position on stay buffered for later requests. Defaults to
                 ``begin``.
         """
         if keep_from is None:
             keep_from = begin
-        if self._must_reopen(begin, mark):
-            self._open(begin, mark)
+        if resume_point is not None and (self._resume_differs or resume_point.position > begin):
+            resume_point = None  # It cannot shorten the way to `begin`.
+        if self._must_reopen(begin, resume_point):
+            self._open(resume_point)
 
         while self._buffer and self._buffer[0].position < keep_from:
             self._buffer.popleft()
@@ -110,38 +123,41 @@ class PartitionReader:
                 self._buffer.popleft()
         return self._buffered(begin, end)
 
-    def mark(self, position: int, samples: int) -> ResumePoint | None:
+    def resume_point_at(self, position: int, sample_count: int) -> ResumePoint | None:
         """Return the state at a buffered position, or None if reading cannot resume from there."""
         state = self._states.get(position)
         if state is None or self._resume_differs:
             return None
-        digest = content_digest.digest(self._buffered(position, position + samples))
+        digest = content_digest.digest(self._buffered(position, position + sample_count))
         if not digest:
             return None
-        return ResumePoint(position, state, samples, digest)
+        return ResumePoint(position, state, sample_count, digest)
 
     def _buffered(self, begin: int, end: int) -> list[Any]:
         return [sample.value for sample in self._buffer if begin <= sample.position < end]
 
-    def _must_reopen(self, begin: int, mark: ResumePoint | None) -> bool:
-        """Return whether ``begin`` precedes the buffer, or ``mark`` can skip unread samples."""
+    def _must_reopen(self, begin: int, resume_point: ResumePoint | None) -> bool:
+        """Return whether ``begin`` precedes the buffer, or a resume can skip unread samples."""
         first_available = self._buffer[0].position if self._buffer else self._next_position
         if self._iterator is None or begin < first_available:
             return True
-        can_skip_ahead = mark is not None and mark.position > self._next_position
+        can_skip_ahead = resume_point is not None and resume_point.position > self._next_position
         return can_skip_ahead and self.length is None
 
-    def _open(self, begin: int, mark: ResumePoint | None) -> None:
-        """Reopen the partition at the saved position ``mark``, or from the start as a fallback.
+    def _open(self, resume_point: ResumePoint | None) -> None:
+        """Reopen the partition at a resume point, or from the start as a fallback.
 
         The fallback is used if the dataset yields different samples after resuming, for example
         because it loses the contents of its shuffle buffer.
         """
-        if mark is not None and mark.position <= begin and not self._resume_differs:
-            self._seek(mark.position, mark.state)
-            while self._next_position < mark.position + mark.samples and self._read():
+        if resume_point is not None:
+            self._seek(resume_point.position, resume_point.state)
+            while (
+                self._next_position < resume_point.position + resume_point.sample_count
+                and self._read()
+            ):
                 pass
-            if content_digest.digest([sample for _, sample in self._buffer]) == mark.digest:
+            if content_digest.digest([sample for _, sample in self._buffer]) == resume_point.digest:
                 return
             self._resume_differs = True
         self._seek(0, None)
@@ -151,7 +167,7 @@ class PartitionReader:
         self._states.clear()
         self.length = None
         self._next_position = position
-        self._seed(position)
+        self._seed_fn(position)
         self._iterator, self._get_state = self._open_partition(state)
 
     def _read(self) -> bool:
@@ -166,7 +182,7 @@ class PartitionReader:
         ):
             self._states[self._next_position] = self._get_state()
 
-        self._seed(self._next_position)
+        self._seed_fn(self._next_position)
         try:
             self._buffer.append(_Sample(self._next_position, next(self._iterator)))
         except StopIteration:
@@ -207,7 +223,7 @@ class Partitioner:
     Args:
         dataset: The iterable dataset. Each partition uses a shallow copy of it.
         parts: The requested number of partitions.
-        seed: A function that seeds all generators.
+        seed_fn: A function that seeds all generators.
         base_seed: The seed from which ``get_worker_info().seed`` is derived.
         worker_init_fn: The loader's ``worker_init_fn``, which may select the dataset's partition.
     """
@@ -216,12 +232,12 @@ class Partitioner:
         self,
         dataset: Any,
         parts: int,
-        seed: Callable[[int], None],
+        seed_fn: Callable[[int], None],
         base_seed: int = 0,
         worker_init_fn: Callable[[int], None] | None = None,
     ) -> None:
         self.dataset = dataset
-        self._seed = seed
+        self._seed_fn = seed_fn
         self._base_seed = base_seed
         self._worker_init_fn = worker_init_fn
         self.parts = parts  # The requested number, or 1 if the dataset cannot be split.
@@ -250,10 +266,10 @@ class Partitioner:
         parts = max(2, self.parts)
         first = self._probe(0, parts)
         second = self._probe(1, parts)
-        if not first.digest or first.digest == second.digest:
+        if not first.has_samples or first.digest == second.digest:
             return False
 
-        if self._worker_init_fn is not None and second.digest and not first.read_num_workers:
+        if self._worker_init_fn is not None and second.has_samples and not first.read_num_workers:
             raise UnsupportedInRingMode(
                 "worker_init_fn splits the dataset without reading the number of loader workers, "
                 "so some samples would be skipped",
@@ -262,19 +278,21 @@ class Partitioner:
         if self.parts == 1 or not first.read_num_workers:
             return False
         last = self._probe(self.parts - 1, self.parts)
-        return last.digest != 0
+        return last.has_samples
 
     def _probe(self, part: int, parts: int) -> _ProbeResult:
         """Read the first samples of a partition, to find out whether the dataset shards itself."""
         info = WorkerInfoProbe(part, parts, 0, self.dataset)
-        self._seed(0)
+        self._seed_fn(0)
         try:
             iterator, _ = self._open(part, epoch=0, state=None, info=info)
             samples = list(itertools.islice(iterator, _PROBED_SAMPLES))
         except Exception:  # noqa: BLE001
             # Some datasets raise if a partition is empty. Any other error recurs during training.
             samples = []
-        digest = content_digest.digest(samples) if samples else 0
+        digest = None
+        if samples:
+            digest = content_digest.digest(samples) or None  # It is 0 for unhashable samples.
         return _ProbeResult(digest, info.read_num_workers)
 
     def _open(self, part: int, epoch: int, state: Any, info: WorkerInfoProbe) -> Opened:

@@ -1,6 +1,8 @@
 """Builds micro-batches from an iterable dataset.
 
-The dataset is split into one partition, or *lane*, per micro-batch of a step (see ``partitions``).
+The dataset is split into one partition per micro-batch of a step (see ``partitions``). A *lane* is
+the index of a partition. A *resume point* is a saved state of the dataset, from which a worker can
+open a partition without rereading it.
 
 The random seed for each sample depends only on the sample's position, so the result does not depend
 on which worker read the preceding samples.
@@ -26,13 +28,11 @@ from reknit.events import Content
 from reknit.job.sampling import stream_position
 from reknit.job.sampling.sample_order import SampleSchedule, slot_seed
 from reknit.job.sampling.stream_position import LaneNote, StreamLayout, StreamPosition
-from reknit.worker.process.global_generators import seed_all
 from reknit.worker.state.tensors import content_digest
 
-from .batches import Batches, Collate, Fetch, Fetched
+from .batches import Batches, Collate, Fetch, Fetched, Seeder
 from .partitions import Partitioner, PartitionReader, ResumePoint
 from .prefetch import BatchKey, BatchRequest, LoaderFetch, keys_after
-from .random_generators import ReachableGenerators
 
 _MAX_STATE_BYTES = 1 << 16
 """Maximum size in bytes of the iterable dataset state that workers exchange.
@@ -48,9 +48,14 @@ _LOOKAHEAD_SAMPLES = 2
 class _ReadRange(NamedTuple):
     """The positions of a micro-batch's samples in their partition."""
 
-    first: int = 0
+    start: int = 0
     end: int = 0
     note: LaneNote | None = None  # None if the peers can infer the position themselves.
+
+
+class _StepSize(NamedTuple):
+    step: int
+    samples: int
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -63,8 +68,8 @@ class BatchPosition:
     slot: int
     # Whether this is the last epoch of the run.
     is_last_epoch: bool
-    # The latest known state of the partition, as stored in `StreamPosition`.
-    state: tuple[int, bytes] | None = None
+    # The partition's latest resume point: its step in the epoch, and its serialized form.
+    resume_point: tuple[int, bytes] | None = None
     # Whether the position was inferred from the step number, and may be past the end.
     is_guessed: bool = False
 
@@ -95,10 +100,10 @@ class StreamReader:
         self._is_batched = is_batched
         self._base_seed = seed
         self._collator = Fetch(None, collate)
-        self._generators = ReachableGenerators(dataset=partitioner.dataset, collate=collate)
+        self._seeder = Seeder(partitioner.dataset, collate)
         self._readers: dict[tuple[int, int], PartitionReader] = {}
 
-    def first(self) -> list[Any]:
+    def first_samples(self) -> list[Any]:
         """Return the first two samples of the first and the last partition."""
         return [
             self._open(0, lane).samples(0, 2) for lane in sorted({0, self._partitioner.parts - 1})
@@ -112,7 +117,7 @@ class StreamReader:
         """
         position: BatchPosition = request.items
         items, metadata = self._read_items(position)
-        self._seed(request.seed)
+        self._seeder.seed_data(request.seed)
         if not items:
             return Fetched(None, 0, metadata=metadata)
         if self._collate is not None or self._is_batched:
@@ -136,23 +141,24 @@ class StreamReader:
         """Return a micro-batch's samples and their range in the partition.
 
         This also reads the start of the slot's next micro-batch, so that the workers learn in this
-        step whether the epoch ends. The range has a note only if the micro-batch is not full, is
-        the slot's last one, or has a resume point.
+        step whether the epoch ends. With micro-batches of 8 samples and one partition per slot,
+        step 5 returns the samples [40, 48), reads [40, 50), and keeps those from 8 on in the
+        buffer.
         """
         layout = self._layout
         step_in_epoch = position.step_in_epoch
         lane = layout.lane(position.slot)
         reader = self._reader(position.epoch, lane)
 
-        begin = layout.begin(step_in_epoch, position.slot)
-        following = layout.begin(step_in_epoch + 1, position.slot)
+        offset = layout.begin(step_in_epoch, position.slot)
+        next_offset = layout.begin(step_in_epoch + 1, position.slot)
         lookahead = max(_LOOKAHEAD_SAMPLES, layout.size) if layout.drop_last else _LOOKAHEAD_SAMPLES
         keep_from = layout.begin(max(0, step_in_epoch - _KEPT_STEPS), 0)
         samples = reader.samples(
-            begin, following + lookahead, self._resume_point(position), keep_from=keep_from
+            offset, next_offset + lookahead, self._resume_point(position), keep_from=keep_from
         )
-        first, end = layout.samples(begin, reader.length)
-        if position.is_guessed and first == end:
+        start, end = layout.samples(offset, reader.length)
+        if position.is_guessed and start == end:
             raise UsageError(
                 f"cannot resume at step {step_in_epoch}, because the stream ends before that step",
                 hint=(
@@ -161,37 +167,39 @@ class StreamReader:
                 ),
             )
 
-        next_first, next_end = layout.samples(following, reader.length)
-        has_ended = next_first == next_end
-        note = LaneNote(end - first, has_ended, position.is_last_epoch)
-        if step_in_epoch > 0 and layout.marked(lane, begin):
-            state = _pack_resume_point(reader.mark(begin, end - first))
-            note = dataclasses.replace(note, state=state)
+        note = self._make_note(reader, position, offset, size=end - start)
+        return samples[start - offset : end - offset], _ReadRange(start, end, note)
 
-        items = samples[first - begin : end - begin]
-        if note.size == layout.size and not note.ended and not note.state:
-            return items, _ReadRange(first, end)
-        return items, _ReadRange(first, end, note)
+    def _make_note(
+        self, reader: PartitionReader, position: BatchPosition, offset: int, size: int
+    ) -> LaneNote | None:
+        """Return a note if a micro-batch is not full, ends its slot or has a resume point."""
+        layout = self._layout
+        next_offset = layout.begin(position.step_in_epoch + 1, position.slot)
+        next_start, next_end = layout.samples(next_offset, reader.length)
+        has_ended = next_start == next_end
+        packed = b""
+        if position.step_in_epoch > 0 and layout.marked(layout.lane(position.slot), offset):
+            packed = _pack_resume_point(reader.resume_point_at(offset, size))
+        if size == layout.size and not has_ended and not packed:
+            return None
+        return LaneNote(size, has_ended, position.is_last_epoch, state=packed)
 
     def _resume_point(self, position: BatchPosition) -> ResumePoint | None:
-        if position.state is None:
+        if position.resume_point is None:
             return None
-        saved_step, packed = position.state
+        saved_step, packed = position.resume_point
         state, samples, digest = msgpack_codec.unpack(packed)
         return ResumePoint(self._layout.begin(saved_step, 0), state, samples, digest)
 
     def _open(self, epoch: int, lane: int) -> PartitionReader:
         def seed(offset: int) -> None:
             key = f"lane/{self._base_seed}/{epoch}/{lane}/{offset}"
-            self._seed(xxhash.xxh3_64_intdigest(key.encode()) >> 1)
+            self._seeder.seed_data(xxhash.xxh3_64_intdigest(key.encode()) >> 1)
 
         return PartitionReader(
             partial(self._partitioner.open, lane, epoch), seed, partial(self._layout.marked, lane)
         )
-
-    def _seed(self, seed: int) -> None:
-        seed_all(seed)
-        self._generators.seed(seed)
 
 
 def _clone(value: Any) -> Any:
@@ -202,17 +210,19 @@ def _clone(value: Any) -> Any:
     return value
 
 
-def _pack_resume_point(mark: ResumePoint | None) -> bytes:
+def _pack_resume_point(resume_point: ResumePoint | None) -> bytes:
     """Serialize a saved dataset position for other workers.
 
     Returns ``b""`` if it is None, too large or unsupported.
     """
-    if mark is None:
+    if resume_point is None:
         return b""
     try:
-        packed = msgpack_codec.pack([mark.state, mark.samples, mark.digest])
+        packed = msgpack_codec.pack(
+            [resume_point.state, resume_point.sample_count, resume_point.digest]
+        )
         unpacked_state, _, _ = msgpack_codec.unpack(packed)
-        is_lossless = unpacked_state == mark.state
+        is_lossless = unpacked_state == resume_point.state
     except (TypeError, ValueError, OverflowError, WireError):
         return b""
     if not is_lossless or len(packed) > _MAX_STATE_BYTES:
@@ -223,8 +233,8 @@ def _pack_resume_point(mark: ResumePoint | None) -> bytes:
 class StreamBatches(Batches):
     """Provides the micro-batches of an iterable dataset, and tracks each partition's position.
 
-    Fetching never moves the run's position. Only `applied` advances it, from the notes of a
-    committed step, so all workers have the same position regardless of what they have read.
+    Fetching never moves the run's position. Only `advance_after_commit` changes it, from the notes
+    of a committed step, so all workers have the same position regardless of what they have read.
 
     Args:
         loader: The dataset's data loader. If it has worker processes, they do the reading.
@@ -243,13 +253,19 @@ class StreamBatches(Batches):
         reader: StreamReader,
         layout: StreamLayout,
     ) -> None:
-        super().__init__(loader.dataset, schedule, collate)
+        first_samples = reader.first_samples()
+        if not any(first_samples):
+            raise UsageError(
+                "the iterable dataset passed to ring.steps is empty",
+                hint="check its path and filters",
+            )
+        digest = content_digest.digest(first_samples)
+        super().__init__(loader.dataset, schedule, collate, first_order_digest=digest)
         self._layout = layout
         self._position = StreamPosition()
         # The previous epoch's position, because the script can still use that epoch's last step.
         self._previous_epoch = self._position
-        # The samples of the last committed step, by its index.
-        self._samples_by_step: dict[int, int] = {}
+        self._last_committed: _StepSize | None = None
         # By step and slot.
         self._read_ranges: dict[tuple[int, int], _ReadRange] = {}
         # By epoch and lane: the step of the epoch up to which this worker has read.
@@ -257,13 +273,6 @@ class StreamBatches(Batches):
         # A step that was resumed without a saved position.
         self._guessed_step: int | None = None
 
-        first = reader.first()
-        if not any(first):
-            raise UsageError(
-                "the iterable dataset passed to ring.steps is empty",
-                hint="check its path and filters",
-            )
-        self.first_order = content_digest.digest(first)
         self._load = LoaderFetch(
             loader,
             reader,
@@ -290,17 +299,19 @@ class StreamBatches(Batches):
         """Return whether the last epoch has ended."""
         return self._position.over
 
-    def applied(self, step: int, notes: Sequence[tuple[int, LaneNote]]) -> None:
+    def advance_after_commit(self, step: int, notes: Sequence[tuple[int, LaneNote]]) -> None:
         """Advance the position by what each micro-batch of a committed step has read."""
-        self._samples_by_step = {step: stream_position.count(notes, self._layout)}
+        self._last_committed = _StepSize(step, stream_position.count(notes, self._layout))
         after = self._position.after(step, notes, self._layout)
         if after.epoch != self._position.epoch:
             self._previous_epoch = self._position
         self._position = after
 
     def count(self, step: int) -> int:
-        """Return the number of samples in a committed step."""
-        return self._samples_by_step.get(step, self.schedule.batch)
+        """Return the size of the last committed step. Any other step counts as a full batch."""
+        if self._last_committed is not None and self._last_committed.step == step:
+            return self._last_committed.samples
+        return self.schedule.batch
 
     def export(self) -> Any:
         """Return the position in the dataset as plain values, for the training state."""
@@ -319,6 +330,7 @@ class StreamBatches(Batches):
             self._position = msgpack_codec.typed(position, StreamPosition)
         self._previous_epoch = self._position
         self._last_read_steps.clear()
+        # This discards what was prefetched for the old position. The next fetch starts over.
         self._load.close()
 
     def _position_at(self, step: int) -> StreamPosition:
@@ -327,7 +339,7 @@ class StreamBatches(Batches):
 
     # Micro-batches
 
-    def content(self, _seconds: float, /) -> Content:
+    def fingerprint(self, _seconds: float, /) -> Content:
         """Return an empty fingerprint, because an iterable dataset cannot be sampled by index."""
         return Content()
 
@@ -341,8 +353,8 @@ class StreamBatches(Batches):
         """Return whether reading a micro-batch requires skipping many samples."""
         position = self._locate(step, slot)
         nearest_step = self._last_read_steps.get((position.epoch, self._layout.lane(slot)), 0)
-        if position.state is not None:
-            saved_step, _ = position.state
+        if position.resume_point is not None:
+            saved_step, _ = position.resume_point
             nearest_step = max(nearest_step, saved_step)
         distance = self._layout.begin(position.step_in_epoch, 0) - self._layout.begin(
             nearest_step, 0
@@ -354,18 +366,17 @@ class StreamBatches(Batches):
 
         Thread-safe.
         """
-        first, end, _ = self._read_ranges.get((step, slot), _ReadRange())
+        start, end, _ = self._read_ranges.get((step, slot), _ReadRange())
         lane = self._layout.lane(slot)
-        return tuple(offset * self._layout.lanes + lane for offset in range(first, end))
+        return tuple(offset * self._layout.lanes + lane for offset in range(start, end))
 
-    def note(self, step: int, slot: int, /) -> LaneNote | None:
+    def position_after(self, step: int, slot: int, /) -> LaneNote | None:
         """Return the position update that the peers need for a micro-batch, if any."""
         return self._read_ranges.get((step, slot), _ReadRange()).note
 
-    def fetch(self, step: int, slot: int) -> Any:
-        """Load micro-batch ``slot`` of ``step``, and seed the RNGs for its forward pass."""
+    def _load_slot(self, step: int, slot: int) -> Fetched:
         position = self._position_at(step)
-        self._last_fetch = self._load(BatchKey(position.epoch, step, slot))
+        fetched = self._load(BatchKey(position.epoch, step, slot))
 
         self._last_read_steps = {
             (epoch, lane): reached
@@ -378,20 +389,22 @@ class StreamBatches(Batches):
             for (read_step, read_slot), span in self._read_ranges.items()
             if read_step >= step - 1
         }
-        self._read_ranges[step, slot] = self._last_fetch.metadata
+        self._read_ranges[step, slot] = fetched.metadata
 
         self._seed_forward_pass(step, slot)
-        return self._last_fetch.batch
+        return fetched
 
     def _locate(self, step: int, slot: int) -> BatchPosition:
         position = self._position_at(step)
-        is_last_epoch = self.schedule.endless and position.epoch + 1 >= self.schedule.epochs
+        # Without a limit on the steps, the number of epochs ends the run.
+        is_limited_by_epochs = self.schedule.endless
+        is_last_epoch = is_limited_by_epochs and position.epoch + 1 >= self.schedule.epochs
         return BatchPosition(
             epoch=position.epoch,
             step_in_epoch=step - position.first,
             slot=slot,
             is_last_epoch=is_last_epoch,
-            state=position.states.get(self._layout.lane(slot)),
+            resume_point=position.states.get(self._layout.lane(slot)),
             is_guessed=step > 0 and step == self._guessed_step,
         )
 
@@ -406,7 +419,7 @@ class StreamBatches(Batches):
         later.
         """
         if key.epoch == self._position.epoch:
-            yield from keys_after(key, self.schedule.steps, self.owned)
+            yield from keys_after(key, self.schedule.steps, self._expected_slots)
 
 
 def batches_of_stream(
@@ -446,7 +459,7 @@ def batches_of_stream(
     is_batched = size is None
     micro_batch = size or 1
     schedule = SampleSchedule.of_stream(micro_batch, slots, epochs, seed, steps=steps)
-    seed_generators = Batches(dataset, schedule, collate).seed
+    seed_generators = Seeder(dataset, collate).seed_data
     partitioner = Partitioner(dataset, slots, seed_generators, seed, loader.worker_init_fn)
     drop_last = loader.drop_last and not is_batched
     layout = StreamLayout(slots, micro_batch, partitioner.parts, drop_last=drop_last)

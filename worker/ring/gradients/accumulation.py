@@ -9,20 +9,26 @@ and are saved and transferred like optimizer state.
 from __future__ import annotations
 
 import dataclasses
-import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, Literal, TypeAlias
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
 
 import msgspec
 import torch
-from torch.utils.hooks import RemovableHandle
 
 from reknit._utils.errors import UnsupportedInRingMode, UsageError
 from reknit.worker.ring.collective.step_agreement import StepDecision
 
 from . import accumulation_schedule
 from .accumulation_schedule import GradientNoise, NoiseEstimate
+from .lr_scaling import LearningRateScaler, LrRule
 
+SQUARED_NORM = "squared_gradient_of_a_slot"
+"""The name of the metric that holds the squared gradient norm of a micro-batch.
+
+The sample ledger stores it.
+"""
+_MAX_ROUNDS_KEY = -1
+"""The key in ``Terms.accumulate`` whose value is ``GradientNoise.largest``."""
 _NORM_CHUNK = 1 << 16
 """The number of elements that are converted to fp64 at a time.
 
@@ -30,27 +36,39 @@ Larger chunks miss the cache and are slower.
 """
 
 
+@dataclasses.dataclass(slots=True)
+class _Totals:
+    """The sums over the rounds so far. `GradientSum.add` describes the fields."""
+
+    names: list[str]
+    values: list[torch.Tensor]
+    counts: list[float]
+    loss_stats: list[float]
+
+
 class GradientSum:
     """Accumulates the all-reduced gradients over the rounds of one optimizer step.
 
+    Each round calls `start_round`, `add` and `record_norm`, in this order.
+
     Attributes:
-        is_last_round: Whether the next round to be added completes its step.
         squared_norm: The squared norm of the last complete step's gradient, if ``measures_norm`` is
             set.
     """
 
     def __init__(self, *, measures_norm: bool = False) -> None:
-        self.is_last_round = True
+        self._is_last_round = True
         self.squared_norm = 0.0
         self._measures_norm = measures_norm
-        self.clear()
+        self._totals: _Totals | None = None  # None before the first round of a step.
 
     def clear(self) -> None:
         """Reset the accumulated gradients for the next optimizer step."""
-        self._names: list[str] = []
-        self._values: list[torch.Tensor] = []
-        self._counts: list[float] = []
-        self._loss_stats: list[float] = []
+        self._totals = None
+
+    def start_round(self, *, is_last: bool) -> None:
+        """Declare whether the next round completes its optimizer step."""
+        self._is_last_round = is_last
 
     def add(
         self,
@@ -72,16 +90,14 @@ class GradientSum:
         Raises:
             UnsupportedInRingMode: If this round trains other parameters than the earlier rounds.
         """
-        # The loss statistics are empty until the first round of a step has been stored.
-        if not self._loss_stats:
-            if self.is_last_round:
+        totals = self._totals
+        if totals is None:
+            if self._is_last_round:
                 return values, counts, loss_stats
-            self._names = names
-            self._values = [value.clone() for value in values]
-            self._counts = counts
-            self._loss_stats = loss_stats
-        elif names != self._names:
-            differing = ", ".join(sorted(set(names) ^ set(self._names)))
+            totals = _Totals(names, [value.clone() for value in values], counts, loss_stats)
+            self._totals = totals
+        elif names != totals.names:
+            differing = ", ".join(sorted(set(names) ^ set(totals.names)))
             raise UnsupportedInRingMode(
                 f"the accumulation rounds of a step train different parameters: {differing[:200]}",
                 hint=(
@@ -91,26 +107,28 @@ class GradientSum:
             )
         else:
             # Sums that were loaded from a checkpoint or from a peer are in host memory.
-            self._values = [
+            totals.values = [
                 total.to(new.device).add_(new)
-                for total, new in zip(self._values, values, strict=True)
+                for total, new in zip(totals.values, values, strict=True)
             ]
-            self._counts = [a + b for a, b in zip(self._counts, counts, strict=True)]
-            self._loss_stats = [a + b for a, b in zip(self._loss_stats, loss_stats, strict=True)]
-        return self._values, self._counts, self._loss_stats
+            totals.counts = [a + b for a, b in zip(totals.counts, counts, strict=True)]
+            totals.loss_stats = [a + b for a, b in zip(totals.loss_stats, loss_stats, strict=True)]
+        return totals.values, totals.counts, totals.loss_stats
 
     def record_norm(self, means: Iterable[torch.Tensor]) -> None:
         """Record the squared norm of a complete step's mean gradient, if it is being measured."""
-        if self._measures_norm and self.is_last_round:
+        if self._measures_norm and self._is_last_round:
             self.squared_norm = squared_norm(means)
 
     def export(self) -> list[Any]:
         """Return the accumulated gradients, counts and loss statistics as a serializable list."""
-        return [self._names, self._values, self._counts, self._loss_stats]
+        totals = self._totals or _Totals([], [], [], [])
+        return [totals.names, totals.values, totals.counts, totals.loss_stats]
 
     def load(self, exported: Sequence[Any]) -> None:
         """Restore the values that :meth:`export` returned."""
-        self._names, self._values, self._counts, self._loss_stats = exported
+        totals = _Totals(*exported)
+        self._totals = totals if totals.loss_stats else None
 
 
 def squared_norm(tensors: Iterable[torch.Tensor]) -> float:
@@ -121,17 +139,6 @@ def squared_norm(tensors: Iterable[torch.Tensor]) -> float:
             wide = part.double()
             total = (wide * wide).sum().add(total.to(wide.device))
     return float(total)
-
-
-SQUARED_NORM = "squared_gradient_of_a_slot"
-"""The name of the metric that holds the squared gradient norm of a micro-batch.
-
-The sample ledger stores it.
-"""
-LrRule: TypeAlias = Literal["linear", "sqrt"]
-_RULES: dict[str, Callable[[float], float]] = {"linear": float, "sqrt": math.sqrt}
-_MAX_ROUNDS_KEY = -1
-"""The key in ``Terms.accumulate`` whose value is ``GradientNoise.largest``."""
 
 
 class AccumulatedStep(msgspec.Struct, frozen=True):
@@ -145,10 +152,10 @@ class AccumulatedStep(msgspec.Struct, frozen=True):
 
 
 class Accumulation:
-    """Counts the rounds of each optimizer step, sums their results, and scales the learning rate.
+    """Counts the rounds of each optimizer step, and sums their results.
 
-    The step loop calls `add` after each round, and `end` after the last one. `end` also sets the
-    factor that the hooks from `register_hooks` apply during the next ``optimizer.step()``.
+    The step loop calls `add` after each round, and `end` after the last one. `end` also passes the
+    number of rounds to `lr_scaler`, for the next ``optimizer.step()``.
 
     Args:
         slots: The number of slots per round.
@@ -166,11 +173,7 @@ class Accumulation:
         accumulate: int | Mapping[int, int] | GradientNoise = 1,
         lr_rule: LrRule | None = None,
     ) -> None:
-        if lr_rule is not None and lr_rule not in _RULES:
-            raise UsageError(
-                f"unknown lr_rule {lr_rule!r}",
-                hint=f"use one of {', '.join(_RULES)}, or omit lr_rule",
-            )
+        self.lr_scaler = LearningRateScaler(lr_rule)
         if isinstance(accumulate, GradientNoise) and slots < 2:
             raise UsageError(
                 "GradientNoise compares the micro-batches of a step, but the step has only one",
@@ -178,24 +181,16 @@ class Accumulation:
             )
 
         self._slots = slots
-        self._adaptive: GradientNoise | None = None
-        # The schedule has the format of `Terms.accumulate`, and is empty without accumulation.
+        self._schedule: GradientNoise | dict[int, int] | None  # None without accumulation.
         if isinstance(accumulate, GradientNoise):
-            self._adaptive = accumulate
-            self.schedule = {_MAX_ROUNDS_KEY: accumulate.largest}
+            self._schedule = accumulate
         else:
-            self.schedule = accumulation_schedule.parse_schedule(accumulate)
+            self._schedule = accumulation_schedule.parse_schedule(accumulate) or None
 
         # The number of committed rounds of the current step.
         self.rounds_done = 0
         self.gradients = GradientSum(measures_norm=self.measures_noise)
         self.noise = NoiseEstimate()
-        self._lr_factor = 1.0
-        self._lr_rule = None if lr_rule is None else _RULES[lr_rule]
-        # For each running call of `step()`, outermost first: the groups that it has scaled, with
-        # their unscaled rates.
-        self._scaled_groups: list[list[tuple[dict[str, Any], Any]]] = []
-        self._hooks: list[RemovableHandle] = []
         self._clear()
 
     def _clear(self) -> None:
@@ -208,16 +203,29 @@ class Accumulation:
     @property
     def measures_noise(self) -> bool:
         """Whether the gradient noise is measured, which needs each micro-batch's gradient norm."""
-        return self._adaptive is not None
+        return isinstance(self._schedule, GradientNoise)
 
-    def continues_after(self, step: int) -> bool:
-        """Return whether the optimizer step needs a further round after the round ``step``."""
-        if not self.schedule:
+    @property
+    def is_enabled(self) -> bool:
+        """Whether an optimizer step may have several rounds."""
+        return self._schedule is not None
+
+    def encode_schedule(self) -> dict[int, int]:
+        """Return the schedule in the format of ``Terms.accumulate``."""
+        if isinstance(self._schedule, GradientNoise):
+            return {_MAX_ROUNDS_KEY: self._schedule.largest}
+        return self._schedule or {}
+
+    def continues_after(self, round_index: int) -> bool:
+        """Return whether the optimizer step needs a further round after the current one."""
+        if self._schedule is None:
             return False
-        if self._adaptive:
+        if isinstance(self._schedule, GradientNoise):
             rounds = self.noise.rounds
         else:
-            rounds = accumulation_schedule.rounds_at(self.schedule, step - self.rounds_done)
+            # The step's first round selects the entry: round 8 if two rounds precede round 10.
+            first_round = round_index - self.rounds_done
+            rounds = accumulation_schedule.rounds_at(self._schedule, first_round)
         return self.rounds_done + 1 < rounds
 
     def add(self, decision: StepDecision, samples: int) -> None:
@@ -243,92 +251,24 @@ class Accumulation:
 
     def end(self) -> AccumulatedStep:
         """Return the totals of the completed optimizer step, and reset them for the next step."""
-        slot_norm, count = self.metrics.pop(SQUARED_NORM, (0.0, 0.0))
-        if self._adaptive:
+        slot_norm, measured_slots = self.metrics.pop(SQUARED_NORM, (0.0, 0.0))
+        if isinstance(self._schedule, GradientNoise):
             self.noise = accumulation_schedule.observe(
                 self.noise,
                 each=slot_norm,
                 mean=self.gradients.squared_norm,
-                count=count,
+                count=measured_slots,
                 slots=self._slots,
-                largest=self._adaptive.largest,
+                largest=self._schedule.largest,
             )
-        if self._lr_rule is not None:
-            self._lr_factor = self._lr_rule(self.rounds_done)
+        self.lr_scaler.set_rounds(self.rounds_done)
 
         metrics = {name: mean for name, (mean, _) in sorted(self.metrics.items())}
-        noise = self.noise.scale * self.samples / count if count else 0.0
+        # The estimate counts slots. With 64 samples in 8 slots, a scale of 3 is 24 samples.
+        noise = self.noise.scale * self.samples / measured_slots if measured_slots else 0.0
         result = AccumulatedStep(self.rounds_done, self.samples, metrics, self.nonfinite, noise)
         self._clear()
         return result
-
-    def register_hooks(self, optimizers: Iterable[torch.optim.Optimizer]) -> None:
-        """Make the optimizers scale their learning rate during ``step()``.
-
-        Schedulers see the unscaled rate.
-
-        Raises:
-            UsageError: If an optimizer has no numeric learning rate.
-        """
-        if self._lr_rule is None:
-            return
-
-        distinct = {id(optimizer): optimizer for optimizer in optimizers}
-        for optimizer in distinct.values():
-            rates = [group.get("lr") for group in optimizer.param_groups]
-            if not all(isinstance(rate, float | int | torch.Tensor) for rate in rates):
-                raise UsageError(
-                    f"lr_rule cannot be used with {type(optimizer).__name__}, which chooses its "
-                    "own learning rate",
-                    hint="omit lr_rule",
-                )
-            self._hooks.append(optimizer.register_step_pre_hook(self._scale_learning_rates))
-            self._hooks.append(optimizer.register_step_post_hook(self._restore_learning_rates))
-
-    def _scale_learning_rates(
-        self, optimizer: torch.optim.Optimizer, args: Any, kwargs: dict[str, Any]
-    ) -> None:
-        # The first argument is the optimizer.
-        closure = args[1] if len(args) > 1 else kwargs.get("closure")
-        if closure is not None:
-            raise UsageError(
-                f"lr_rule cannot be used with {type(optimizer).__name__}.step(closure), because "
-                "the batch size is unknown until the closure has run",
-                hint=(
-                    "compute the gradient first and call step() without a closure, or omit lr_rule"
-                ),
-            )
-
-        # Calls are nested if an optimizer calls its base class, or shares its groups with an
-        # optimizer inside it.
-        scaled = {id(group) for call in self._scaled_groups for group, _ in call}
-        groups = []
-        if self._lr_factor != 1.0:
-            groups = [group for group in optimizer.param_groups if id(group) not in scaled]
-        self._scaled_groups.append([(group, group["lr"]) for group in groups])
-        for group in groups:
-            group["lr"] = group["lr"] * self._lr_factor
-
-    def _restore_learning_rates(self, *_: object) -> None:
-        for group, lr in self._scaled_groups.pop():
-            group["lr"] = lr
-
-    def check_learning_rates(self) -> None:
-        """Raise ``UsageError`` if a failed ``optimizer.step()`` has left a learning rate scaled."""
-        if any(self._scaled_groups):
-            raise UsageError(
-                "optimizer.step() raised an exception that the script caught, so lr_rule could "
-                "not restore the learning rate",
-                hint="do not catch exceptions from optimizer.step(), or omit lr_rule",
-            )
-        self._scaled_groups.clear()
-
-    def close(self) -> None:
-        """Remove the hooks that scale the learning rate."""
-        while self._scaled_groups:
-            self._restore_learning_rates()
-        while self._hooks:
-            self._hooks.pop().remove()
 
     def state_dict(self) -> dict[str, Any]:
         """Return this step's accumulated gradients and metrics, and the gradient noise estimate."""

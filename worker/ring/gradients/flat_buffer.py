@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterable, Sequence
+from typing import NamedTuple
 
 import msgspec
 import numpy as np
@@ -34,8 +35,9 @@ from reknit.worker.reduction.flat_layout import Section, Shape, TensorSpec
 from reknit.worker.ring.replica.tracked import Tracked
 
 from .accumulation import GradientSum
+from .buffer_strategies import Cell
 from .gradient_layout import GradientLayout, aligned
-from .module_buffers import BufferValues, Cell, ModuleBuffers
+from .module_buffers import BufferValues, ModuleBuffers
 
 _CREATED_LATE_HINT = (
     "the parameter was created in a step before this worker joined; create it before ring.steps, "
@@ -45,11 +47,19 @@ _LOSS_STATS_BYTES = 24
 """The size of the three loss statistics at the end of the trailer's ``f8`` section."""
 
 
+class _LossStats(NamedTuple):
+    """The loss statistics of a trailer, which the all-reduce sums over the slots."""
+
+    weight: float = 0.0  # Of the slots that produced a loss or a gradient.
+    loss_sum: float = 0.0  # The losses, each multiplied by its weight.
+    loss_weight: float = 0.0  # Of the slots that reported a loss.
+
+
 class _Trailer:
     """The memory of a flat buffer's trailer, with views of its module buffers and statistics."""
 
     def __init__(self, buffers: ModuleBuffers, num_parameters: int, offset: int) -> None:
-        cells = [cell for entry in buffers.entries for cell in entry.cells]
+        cells = [cell for entry in buffers.entries for cell in entry.strategy.cells()]
         f4_length = sum(_lengths(cells, "f4"))
         f8_length = sum(_lengths(cells, "f8"))
 
@@ -85,7 +95,8 @@ class _Trailer:
             return parts[cell.section][start : start + cell.length]
 
         self.buffers = [
-            entry.view([allocate(cell) for cell in entry.cells]) for entry in buffers.entries
+            entry.strategy.view([allocate(cell) for cell in entry.strategy.cells()])
+            for entry in buffers.entries
         ]
 
 
@@ -96,6 +107,64 @@ class StepSummary(msgspec.Struct, frozen=True):
     loss: float | None
     # The total weight, usually in samples, of the slots that produced a loss or a gradient.
     weight: float
+
+
+class _TrainedParameters:
+    """Detects changes in which of the trainable parameters the script trains.
+
+    A parameter counts as trained if it requires a gradient after the slot, or if it received
+    one during the slot.
+
+    Attributes:
+        trainable: The names and the parameters that could be trained.
+    """
+
+    def __init__(self, tracked: Tracked) -> None:
+        self._tracked = tracked
+        self._structure_version = tracked.rescan_modules()
+        self.trainable = tracked.trainable()
+        # For each trainable parameter, whether it had a gradient in the latest slot that had any.
+        self._had_gradient: list[bool] = []
+        # For each trainable parameter, whether the layout contains it.
+        self._in_layout: list[bool] = []
+
+    def rescan(self) -> None:
+        """Read the trainable parameters from the modules again. Call `set_layout` afterward."""
+        self._structure_version = self._tracked.rescan_modules()
+        self.trainable = self._tracked.trainable()
+
+    def set_layout(self, parameter_ids: set[int]) -> None:
+        """Record the parameters that a new layout contains."""
+        self._in_layout = [id(parameter) in parameter_ids for _, parameter in self.trainable]
+
+    @property
+    def is_layout_current(self) -> bool:
+        """Whether the layout contains exactly the parameters that currently require a gradient."""
+        return [p.requires_grad for _, p in self.trainable] == self._in_layout
+
+    def observe_slot(self) -> list[tuple[str, torch.nn.Parameter]] | None:
+        """Return the trained parameters after a backward pass, or None if they are unchanged."""
+        version = self._tracked.rescan_modules()
+        has_new_structure = version != self._structure_version
+        if has_new_structure:
+            self._structure_version = version
+            self.trainable = self._tracked.trainable()
+
+        has_gradient = [p.grad is not None for _, p in self.trainable]
+        # Without any gradient, the script has skipped this micro-batch.
+        if any(has_gradient) or len(has_gradient) != len(self._had_gradient):
+            self._had_gradient = has_gradient
+        flags = [
+            p.requires_grad or had_gradient
+            for (_, p), had_gradient in zip(self.trainable, self._had_gradient, strict=True)
+        ]
+        if flags == self._in_layout and not has_new_structure:
+            return None
+        return list(itertools.compress(self.trainable, flags))
+
+    def in_layout(self) -> list[tuple[str, torch.nn.Parameter]]:
+        """Return the trainable parameters that the layout contains."""
+        return list(itertools.compress(self.trainable, self._in_layout))
 
 
 class FlatPacker:
@@ -131,10 +200,7 @@ class FlatPacker:
         self._gradient_dtype = gradient_dtype
         # For each trainable parameter, its version counter at the start of the slot.
         self._versions_at_slot_start: list[int] = []
-        # For each trainable parameter, whether it had a gradient in the latest slot that had any.
-        self._had_gradient: list[bool] = []
-        self._structure_version = tracked.rescan_modules()
-        self._trainable = tracked.trainable()
+        self._selection = _TrainedParameters(tracked)
         self.buffers = ModuleBuffers(tracked, slots)
         self.parameters: list[torch.nn.Parameter] = []
         self._build_layout(tracked.trained())
@@ -151,57 +217,43 @@ class FlatPacker:
                 parameter.grad = None
 
         self._trained = trained
-        self._is_trained = [id(parameter) in kept for _, parameter in self._trainable]
+        self._selection.set_layout(kept)
         self._buffers_version = self.buffers.version
         self.parameters = [parameter for _, parameter in trained]
         # Backward reaches the last layers first, so in this order the first chunks are complete
         # early.
-        layout = GradientLayout(self.parameters[::-1], self._gradient_dtype)
+        self._in_buffer_order = trained[::-1]
+        layout = GradientLayout([p for _, p in self._in_buffer_order], self._gradient_dtype)
         self.gradient_layout = layout
         self._trailer = _Trailer(self.buffers, len(self.parameters), layout.nbytes)
 
         sections = [*layout.sections, *self._trailer.sections]
         specs = [
-            TensorSpec(name, dtype_name(p.dtype), tuple(p.shape)) for name, p in reversed(trained)
+            TensorSpec(name, dtype_name(p.dtype), tuple(p.shape))
+            for name, p in self._in_buffer_order
         ]
         specs += [entry.spec for entry in self.buffers.entries]
         nonempty = tuple(section for section in sections if section.end > section.start)
         self.shape = Shape(nonempty, flat_layout.pack_schema(specs))
 
     def update_layout(self) -> bool:
-        """Update the layout after a micro-batch's backward pass, and return whether it changed.
-
-        A parameter counts as trained if it requires a gradient after the slot, or if it received
-        one during the slot.
-        """
-        version = self._tracked.rescan_modules()
-        if version != self._structure_version:
-            self._structure_version = version
-            self._trainable = self._tracked.trainable()
-            # The old flags describe different parameters, so they must not match below.
-            self._is_trained = []
-
-        has_gradient = [p.grad is not None for _, p in self._trainable]
-        # Without any gradient, the script has skipped this micro-batch.
-        if any(has_gradient) or len(has_gradient) != len(self._had_gradient):
-            self._had_gradient = has_gradient
-        flags = [
-            p.requires_grad or had_gradient
-            for (_, p), had_gradient in zip(self._trainable, self._had_gradient, strict=True)
-        ]
+        """Update the layout after a micro-batch's backward pass, and return whether it changed."""
+        trained = self._selection.observe_slot()
         if self.buffers.outdated:
-            self.buffers.rebuild(in_step=True)
-        if flags == self._is_trained and self.buffers.version == self._buffers_version:
-            return False
+            self.buffers.rebuild("after_slot")
+        if trained is None:
+            if self.buffers.version == self._buffers_version:
+                return False
+            trained = self._selection.in_layout()
 
         before = self.shape
-        self._build_layout(list(itertools.compress(self._trainable, flags)))
+        self._build_layout(trained)
         return not self.shape.matches(before)
 
     @property
     def is_current(self) -> bool:
         """Whether the layout contains exactly the parameters that currently require a gradient."""
-        return [p.requires_grad for _, p in self._trainable] == self._is_trained
+        return self._selection.is_layout_current
 
     def adopt_layout(self, shape: Shape) -> bool:
         """Switch to the layout of an all-reduce result, and return whether the layout changed.
@@ -214,15 +266,14 @@ class FlatPacker:
 
         specs = flat_layout.unpack_schema(shape.schema)
         by_name = dict(self._tracked.parameters())
-        trained = [
+        in_buffer_order = [
             (spec.name, _find_parameter(by_name, spec))
             for spec in specs
             if spec.role == flat_layout.GRADIENT
         ]
         self.buffers.adopt([spec for spec in specs if spec.role != flat_layout.GRADIENT])
-        self._structure_version = self._tracked.rescan_modules()
-        self._trainable = self._tracked.trainable()
-        self._build_layout(trained[::-1])
+        self._selection.rescan()
+        self._build_layout(trained=in_buffer_order[::-1])
         if shape.schema != self.shape.schema:
             raise StateError(
                 "this worker's modules differ from those of the run: "
@@ -238,7 +289,9 @@ class FlatPacker:
         self.restore_buffers()
 
     def _parameter_versions(self) -> list[int]:
-        return [torch_internals.tensor_version(parameter) for _, parameter in self._trainable]
+        return [
+            torch_internals.tensor_version(parameter) for _, parameter in self._selection.trainable
+        ]
 
     def drop_gradients(self) -> None:
         """Set the gradients of all trained parameters to None."""
@@ -251,7 +304,7 @@ class FlatPacker:
         if versions == self._versions_at_slot_start:
             return
         for (name, _), old, new in zip(
-            self._trainable, self._versions_at_slot_start, versions, strict=True
+            self._selection.trainable, self._versions_at_slot_start, versions, strict=True
         ):
             if old == new:
                 continue
@@ -269,7 +322,8 @@ class FlatPacker:
 
     def name_of(self, position: int) -> str:
         """Return the name of the parameter at the given position in the flat buffer layout."""
-        return self._trained[-1 - position][0]
+        name, _ = self._in_buffer_order[position]
+        return name
 
     def has_gradients(self) -> list[bool]:
         """Return whether each parameter has a gradient, in the order of the layout."""
@@ -303,9 +357,11 @@ class FlatPacker:
         self.buffers.write_merged(values, trailer.buffers, slot)
 
         if loss is not None:
-            trailer.loss_stats[:] = (loss_weight, loss * loss_weight, loss_weight)
+            trailer.loss_stats[:] = _LossStats(
+                weight=loss_weight, loss_sum=loss * loss_weight, loss_weight=loss_weight
+            )
         elif any(has_gradients):
-            trailer.loss_stats[:] = (loss_weight, 0.0, 0.0)
+            trailer.loss_stats[:] = _LossStats(weight=loss_weight)
         else:
             trailer.loss_stats[:] = 0.0
         return trailer.memory.copy()
@@ -358,6 +414,9 @@ class FlatPacker:
             totals = layout.parameter_views(sections)
 
         summary = _summary(loss_stats)
+        # Each slot's gradient was multiplied by its weight / micro_batch, so the sum is divided by
+        # the total of these factors. Slots of 8, 8 and 4 samples give (g0 + g1 + 0.5 * g2) / 2.5.
+        # If no slot has any weight, the sample count keeps the divisor from being 0.
         weight = summary.weight or samples
         # CUDA divides by a Python number by multiplying with its reciprocal, which rounds
         # differently.

@@ -16,16 +16,18 @@ Three rules keep the result exact:
 from __future__ import annotations
 
 import bisect
+import dataclasses
 import weakref
 from collections.abc import Callable
+from typing import NamedTuple
 
 import torch
 
 from reknit.worker.reduction.flat_layout import BufferChunk
 from reknit.worker.ring.runtime.driver import RingDriver
 
+from .buffer_strategies import as_real
 from .flat_buffer import FlatPacker
-from .module_buffers import as_real
 from .slot_sums import GradientBuffer, SlotSums
 
 DRY_RUNS = 3
@@ -37,16 +39,37 @@ _SAME_SIZE_INTEGERS = {
 }
 
 
+class CopiedGradients(NamedTuple):
+    """What the hooks have copied during a slot's backward pass."""
+
+    # The slot's flat buffer, or None if the caller must allocate one.
+    buffer: GradientBuffer | None
+    # For each parameter, whether the buffer has its final gradient. It is empty if none is usable.
+    copied: list[bool]
+
+
+@dataclasses.dataclass(slots=True)
+class _SlotCopy:
+    """The progress of a slot whose gradients the hooks copy."""
+
+    buffer: GradientBuffer
+    # False in a dry run, which releases nothing to the ring thread.
+    is_sending: bool
+    is_full_batch: bool
+    # For each parameter, whether its gradient has been copied.
+    copied: list[bool]
+    # The number of leading gradients that have been copied.
+    num_leading_copied: int = 0
+    # The number of bytes that the all-reduce may read.
+    released_bytes: int = 0
+
+
 class BackwardOverlap:
     """Copies each gradient to the flat buffer when it is ready, and releases it to the all-reduce.
 
     For each slot, the training thread calls `begin`, autograd runs the gradient hooks, and the
-    training thread calls `end`, or `cancel` if the script has abandoned the slot. A slot is in one
-    of three modes:
-
-    * Counting (``_buffer`` is None): the hooks only count their calls.
-    * Dry run (``_buffer`` is set): they also copy the gradients, and `end` compares the copies.
-    * Sending (``_sending`` is also set): they also release the copied chunks to the ring thread.
+    training thread calls `end`, or `cancel` if the script has abandoned the slot. The hooks always
+    count their calls. They copy the gradients only if `begin` has created a `_SlotCopy`.
 
     Only a worker's last slot of a step is ever copied. A layout change restarts the warm-up, and a
     failed comparison disables overlap for the rest of the run.
@@ -76,14 +99,7 @@ class BackwardOverlap:
         # The number of slots that released chunks before their backward pass ended.
         self.overlapped_slots = 0
         self._enabled = enabled
-        # The number of leading gradients that have been copied.
-        self._num_leading_copied = 0
-        # The number of bytes that the all-reduce may read.
-        self._released_bytes = 0
-        self._views: list[torch.Tensor] = []
-        self._buffer: GradientBuffer | None = None
-        self._sending = False
-        self._is_full_batch = False
+        self._copy: _SlotCopy | None = None
         self._hooks: list[torch.utils.hooks.RemovableHandle] = []
         self._reset()
 
@@ -99,7 +115,6 @@ class BackwardOverlap:
         # For each parameter, the number of hook calls in the previous slot and in the current one.
         self._expected_calls: list[int] = []
         self._calls = [0] * len(flat.parameters)
-        self._copied = [False] * len(flat.parameters)
 
     @property
     def enabled(self) -> bool:
@@ -115,11 +130,9 @@ class BackwardOverlap:
                 before that one.
         """
         if not self._enabled:
-            self._remove_hooks()
             return
         if not self._hooks:
             self._register_hooks()
-        self._is_full_batch = full
         self._calls = [0] * len(self._calls)
 
         if not last or self._stable_slots < STABLE_SLOTS or not self._flat.is_current:
@@ -128,73 +141,71 @@ class BackwardOverlap:
         if verified and not full:
             return
 
-        self._buffer = self._sums.allocate(self._driver.state.slot_shape)
-        self._sending = False
+        buffer = self._sums.allocate(self._driver.state.slot_shape)
         if verified:
-            slot_sum = self._sums.as_slot_sum(range(slot, slot + 1), self._buffer)
-            self._sending = self._partial_slot.begin(step, slot_sum)
-            if not self._sending:  # A recovery has changed this worker's slots.
-                self._sums.release(self._buffer)
-                self._buffer = None
+            slot_sum = self._sums.as_slot_sum(range(slot, slot + 1), buffer)
+            if not self._partial_slot.begin(step, slot_sum):
+                self._sums.release(buffer)  # A recovery has changed this worker's slots.
                 return
-        self._start_copying(self._buffer)
+        self._copy = _SlotCopy(
+            buffer, is_sending=verified, is_full_batch=full, copied=[False] * len(self._calls)
+        )
+        self._start_copying(self._copy)
 
-    def _start_copying(self, buffer: GradientBuffer) -> None:
-        self._views = buffer.views
-        self._copied = [False] * len(self._copied)
-        self._num_leading_copied = 0
-        self._released_bytes = 0
+    def _start_copying(self, copy: _SlotCopy) -> None:
         for position, times in enumerate(self._expected_calls):
             if not times:  # This parameter received no gradient in the previous slots.
-                self._views[position].zero_()
-                self._copied[position] = True
-        self._release_copied_chunks()
+                copy.buffer.views[position].zero_()
+                copy.copied[position] = True
+        self._release_copied_chunks(copy)
 
-    def end(self, *, scaled: bool = False) -> tuple[GradientBuffer | None, list[bool]]:
+    def _take_copy(self) -> _SlotCopy | None:
+        """Stop copying, and return the progress of the current slot if it was being copied."""
+        copy = self._copy
+        self._copy = None
+        return copy
+
+    def end(self, *, scaled: bool = False) -> CopiedGradients:
         """Check that the gradients that were copied during the backward pass are unchanged.
 
         Args:
             scaled: Whether the gradients still have to be multiplied by a weight, which invalidates
                 the copies.
-
-        Returns:
-            The slot's flat buffer, or None if the caller must allocate one, and whether each
-            gradient is in it already.
         """
         if not self._hooks:
-            return None, []
+            return CopiedGradients(buffer=None, copied=[])
         if self._calls == self._expected_calls:
             self._stable_slots += 1
         else:
             self._expected_calls = list(self._calls)
             self._stable_slots = 1
 
-        buffer = self._buffer
-        self._buffer = None
-        if buffer is None:
-            return None, []
-        sending = self._sending
-        self._sending = False
-        if sending and self._released_bytes:
+        copy = self._take_copy()
+        if copy is None:
+            return CopiedGradients(buffer=None, copied=[])
+        if copy.is_sending and copy.released_bytes:
             self.overlapped_slots += 1
 
-        reason = self._find_obstacle(scaled=scaled)
+        reason = self._find_obstacle(copy, scaled=scaled)
         if reason is None:
             self._dry_runs += 1
-            return buffer, self._copied
+            return CopiedGradients(copy.buffer, copied=copy.copied)
 
         self.close()
         self._warn(f"{reason}, so --overlap is disabled for the rest of this run")
         message = f"overlap: {reason}; repeating the all-reduce without overlap"
-        if sending and self._partial_slot.invalidate(message):
-            return None, []  # The ring thread may still be sending the buffer.
-        return buffer, []
+        if copy.is_sending and self._partial_slot.invalidate(message):
+            return CopiedGradients(
+                buffer=None, copied=[]
+            )  # The ring thread may still be sending the buffer.
+        return CopiedGradients(copy.buffer, copied=[])
 
-    def _find_obstacle(self, *, scaled: bool) -> str | None:
+    def _find_obstacle(self, copy: _SlotCopy, *, scaled: bool) -> str | None:
         """Return why the copies of this micro-batch's gradients are unusable, or None."""
-        if scaled and self._is_full_batch:
+        # A partial batch is scaled even without a weight from the script, and is never sent early.
+        if scaled and copy.is_full_batch:
             return "the script passes a weight to step.backward"
-        mismatch = self._first_mismatch()
+        mismatch = self._first_mismatch(copy)
         if mismatch is None:
             return None
         name = self._flat.name_of(mismatch)
@@ -202,23 +213,22 @@ class BackwardOverlap:
 
     def cancel(self) -> None:
         """Stop overlapping the current micro-batch, because the script has abandoned it."""
-        self._buffer = None
-        self._sending = False
+        copy = self._take_copy()
+        if copy is not None and not copy.is_sending:  # Otherwise the ring thread may be reading it.
+            self._sums.release(copy.buffer)
         self._partial_slot.end()
 
     def layout_changed(self) -> None:
         """Restart the warm-up after a layout change, and retract any chunks that were sent."""
-        buffer = self._buffer
-        sending = self._sending
-        self._sending = False
+        copy = self._take_copy()
         self._remove_hooks()
         self._reset()
-        if buffer is None:
+        if copy is None:
             return
         message = "overlap: the set of trained parameters has changed"
-        if sending and self._partial_slot.invalidate(message):
+        if copy.is_sending and self._partial_slot.invalidate(message):
             return  # The ring thread may still be sending the buffer.
-        self._sums.release(buffer)
+        self._sums.release(copy.buffer)
 
     def submitted(self) -> None:
         """Record that the complete gradient of the micro-batch was passed to the ring thread."""
@@ -227,13 +237,12 @@ class BackwardOverlap:
     def close(self) -> None:
         """Disable overlap permanently, and remove the gradient hooks from the parameters."""
         self._enabled = False
+        self._copy = None
         self._remove_hooks()
 
     def _remove_hooks(self) -> None:
         while self._hooks:
             self._hooks.pop().remove()
-        self._buffer = None
-        self._stable_slots = 0
 
     def _register_hooks(self) -> None:
         if not all(parameter.requires_grad for parameter in self._flat.parameters):
@@ -256,7 +265,8 @@ class BackwardOverlap:
     def _on_gradient(self, position: int, parameter: torch.Tensor) -> None:
         """Count a hook call, and copy the gradient if no further call is expected for it."""
         self._calls[position] += 1
-        if self._buffer is None or self._copied[position]:
+        copy = self._copy
+        if copy is None or copy.copied[position]:
             return
         if self._calls[position] != self._expected_calls[position]:
             return
@@ -264,30 +274,30 @@ class BackwardOverlap:
         if grad is None or grad.layout is not torch.strided:
             return
 
-        self._views[position].copy_(as_real(grad.detach()))
-        self._copied[position] = True
-        if position == self._num_leading_copied:
-            self._release_copied_chunks()
+        copy.buffer.views[position].copy_(as_real(grad.detach()))
+        copy.copied[position] = True
+        if position == copy.num_leading_copied:
+            self._release_copied_chunks(copy)
 
-    def _release_copied_chunks(self) -> None:
+    def _release_copied_chunks(self, copy: _SlotCopy) -> None:
         """Release the chunks that the leading copied gradients fill completely."""
-        while (
-            self._num_leading_copied < len(self._copied) and self._copied[self._num_leading_copied]
-        ):
-            self._num_leading_copied += 1
-        released = self._releasable_bytes[self._num_leading_copied]
-        if self._sending and released > self._released_bytes:
-            self._released_bytes = released
+        while copy.num_leading_copied < len(copy.copied) and copy.copied[copy.num_leading_copied]:
+            copy.num_leading_copied += 1
+        released = self._releasable_bytes[copy.num_leading_copied]
+        if copy.is_sending and released > copy.released_bytes:
+            copy.released_bytes = released
             self._partial_slot.advance(released)
 
-    def _first_mismatch(self) -> int | None:
+    def _first_mismatch(self, copy: _SlotCopy) -> int | None:
         """Return the position of the first gradient that differs bitwise from its copy."""
-        positions = [position for position, copied in enumerate(self._copied) if copied]
+        positions = [position for position, copied in enumerate(copy.copied) if copied]
         if not positions:
             return None
 
         differs = [
-            _differs(self._flat.gradient_layout.parameters[position].grad, self._views[position])
+            _differs(
+                self._flat.gradient_layout.parameters[position].grad, copy.buffer.views[position]
+            )
             for position in positions
         ]
         # This waits for the device only once.

@@ -13,8 +13,8 @@ from reknit.worker.process import accelerator
 from reknit.worker.process.accelerator import HOST, Downloads
 from reknit.worker.state.tensors.checksums import row_sums
 
+from .buffer_strategies import as_real
 from .gradient_layout import GradientLayout, needs_fp64, real_shape
-from .module_buffers import as_real
 
 
 def scaled_gradients(layout: GradientLayout, scale: float) -> Iterator[torch.Tensor]:

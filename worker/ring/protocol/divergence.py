@@ -7,7 +7,7 @@ from typing import Literal
 from reknit._utils.errors import RefusedByJob, UsageError
 from reknit.events import JobInexact, JobUnverified, Member, WorkerDiverged, WorkerRefused
 from reknit.worker.ring.collective import redundant_computation
-from reknit.worker.ring.collective.redundant_computation import AuditVerdict
+from reknit.worker.ring.collective.redundant_computation import AuditVerdict, Cause
 from reknit.worker.ring.collective.step_agreement import busy_workers
 
 from . import events as ev
@@ -65,7 +65,7 @@ class DivergenceHandler:
 
         If not, resync or fail.
         """
-        agreed = result.commit.decision.weights
+        agreed = result.commit.decision.weights_digest
         own = self._weights.digest
         worker = self._config.worker
         if not self._weights.differs_from(step, agreed):
@@ -132,11 +132,11 @@ class DivergenceHandler:
         """
         audit = self._audit
         config = self._config
-        audit.committed(step, verdict)
-        if verdict.cause == "chance":
+        audit.accept_verdict(step, verdict)
+        if verdict.cause == Cause.NONDETERMINISTIC:
             # The script is not deterministic, so further comparisons would be meaningless.
             audit.enabled = False
-        elif verdict.cause != "kernels" or audit.reported_inexact:
+        elif verdict.cause != Cause.INEXACT_KERNELS or audit.reported_inexact:
             return
         if config.worker != verdict.right:  # Only one worker publishes the finding.
             return
@@ -169,7 +169,7 @@ class DivergenceHandler:
         """
         stages = self._stages
         worker = self._config.worker
-        if verdict.cause == "contested":
+        if verdict.cause == Cause.CONTESTED:
             self._audit.contest(verdict.slot)
             return
 
@@ -177,15 +177,15 @@ class DivergenceHandler:
         samples = self._log.data.samples(step, verdict.slot)
         reason = redundant_computation.describe(verdict, step, samples, compared=compared)
         faulty = worker in verdict.wrong
-        if verdict.cause == "unknown":
+        if verdict.cause == Cause.NO_MAJORITY:
             stages.abort(Diverged(reason, hint=redundant_computation.NO_MAJORITY_HINT))
-        elif verdict.cause == "left out" and faulty:
+        elif verdict.cause == Cause.SKIPPED and faulty:
             hint = (
                 "do not catch the exception; reknit then replaces this worker and recomputes the "
                 "micro-batch on a different one"
             )
             stages.abort(UsageError(f"{reason}: {self._audit.caught_error}", hint=hint))
-        elif verdict.cause == "left out":
+        elif verdict.cause == Cause.SKIPPED:
             stages.on_link_failed(ev.LinkFailed("previous", reason))
         elif faulty:
             stages.abort(RefusedByJob(reason))
@@ -200,7 +200,9 @@ class DivergenceHandler:
     def _report_faulty_member(
         self, member: Member, step: int, verdict: AuditVerdict, reason: str
     ) -> None:
-        subject: Literal["data", "gradient"] = "data" if verdict.cause == "data" else "gradient"
+        subject: Literal["data", "gradient"] = (
+            "data" if verdict.cause == Cause.DIFFERENT_DATA else "gradient"
+        )
         self._output.publish(
             WorkerDiverged(
                 worker=member.worker,

@@ -371,5 +371,5 @@ class Recovery:
         # In a worker's first ring, the audit schedule starts at the plan's step, unless a graceful
         # change has added the worker to a ring that is already training.
         if self.connections == 1 and not self._membership.ring_world.planned:
-            self._audit.start_step = self._plan.step
+            self._audit.schedule.start_step = self._plan.step
         self._stepping.start(self._plan)

@@ -469,10 +469,10 @@ def decide_step(
     return StepDecision(
         owners=next_owners,
         leaving=requests.leaving,
-        ledger=requests.ledger,
+        ledger_stored=requests.ledger_stored,
         chain=requests.chain,
-        weights=requests.weights,
-        state=requests.state,
+        weights_digest=requests.weights_digest,
+        optimizer_digest=requests.optimizer_digest,
         left_loop=requests.left_loop,
         ends_run=ends_run,
     )

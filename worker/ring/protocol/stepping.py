@@ -174,12 +174,12 @@ class Stepping:
             saving=self._checkpoints.begin_step(
                 now, log.step, observed.saving, training_step=log.training_step
             ),
-            ledger=observed.last_stored_step,
+            ledger_stored=observed.last_stored_step,
             chain=log.chain,
-            weights=weights_digest,
-            state=optimizer_digest,
+            weights_digest=weights_digest,
+            optimizer_digest=optimizer_digest,
             notes=tuple(log.notes[slot] for slot in sorted(log.notes)),
-            switch=switch,
+            switch_generation=switch,
             has_joining_worker=is_source and not self._checkpoints.is_urgent(now),
             stopping=leaving.stopping,
             attempts=self._audit.report(),
@@ -254,9 +254,9 @@ class Stepping:
             self._awaits_first_commit = False
             self._reporter.on_first_commit(committed, self._all_reduce_start)
         self._reporter.on_committed(committed, publish=is_first)
-        if decision.switch:
+        if decision.switch_generation:
             self._reporter.on_stalled()
-            self._switch_generation = decision.switch
+            self._switch_generation = decision.switch_generation
             self._stages.enter(RingStage.DRAINING)
 
     def commit(self, result: Result, *, publish: bool) -> None:
@@ -267,9 +267,9 @@ class Stepping:
         if self._is_data_exhausted(decision):
             self._log.on_data_exhausted(ev.DataExhausted(commit.step + 1))
 
-        self._weights.mark_verified_if_equal(commit.step, decision.weights)
+        self._weights.mark_verified_if_equal(commit.step, decision.weights_digest)
         self._log.append(result)
-        self._audit.follow(commit)
+        self._audit.advance_schedule(commit)
         self._output.emit(op.Commit(result, publish))
         if publish and decision.checkpoint:
             # The event log should have the records of all saved steps.

@@ -57,7 +57,7 @@ class TrainingTasks:
         """Apply a result after any replay that is due. Return None if the weights are wrong."""
         if not self._divergence.check_weights(step, result):
             return None
-        slot = self._audit.next_replay(result.commit)
+        slot = self._audit.start_replay(result.commit)
         if slot is not None:
             return tasks.Audit(step, slot)
         return tasks.Apply(step, result)
@@ -82,7 +82,7 @@ class TrainingTasks:
         if not weights.enabled or weights.step == step:
             return False
         if result is not None:
-            return result.commit.decision.weights != NO_DIGEST
+            return result.commit.decision.weights_digest != NO_DIGEST
         if step != log.step:
             return False
         if weights.requested:

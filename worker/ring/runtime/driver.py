@@ -354,7 +354,7 @@ class RingDriver:
                 case op.Commit(result, publish):
                     note_step(result.commit.step + 1)
                     self.network.stream_result(result)
-                    self.ledger.mark_stored(result.commit.decision.ledger)
+                    self.ledger.mark_stored(result.commit.decision.ledger_stored)
                     self.ledger.add(Record(result.commit, self._loss_of(result)), publish=publish)
                 case op.Publish(event, trace):
                     self.sink.post(event, trace=trace)

@@ -119,7 +119,7 @@ class SampleOrderReporter(StepHook):
 
     def before_step(self, step: int) -> None:
         """Attach the sample order to the step's ledger record, unless it is already recorded."""
-        drawn = self._batches.drawn(step)
+        drawn = self._batches.epoch_order(step)
         epoch = self._batches.schedule.epoch_of(step)
         if drawn is None or (epoch, drawn.digest) == self._reported:
             return

@@ -102,7 +102,7 @@ class LoopBuilder:
         self._transport = TransportChoice(context.transport, trained)
         self._shared_buffers = self._build_shared_buffers()
         self._driver = self._build_driver(block_size)
-        batches.owned = self._driver.state.slots_of
+        batches.prefetch_slots(self._driver.state.slots_of)
 
     def build(self, done: int) -> StepLoop:
         """Return the loop for a script whose own state has already completed ``done`` steps."""
@@ -128,17 +128,19 @@ class LoopBuilder:
     def _prepare_tracked(self) -> None:
         """Complete the tracked objects, and find the generators to reseed for each micro-batch."""
         tracked = self._tracked
-        self._accumulation.register_hooks(list(tracked.optimizers().values()))
-        if self._accumulation.schedule:
+        self._accumulation.lr_scaler.register_hooks(list(tracked.optimizers().values()))
+        if self._accumulation.is_enabled:
             tracked.items.values[ROUNDS] = self._accumulation
             tracked.refresh()
 
         tracked.initialize_scalers()
         tracked.record_initial_setup()
-        self._batches.declared_generators = random_generators.find_declared(
-            tracked.generators, tracked.submodules(), tracked.non_modules
+        self._batches.seeder.declare(
+            random_generators.find_declared(
+                tracked.generators, tracked.submodules(), tracked.non_modules
+            )
         )
-        tracked.reseeded = self._batches.generators()
+        tracked.reseeded = self._batches.seeder.generators()
 
     def _initial_digest(self) -> int:
         """Return a nonzero digest of the initial state, or 0 if ``--init-from`` replaces it."""
@@ -207,7 +209,11 @@ class LoopBuilder:
         self, checkpointer: Checkpointer, restorer: ReplicaRestorer, meter: HeartbeatMeter
     ) -> JobClient:
         registration = Registration(
-            self._driver, self._tracked, self._batches, self._bus, self._accumulation.schedule
+            self._driver,
+            self._tracked,
+            self._batches,
+            self._bus,
+            self._accumulation.encode_schedule(),
         )
         servers = self._build_server_pool()
         ring_thread = RingThread(

@@ -57,7 +57,7 @@ class Registration:
             if context.attempt:
                 seconds = dataset_fingerprint.RESTART_CPU_BUDGET
             with preserve_buffers_and_rng(tracked):
-                self._content = batches.content(seconds)
+                self._content = batches.fingerprint(seconds)
 
     def send(self, last_step: int, address: str) -> None:
         """Register this worker with its last completed step and the address for its peers."""
@@ -66,7 +66,7 @@ class Registration:
         parameters = [parameter for _, parameter in self._tracked.parameters()]
         terms = Terms(
             **dataclasses.asdict(schedule),
-            drawn=self._batches.first_order,
+            drawn=self._batches.first_order_digest or 0,
             accumulate=self._accumulate,
             block_size=self._driver.state.config.block_size,
             gradient_dtype=context.gradient_dtype,

@@ -200,7 +200,7 @@ class ReplicaManager:
         )
 
         decision = result.commit.decision
-        self.checkpointer.confirm(step, decision.weights, decision.state)
+        self.checkpointer.confirm(step, decision.weights_digest, decision.optimizer_digest)
         self.checkpointer.schedule(result.commit)
         self.position = step + 1
         self.chain = result.commit.chain

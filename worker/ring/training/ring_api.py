@@ -22,8 +22,9 @@ from reknit.worker.process import current_session, sigterm
 from reknit.worker.process.failure import Interrupted, is_script_error
 from reknit.worker.ring.data.batches import Collate
 from reknit.worker.ring.data.inputs import batches_of, resolve_eval_inputs
-from reknit.worker.ring.gradients.accumulation import Accumulation, LrRule
+from reknit.worker.ring.gradients.accumulation import Accumulation
 from reknit.worker.ring.gradients.accumulation_schedule import GradientNoise
+from reknit.worker.ring.gradients.lr_scaling import LrRule
 from reknit.worker.state.api import State
 
 from .once_per_machine import once

@@ -188,7 +188,9 @@ class SlotRunner:
         """Return what the peers need to know about a micro-batch, apart from its gradient."""
         ends_epoch = index + 1 >= self.driver.state.total or self.batches.ends_epoch(index)
         accumulates = not ends_epoch and self._accumulation.continues_after(index)
-        note = SlotNote(slot, lane=self.batches.note(index, slot), accumulates=accumulates)
+        note = SlotNote(
+            slot, lane=self.batches.position_after(index, slot), accumulates=accumulates
+        )
         if self._accumulation.measures_noise and self._has_contributed(recorder):
             gradients = scaled_gradients(
                 self._flat.gradient_layout, recorder.scale / self._micro_batch

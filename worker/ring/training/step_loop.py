@@ -165,7 +165,7 @@ class StepLoop:
                 raise
 
             step.check_finished()
-            self._accumulation.check_learning_rates()
+            self._accumulation.lr_scaler.check_and_reset()
             self.slots.reset_failure_context()
             for hook in self.hooks:
                 hook.after_step(step.index)
@@ -286,13 +286,13 @@ class StepLoop:
         self.timeline.result(
             index, committed.generation, opens=committed.owners[-1].worker == self.driver.worker
         )
-        self.batches.applied(index, decision.lanes)
+        self.batches.advance_after_commit(index, decision.lanes)
         samples = self.batches.count(index)
         for hook in self.hooks:
             hook.before_apply(index, result)
 
-        accumulation.gradients.is_last_round = not decision.accumulates
-        rounds = accumulation.gradients if accumulation.schedule else None
+        accumulation.gradients.start_round(is_last=not decision.accumulates)
+        rounds = accumulation.gradients if accumulation.is_enabled else None
         summary = self.replica.apply(index, result, rounds)
         accumulation.add(decision, samples)
         self.batches.seed_after_micro_batches(index)
@@ -456,7 +456,7 @@ class StepLoop:
         self.batches.close()
         for hook in self.hooks:
             hook.close()
-        self._accumulation.close()
+        self._accumulation.lr_scaler.close()
         self.timeline.close()
         self.slots.overlap.close()
         self.replica.close()

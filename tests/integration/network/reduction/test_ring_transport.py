@@ -167,7 +167,7 @@ class Cluster:
             blocks=Blocks(BLOCK_SIZE, self.used),
             requests=lambda: StepRequests(chain=self.chain),
             decide=lambda requests: StepDecision(
-                self.next_owners, chain=requests.chain, servers=requests.servers
+                self.next_owners, chain=requests.chain, servers_changed=requests.servers_changed
             ),
         )
         try:

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from reknit.events import RingBroken, WorkerDiverged
-from reknit.worker.ring.collective.all_reduce import Reduction
+from reknit.worker.ring.collective.all_reduce import _ChunkExchange
 from reknit.worker.ring.protocol.verification import Diverged
 from support.ring.healing import LONG, MOMENTS, SLOTS, TOTAL, baseline_digest, corrupt, go_slowly
 from support.ring.rings import FakeWorker, wait_until
@@ -77,17 +77,17 @@ def test_partial_sum_corrupted_in_transit_is_not_committed(
     """
     ring = make_ring("abc")
     corrupted = []
-    send = Reduction._forward
+    send = _ChunkExchange._forward
 
     def corrupt_in_transit(
-        self: Reduction, kind: Any, number: int, coverage: int, values: Any
+        self: _ChunkExchange, kind: Any, number: int, coverage: int, values: Any, **options: bool
     ) -> None:
-        if self.step == 3 and self.route.position == receiver - 1 and not corrupted:
+        if self._work.step == 3 and self._work.route.position == receiver - 1 and not corrupted:
             corrupted.append(3)
             values[6] ^= 2  # Corrupt the data after its digest was taken, as the network would.
-        send(self, kind, number, coverage, values)
+        send(self, kind, number, coverage, values, **options)
 
-    monkeypatch.setattr(Reduction, "_forward", corrupt_in_transit)
+    monkeypatch.setattr(_ChunkExchange, "_forward", corrupt_in_transit)
     ring.start()
     assert set(ring.finish()) == {baseline}
     assert corrupted == [3]
@@ -110,15 +110,17 @@ def test_result_corrupted_in_transit_is_not_committed(make_ring, baseline):
             view[5] ^= 1
         return view
 
-    was = Reduction._receive
+    was = _ChunkExchange._receive
     try:
-        Reduction._receive = lambda self, piece: (
-            receive(piece, lambda p: was(self, p)) if self.route.position == 0 else was(self, piece)
+        _ChunkExchange._receive = lambda self, piece: (
+            receive(piece, lambda p: was(self, p))
+            if self._work.route.position == 0
+            else was(self, piece)
         )
         ring.start()
         assert set(ring.finish()) == {baseline}
     finally:
-        Reduction._receive = was
+        _ChunkExchange._receive = was
     assert corrupted == [3]
     assert ring.events(WorkerDiverged) == []  # No worker diverged, because the result was rejected.
     assert any(

@@ -14,7 +14,8 @@ import gc
 import torch
 import torch.distributed as dist
 from torch.utils.data import DataLoader
-from reknit.worker.ring.collective.group_transport import GlooGroup, GroupTransport
+from reknit.worker.ring.collective.process_groups import GlooGroup
+from reknit.worker.ring.collective.group_transport import GroupTransport
 
 cpu = torch.device("cpu")
 GroupTransport(cpu, GlooGroup, lambda: False)

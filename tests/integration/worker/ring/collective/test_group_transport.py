@@ -17,7 +17,7 @@ from reknit.network.reduction.block_sum import SlotSum
 from reknit.worker.reduction import flat_layout
 from reknit.worker.reduction.flat_layout import SchemaMismatch, Section, Shape, TensorSpec
 from reknit.worker.reduction.link_monitor import LinkMonitor
-from reknit.worker.ring.collective import group_transport
+from reknit.worker.ring.collective import group_transport, process_groups
 from reknit.worker.ring.collective.all_reduce import Reduction, RingRoute
 from reknit.worker.ring.collective.group_transport import GroupTransport, ProcessGroupUnusable
 from reknit.worker.ring.collective.step_agreement import StepDecision, StepRequests
@@ -183,7 +183,7 @@ def test_group_becomes_unusable_after_repeated_failures_with_healthy_links(
 
 def test_stalled_reduction_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(group_transport, "DIAGNOSIS_TIMEOUT", 0.05)
-    monkeypatch.setattr(group_transport, "EXCHANGE_TIMEOUT", 2.0)
+    monkeypatch.setattr(process_groups, "EXCHANGE_TIMEOUT", 2.0)
     over = threading.Event()
     workers = WorkerPair(lambda *args: Backend(*args, tick=lambda _: over.wait(20) and None))
     try:

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from torch.distributed import Store
 
 from reknit.network.links.link import Link
-from reknit.worker.ring.collective.group_transport import RendezvousStore
+from reknit.worker.ring.collective.process_groups import RendezvousStore
 from reknit.worker.ring.collective.recovery_collectives import all_gather
 from support.ring.pairs import pair
 

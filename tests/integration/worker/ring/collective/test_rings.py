@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from reknit.events import RingBroken
-from reknit.worker.ring.collective import group_transport
+from reknit.worker.ring.collective import ordered_reduce, process_groups
 from support.ring.rings import SHAPE, FakeWorker, Rings, wait_until
 from support.scripts.over_gloo import Backend
 
@@ -197,7 +197,7 @@ def test_result_is_identical_under_random_membership_changes(rings, seed):
 def test_membership_changes_leak_no_threads_or_descriptors(rings, monkeypatch):
     # gloo cannot abort an operation, so the threads of an abandoned group can remain until it times
     # out.
-    monkeypatch.setattr(group_transport, "EXCHANGE_TIMEOUT", 10.0)
+    monkeypatch.setattr(process_groups, "EXCHANGE_TIMEOUT", 10.0)
     for n in ("a", "b", "c"):
         rings.add(worker(n, total=100_000))
 
@@ -239,7 +239,7 @@ def test_no_work_is_lost_when_worker_dies_at_any_exchange(monkeypatch, baseline,
 
     The others abandon the group and use the recovery handshake.
     """
-    monkeypatch.setattr(group_transport, "BUCKET_BYTES", 4096)
+    monkeypatch.setattr(ordered_reduce, "BUCKET_BYTES", 4096)
     names = [f"w{i}" for i in range(count)]
     pieces = -(-SHAPE.gradient_bytes // 4096)
     # This is the maximum number of exchanges in one reduction.

@@ -20,7 +20,7 @@ from reknit._utils.errors import UsageError
 from reknit.config.child_process_env import Endpoint
 from reknit.deploy.embedded_broker import Broker
 from reknit.events import WorkerFailed, WorkerRefused
-from reknit.worker.ring.gradients.module_buffers import UndeclaredBufferError
+from reknit.worker.ring.gradients.buffer_strategies import UndeclaredBufferError
 from support.scripts.changing import CHANGES, train
 from support.worker_group import WorkerGroup, alone
 

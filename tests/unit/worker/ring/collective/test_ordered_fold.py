@@ -18,9 +18,9 @@ from hypothesis import strategies as st
 
 from reknit.network.reduction.block_sum import Blocks, SlotSum
 from reknit.worker.reduction.flat_layout import Section, Shape
-from reknit.worker.ring.collective import group_transport
+from reknit.worker.ring.collective import ordered_reduce
 from reknit.worker.ring.collective.all_reduce import Reduction, RingRoute
-from reknit.worker.ring.collective.group_transport import OrderedReduce, outgoing_buckets
+from reknit.worker.ring.collective.ordered_reduce import OrderedReduce, outgoing_buckets
 from reknit.worker.ring.collective.step_agreement import StepDecision, StepRequests
 
 SHAPE = Shape(
@@ -105,7 +105,7 @@ def reduce_in_ring(owned: Sequence[int], size: int, block_size: int) -> list[Ord
 def test_result_is_the_canonical_sum(
     owned: list[int], spares: int, bucket: int, block_size: int
 ) -> None:
-    with mock.patch.object(group_transport, "BUCKET_BYTES", bucket):
+    with mock.patch.object(ordered_reduce, "BUCKET_BYTES", bucket):
         members = reduce_in_ring(owned, len(owned) + spares, block_size)
     assert {member.total.numpy().tobytes() for member in members} == {
         canonical_sum(sum(owned), block_size)

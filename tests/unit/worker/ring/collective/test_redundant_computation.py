@@ -133,7 +133,7 @@ def test_inexact_gradients_do_not_hide_different_data_in_the_same_step() -> None
     noisy = attempts(a="x1", b="x2")
     data = [AuditAttempt(5, "a", 1, 1), AuditAttempt(5, "b", 2, 1)]
     assert evaluate([*noisy, *data], ("a", "b"), exact_gradients=False) == AuditVerdict(
-        "contested", 5
+        redundant_computation.Cause.CONTESTED, 5
     )
     order = [AuditAttempt(SAMPLE_ORDER_SLOT, "a", 1, 0), AuditAttempt(SAMPLE_ORDER_SLOT, "b", 2, 0)]
     assert evaluate([*noisy, *order], ("a", "b"), exact_gradients=False).cause == "data"
@@ -210,6 +210,12 @@ def test_description_names_unverified_steps() -> None:
     assert "not verified" not in describe(verdict, 1, (1,), compared=0)
 
 
+def test_majority_without_a_batch_digest_is_not_blamed() -> None:
+    batches = {"a": 7, "b": 0, "c": 0}
+    once = [AuditAttempt(2, worker, batch, gradient=1) for worker, batch in batches.items()]
+    assert evaluate(once * RECOMPUTE_ATTEMPTS, ABC).wrong == ("a",)
+
+
 def owned(*workers: str) -> tuple[Range, ...]:
     return tuple(r for r in split(8, workers) if r.end > r.first)
 
@@ -220,7 +226,7 @@ def test_workers_agree_on_start_of_initial_checks() -> None:
     Worker c syncs before step 5, gets slots at step 9, dies and returns.
     """
     memberships = [*["a b"] * 9, *["a b c"] * 6, *["a b"] * 5, *["a b c"] * 9]
-    start_steps: dict[str, list[int]] = {}
+    start_steps: dict[str, list[int | None]] = {}
     for worker, first in (("a", 0), ("c", 5)):
         auditing = exchange(worker, slots=8, total=100).protocol.audit
         for step in range(first, len(memberships) - 1):
@@ -228,11 +234,11 @@ def test_workers_agree_on_start_of_initial_checks() -> None:
             # After an abrupt membership change, the new worker first appears in the step itself.
             if step == 19:
                 then = here
-            auditing.follow(
+            auditing.advance_schedule(
                 Committed(step, 1, here, StepDecision(then, audit=AuditVerdict(checked=1)), 0, 0)
             )
-            start_steps.setdefault(worker, []).append(auditing.start_step)
-        assert auditing.last_compared == len(memberships) - 2
+            start_steps.setdefault(worker, []).append(auditing.schedule.start_step)
+        assert auditing.schedule.last_compared == len(memberships) - 2
     assert start_steps["a"][8:20] == start_steps["c"][3:15] == [9] * 11 + [9]
     assert start_steps["a"][20:] == start_steps["c"][15:] == [20] * 8
     assert [step for step in range(9, 30) if is_audit_due(step, 9)] == [9, 10, 11, 13, 17, 25]
@@ -245,7 +251,9 @@ def test_last_verified_step_is_not_before_worker_started() -> None:
     auditing = exchange("a", slots=8, total=2000).protocol.audit
     assert auditing.last_verified_step(["a"], 1000) == 999
     for step in range(1000, 1005):
-        auditing.follow(Committed(step, 1, owned("a", "b"), StepDecision(owned("a", "b")), 0, 0))
+        auditing.advance_schedule(
+            Committed(step, 1, owned("a", "b"), StepDecision(owned("a", "b")), 0, 0)
+        )
     assert auditing.last_verified_step(["a", "b"], 1005) == 999
     assert auditing.last_verified_step(["c"], 1005) == 1004
 
@@ -260,7 +268,7 @@ def test_joining_worker_is_unproven_until_its_slot_is_compared() -> None:
         driver.protocol.log.step = step
         if mine:
             auditing.record(step, 0, 1, 1)
-        auditing.follow(
+        auditing.advance_schedule(
             Committed(
                 step,
                 1,

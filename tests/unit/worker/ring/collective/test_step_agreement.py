@@ -81,20 +81,23 @@ def test_nonfinite_slots_are_reported() -> None:
 def test_ring_switches_to_generation_known_to_all_active_workers(
     known: tuple[int, int], generation: int, switch: int
 ) -> None:
-    merged = step_agreement.merge(StepRequests(switch=known[0]), StepRequests(switch=known[1]))
-    assert decide(merged, generation).switch == switch
+    merged = step_agreement.merge(
+        StepRequests(switch_generation=known[0]), StepRequests(switch_generation=known[1])
+    )
+    assert decide(merged, generation).switch_generation == switch
 
 
 def test_stopping_run_does_not_switch_generation() -> None:
-    requests = StepRequests(leaving=frozenset(RING), switch=9)
+    requests = StepRequests(leaving=frozenset(RING), switch_generation=9)
     decision = decide(requests)
     assert decision.stop
-    assert decision.switch == 0
+    assert decision.switch_generation == 0
 
 
 def test_last_workers_with_state_stay_while_worker_catches_up() -> None:
     all_leave = step_agreement.merge(
-        StepRequests(leaving=frozenset(RING)), StepRequests(has_joining_worker=True, switch=0)
+        StepRequests(leaving=frozenset(RING)),
+        StepRequests(has_joining_worker=True, switch_generation=0),
     )
     decision = decide(all_leave)
     assert (decision.stop, decision.owners, decision.leaving) == (False, OWNERS, frozenset())
@@ -108,8 +111,10 @@ def test_last_workers_with_state_stay_while_worker_catches_up() -> None:
     )
     assert (
         decide(
-            step_agreement.merge(all_leave, StepRequests(switch=9, has_joining_worker=True))
-        ).switch
+            step_agreement.merge(
+                all_leave, StepRequests(switch_generation=9, has_joining_worker=True)
+            )
+        ).switch_generation
         == 0
     )
 
@@ -168,11 +173,11 @@ def test_stopping_job_does_not_continue_on_spares() -> None:
             plan=SlotPlan(3, 2, OWNERS),
             leaving=frozenset({"w1"}),
             saving=SaveStatus(is_due=True),
-            ledger=12,
+            ledger_stored=12,
             chain=2**64 - 1,
-            weights=2**63,
+            weights_digest=2**63,
             notes=(SlotNote(0, {"loss": (float("nan"), 32.0)}, (1, 2)), SlotNote(4)),
-            switch=8,
+            switch_generation=8,
             has_joining_worker=True,
             stopping=True,
         ),

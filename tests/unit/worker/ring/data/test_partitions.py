@@ -71,7 +71,7 @@ def test_partition_resumes_from_saved_state(*, shuffles: bool) -> None:
     owner = part(Numbers(60, shuffles=shuffles))
     owner.samples(0, 25)
     owner.samples(20, 27)
-    mark = owner.mark(20, 5)
+    mark = owner.resume_point_at(20, 5)
     assert mark is not None
     numbers = Numbers(60, shuffles=shuffles)
     successor = part(numbers)
@@ -82,6 +82,16 @@ def test_partition_resumes_from_saved_state(*, shuffles: bool) -> None:
     assert successor.samples(36, 40, ResumePoint(35, "nonsense", 5, 1)) == expected[36:40], (
         "a sequential read must ignore the mark"
     )
+
+
+def test_unusable_resume_point_does_not_reopen_the_partition() -> None:
+    numbers = Numbers(60)
+    reader = part(numbers)
+    reader.samples(10, 15, ResumePoint(10, 10, 5, digest=1))
+    opened = numbers.opened
+    samples = reader.samples(40, 45, ResumePoint(40, 40, 5, digest=1))
+    assert samples == part(Numbers(60)).samples(40, 45)
+    assert numbers.opened == opened
 
 
 class Files(IterableDataset[Any]):
@@ -161,7 +171,7 @@ def test_hugging_face_stream_is_partitioned_and_resumed() -> None:
             lambda state, s=split: s.open(2, 0, state), random.seed, lambda place: place % 2 == 0
         )  # type: ignore[misc]
         owner.samples(2, 8)
-        mark = owner.mark(4, 2)
+        mark = owner.resume_point_at(4, 2)
         assert mark is not None
         successor = PartitionReader(lambda state, s=split: s.open(2, 0, state), random.seed)  # type: ignore[misc]
         assert successor.samples(6, 9, mark) == expected[2][6:9]

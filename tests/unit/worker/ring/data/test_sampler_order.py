@@ -117,7 +117,7 @@ def test_weighted_sampler_repeats_samples() -> None:
         DataLoader(ROWS, batch_size=8, sampler=WeightedRandomSampler([1.0, 9.0] + 35 * [0.0], 40))
     )  # type: ignore[arg-type]
     assert set(itertools.chain(*slots_of(batches, 0))) == {0, 1}
-    drawn = batches.drawn(0)
+    drawn = batches.epoch_order(0)
     assert drawn is not None
     assert (drawn.samples, drawn.distinct) == (40, 2)
 

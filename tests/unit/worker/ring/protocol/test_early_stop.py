@@ -24,7 +24,7 @@ def requests_of(
     """Build a worker's step requests. `since` is the step at which its script started."""
     return StepRequests(
         chain=7,
-        weights=5,
+        weights_digest=5,
         leaving=frozenset({worker} if draining else ()),
         left_loop=frozenset({worker} if left_loop else ()),
         left_since=since if left_loop and not draining else NEVER,

@@ -419,7 +419,9 @@ def test_control_messages_round_trip_and_garbage_is_rejected():
     w = step_agreement.StepRequests(
         SlotPlan(1, 1, ranges("a:0-8")), frozenset("ab"), step_agreement.SaveStatus(4, 2), 7
     )
-    s = step_agreement.StepDecision(ranges("a:0-8"), frozenset("b"), checkpoint=True, ledger=7)
+    s = step_agreement.StepDecision(
+        ranges("a:0-8"), frozenset("b"), checkpoint=True, ledger_stored=7
+    )
     assert step_agreement.decode(step_agreement.encode(w)) == w
     assert step_agreement.decode(step_agreement.encode(s)) == s
     for garbage in (b"", b"\xc1", b"\x93\x01\x02\x03", step_agreement.encode(w)[:-1]):

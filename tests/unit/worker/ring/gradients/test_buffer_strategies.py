@@ -1,0 +1,18 @@
+"""Tests of the strategies that combine the values of a module buffer."""
+
+import torch
+
+from reknit.worker.ring.gradients.buffer_strategies import CustomMerge, Form, Reduced
+
+
+def test_complex_buffer_can_be_merged() -> None:
+    form = Form(torch.complex64, (3,))
+    strategy = CustomMerge("phase", form, lambda _, values: values[0] * values[1], slots=2)
+    values = torch.tensor([[1j, 2, 3 + 1j], [4, 5j, 6 - 2j]])
+    [cell] = strategy.cells()
+    memory = torch.empty(2, cell.length)
+    for slot, value in enumerate(values):
+        strategy.write_row(strategy.view([memory[slot]]), value, slot)
+
+    merged = strategy.combine(Reduced(strategy.view([memory.sum(0)]), None, used_slots=2, weight=2))
+    assert torch.equal(torch.view_as_complex(merged), values[0] * values[1])

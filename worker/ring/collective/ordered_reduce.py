@@ -1,0 +1,169 @@
+"""An all-reduce on a device that adds gradients in the canonical order (see `block_sum`).
+
+The algorithm is pipelined in iterations called ticks. A bucket passes through ``last + size``
+positions: it starts at position 0, is fully reduced at position ``last``, and is then forwarded
+to every worker. Position p belongs to the worker at ``p % size`` in the ring, and bucket n
+leaves it in tick ``n + p``. In each tick, a worker thus sends and receives the partial sums of
+at most one bucket and one fully reduced bucket, so no headers are needed.
+
+For example, three workers that all own slots (``last`` is 2) send the buckets A and B as follows.
+A lowercase letter is a partial sum, and an uppercase letter is a result::
+
+    tick        0   1   2   3   4
+    worker 0    a   b       A   B
+    worker 1        a   b
+    worker 2            A   B
+
+A block of slots that is divided between two workers is *open* while it passes from one to the next.
+Its sum cannot be added to the total yet, so it is sent as a second tensor.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator, Sequence
+
+import torch
+
+from reknit.network.reduction.block_sum import SlotSum, Target
+from reknit.worker.reduction.flat_layout import BufferChunk
+
+from .all_reduce import Reduction, RingRoute
+
+BUCKET_BYTES = 32 << 20
+"""The size of one transfer.
+
+It is close to DDP's default, and a multiple of the chunk size of the flat buffer.
+"""
+_DTYPES = {"bf16": torch.bfloat16, "f4": torch.float32, "f8": torch.float64}
+Exchange = Callable[[Sequence[torch.Tensor], Sequence[torch.Tensor]], None]
+
+
+def outgoing_buckets(tick: int, sender: int, route: RingRoute, count: int) -> list[int]:
+    """Return the buckets that the worker at ring position `sender` sends in iteration `tick`."""
+    final_position = route.last_position + route.size - 1  # No bucket leaves this position.
+    buckets = []
+    for position in (sender, sender + route.size):
+        bucket = tick - position
+        if 0 <= position < final_position and 0 <= bucket < count:
+            buckets.append(bucket)
+    return buckets
+
+
+class OrderedReduce:
+    """One worker's part in the all-reduce of one step's gradient sections.
+
+    Attributes:
+        total: The bytes of the gradient sections of the result.
+        sent, received: The checksums of the partial sums that have left and reached this worker.
+    """
+
+    def __init__(self, work: Reduction, device: torch.device) -> None:
+        self._work = work
+        size = work.shape.gradient_bytes
+        self._buckets = [bucket for bucket in work.shape.chunks(BUCKET_BYTES) if bucket.end <= size]
+        self.total = torch.empty(size, dtype=torch.uint8, device=device)
+        is_divided = work.receives_open_block or work.sends_open_block
+        open_block_size = size if is_divided else 0
+        self._open_block_buffer = torch.empty(open_block_size, dtype=torch.uint8, device=device)
+        self.sent: list[torch.Tensor] = []
+        self.received: list[torch.Tensor] = []
+
+    def run(self, exchange: Exchange, await_backward: Callable[[], None]) -> None:
+        """Enqueue the all-reduce on the current stream.
+
+        Args:
+            exchange: See `NeighborGroup.exchange`. It is not called if this is the only worker.
+            await_backward: Makes the current stream wait for the kernels that the training thread
+                has launched.
+        """
+        work = self._work
+        route = self._work.route
+        count = len(self._buckets)
+        ticks = count + route.last_position + route.size - 1
+        for tick in range(ticks):
+            number = tick - route.position
+            if route.position <= route.last_position and 0 <= number < count:
+                own = work.local_sums(self._buckets[number].end)
+                await_backward()
+                self._add(self._buckets[number], own)
+            if route.size == 1:
+                continue
+
+            previous = (route.position - 1) % route.size
+            out = self._transfers(tick, route.position, with_open_block=work.sends_open_block)
+            into = self._transfers(tick, previous, with_open_block=work.receives_open_block)
+            if out or into:
+                exchange(out, into)
+
+    @contextlib.contextmanager
+    def protecting_buffers(self, stream: torch.Stream) -> Iterator[None]:
+        """Prevent the reuse of an abandoned all-reduce's buffers until `stream` has finished.
+
+        The abort of the process group releases the kernels behind a failed transfer, which then
+        write to the buffers.
+        """
+        try:
+            yield
+        except BaseException:
+            if self.total.is_cuda:
+                self.total.record_stream(stream)
+                self._open_block_buffer.record_stream(stream)
+            raise
+
+    def _transfers(self, tick: int, sender: int, *, with_open_block: bool) -> list[torch.Tensor]:
+        """Return the local memory for the tensors that position `sender` sends in a tick."""
+        route = self._work.route
+        tensors = []
+        for number in outgoing_buckets(tick, sender, route, len(self._buckets)):
+            position = tick - number
+            is_partial_sum = position < route.last_position
+            if with_open_block and is_partial_sum:
+                tensors.append(_view(self._open_block_buffer, self._buckets[number]))
+            tensors.append(_view(self.total, self._buckets[number]))
+        return tensors
+
+    def _add(self, bucket: BufferChunk, own: Sequence[SlotSum]) -> None:
+        """Add this worker's gradients to the partial sums of one bucket."""
+        work = self._work
+        total_buffer = _view(self.total, bucket)
+        block_buffer = (
+            _view(self._open_block_buffer, bucket) if len(self._open_block_buffer) else None
+        )
+        # The previous worker's sums have arrived in these buffers, and are updated in place.
+        incoming_total = None if work.route.is_first else total_buffer
+        incoming_block = block_buffer if work.receives_open_block else None
+        for incoming in (incoming_block, incoming_total):
+            if incoming is not None:
+                self.received.append(_sum_of_words(incoming))
+
+        def add(left: torch.Tensor, right: torch.Tensor, target: Target) -> torch.Tensor:
+            destination = total_buffer if target == "total" else block_buffer
+            return torch.add(left, right, out=destination)
+
+        terms = [
+            (item.slots, _view(item.on_device, bucket))
+            for item in own
+            if item.on_device is not None
+        ]
+        outgoing_total, outgoing_block = work.blocks.add(incoming_total, incoming_block, terms, add)
+        for outgoing, buffer in ((outgoing_block, block_buffer), (outgoing_total, total_buffer)):
+            if outgoing is None or buffer is None:
+                continue
+            if outgoing is not buffer:
+                buffer.copy_(outgoing)
+            if work.route.position < work.route.last_position:
+                self.sent.append(_sum_of_words(buffer))
+
+
+def _view(data: torch.Tensor, bucket: BufferChunk) -> torch.Tensor:
+    return data[bucket.start : bucket.end].view(_DTYPES[bucket.dtype])
+
+
+def _sum_of_words(bucket: torch.Tensor) -> torch.Tensor:
+    """Return a checksum that changes if any single bit of the bucket changes.
+
+    It only guards one transfer of a partial sum. `row_sums` would write temporary tensors of three
+    times the bucket's size, while the next worker waits for the bucket.
+    """
+    return bucket.view(torch.int32).sum(dtype=torch.int32)
