@@ -142,7 +142,7 @@ def register_all(
             pid=1,
             nproc=len(nodes[node]),
             client_id=ids[f"@{node}"],
-            gossip=f"{address}:9",
+            gossip_address=f"{address}:9",
         )
         bus.post(NAME, agent)
     terms = Terms(

@@ -173,7 +173,7 @@ def _on_drain_requested(log_state: LogState, event: DrainRequested, seq: int) ->
 
 def _on_node_joined(log_state: LogState, event: AgentJoined, seq: int) -> LogState:
     """Register a node's new agent, or update the connection of one that registers again."""
-    if event.again:
+    if event.is_reregistration:
         log_state = _retain_node_workers(log_state, event.node, seq)
         previous = log_state.nodes.get(event.node)
         if previous is not None and not previous.left:
@@ -186,9 +186,9 @@ def _on_node_joined(log_state: LogState, event: AgentJoined, seq: int) -> LogSta
         seq=seq,
         host=event.host,
         labels=event.labels,
-        gossip=event.gossip,
+        gossip=event.gossip_address,
         capacity=event.capacity,
-        liveness=event.liveness,
+        liveness=event.liveness_address,
     )
     if log_state.hosts:
         node = match_hosts({node.node: node}, log_state.hosts)[node.node]
@@ -240,8 +240,13 @@ def _on_node_left(log_state: LogState, event: AgentLeft) -> LogState:
         for process in affected
     )
     has_live_process = has_joined and log_state.mode == "ring"
-    arrival = -1 if node is None else node.seq
-    if lifecycle.is_stale_leave(event, arrival, has_live_process=has_live_process):
+    if node is None:
+        is_stale = event.is_third_party_report
+    else:
+        is_stale = lifecycle.is_stale_leave(
+            event, node.seq or None, has_live_process=has_live_process
+        )
+    if is_stale:
         return log_state
 
     if node is not None:
@@ -259,7 +264,7 @@ def _on_node_left(log_state: LogState, event: AgentLeft) -> LogState:
 
 
 def _termination_with_node(log_state: LogState, event: AgentLeft, worker: str) -> Termination:
-    if event.swept and log_state.stop_request is None:
+    if event.is_from_subreaper and log_state.stop_request is None:
         detail = f"{event.reason}; remaining processes on node {event.node} were killed"
         evidence = make_evidence("dying", worker, f"subreaper of {event.node}", detail)
         return Termination("died", evidence, event.node)

@@ -111,7 +111,7 @@ def _node_lost_event(state: MembershipState, node: Node) -> Publication:
     # The ID contains the join sequence and the generation, so all instances publish each loss only
     # once.
     reason = "agent is unresponsive and no workers are alive"
-    event = AgentLeft(node=node.node, reason=reason, arrival=node.seq, lost=True)
+    event = AgentLeft(node=node.node, reason=reason, lost_join_seq=node.seq, lost=True)
     return Publication(
         event, id=f"lost/{state.job}/{node.node}/{node.seq}/{state.log_state.generation}"
     )

@@ -20,7 +20,7 @@ from msgspec import structs
 from reknit.bus.service_runner.reducer_types import Publication, not_yet_requested
 from reknit.events import Alert
 from reknit.job.status.alerts import AlertType
-from reknit.job.status.status import Key, Status
+from reknit.job.status.status import AlertKey, Status
 
 Remedy = Literal["", "replace", "drain", "scale"]
 
@@ -75,12 +75,12 @@ class PendingAlerts:
     # The time at which each current finding was first observed.
     found_since: Mapping[tuple[AlertType, str], float] = dataclasses.field(default_factory=dict)
     # The time at which the condition of each active alert stopped holding.
-    absent_since: Mapping[Key, float] = dataclasses.field(default_factory=dict)
+    absent_since: Mapping[AlertKey, float] = dataclasses.field(default_factory=dict)
     # The number of seconds for which the condition of each active alert must be absent before the
     # alert is cleared.
-    releases: Mapping[Key, float] = dataclasses.field(default_factory=dict)
+    releases: Mapping[AlertKey, float] = dataclasses.field(default_factory=dict)
     # When each alert was raised within the flap window.
-    raised_at: Mapping[Key, tuple[float, ...]] = dataclasses.field(default_factory=dict)
+    raised_at: Mapping[AlertKey, tuple[float, ...]] = dataclasses.field(default_factory=dict)
     # When each publication that may not be in the event log yet was requested, by its ID.
     in_flight: Mapping[str, float] = dataclasses.field(default_factory=dict)
 
@@ -110,8 +110,8 @@ def reconcile(
     due = _due_findings(detected.values(), found_since, now)
 
     raised_at = _within_flap_window(pending.raised_at, now)
-    absent_since: dict[Key, float] = {}
-    releases: dict[Key, float] = {}
+    absent_since: dict[AlertKey, float] = {}
+    releases: dict[AlertKey, float] = {}
     events = []
     for key, alert in status.alerts.items():
         active = _TYPES.get((alert.alert, alert.variant))
@@ -151,7 +151,7 @@ def reconcile(
 
 def _due_findings(
     findings: Collection[Finding], found_since: Mapping[tuple[AlertType, str], float], now: float
-) -> dict[Key, Finding]:
+) -> dict[AlertKey, Finding]:
     """Return, for each alert and subject, the highest variant that has lasted long enough."""
     due = {}
     for finding in sorted(findings, key=lambda finding: _PRECEDENCE[finding.alert]):
@@ -182,8 +182,8 @@ def clear_delay(raised_at: tuple[float, ...]) -> float:
 
 
 def _within_flap_window(
-    raised_at: Mapping[Key, tuple[float, ...]], now: float
-) -> dict[Key, tuple[float, ...]]:
+    raised_at: Mapping[AlertKey, tuple[float, ...]], now: float
+) -> dict[AlertKey, tuple[float, ...]]:
     recent = {}
     for key, times in raised_at.items():
         if recent_times := tuple(at for at in times if now - at < FLAP_WINDOW):

@@ -180,13 +180,13 @@ def bounds_of(view: View, goal: Goal) -> Bounds:
     """Return the range of worker counts, including the nodes that the provider can add."""
     spec = view.status.spec
     capacities = node_capacities(view)
-    minimum = max(goal.least, view.min_nodes)
+    minimum = max(goal.min_workers, view.min_nodes)
     per_node = max(capacities.values(), default=1)
     maximum = sum(capacities.values())
     if view.has_provider and spec is not None:
         maximum += max(spec.max_nodes - len(capacities), 0) * per_node
-    if goal.most:
-        maximum = min(maximum, goal.most)
+    if goal.max_workers:
+        maximum = min(maximum, goal.max_workers)
 
     active = sum(
         worker.heartbeat is not None and worker.heartbeat.slots > 0
@@ -240,7 +240,7 @@ def _scales_nodes(view: View, goal: Goal) -> bool:
     """Return whether the autoscaler currently controls the number of the job's nodes."""
     status = view.status
     # While the nodes shut down, an additional node would start a new run.
-    if status.finished is not None or status.stopping:
+    if status.finished is not None or status.stop_reason:
         return False
     if status.world is not None and status.world.status == "finished":
         return False

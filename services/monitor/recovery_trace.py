@@ -43,7 +43,7 @@ def traces_of(timeline: Timeline, numbers: range) -> tuple[RecoveryTrace, ...]:
     traces = []
     for number in numbers:
         incident = timeline.incidents[number]
-        if spans[number] and incident.kind not in ("start", "end"):
+        if spans[number] and incident.kind not in ("start", "unexplained"):
             name = trace_name(timeline, number)
             traces.append(RecoveryTrace(name, incident, tuple(spans[number])))
     return tuple(traces)

@@ -223,9 +223,9 @@ def choose(
     current = min(max(bounds.current, bounds.minimum), maximum)
     match goal.kind:
         case "efficiency":
-            choice = _choose_by_efficiency(goal.value, speed, candidates, current)
+            choice = _choose_by_efficiency(goal.efficiency, speed, candidates, current)
         case "deadline":
-            choice = _meet_deadline(goal.value - now, speed, candidates, current, steps_left)
+            choice = _meet_deadline(goal.seconds_left(now), speed, candidates, current, steps_left)
         case _:
             choice = _choose_by_cost(speed, candidates, current, bounds.per_node)
     if choice is None and current != bounds.current:

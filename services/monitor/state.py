@@ -29,7 +29,7 @@ from reknit.job.report.summary import summarize
 from reknit.job.report.timeline import Timeline
 from reknit.job.status.alerts import AlertType
 from reknit.job.status.reducer import apply_event, apply_heartbeats
-from reknit.job.status.status import Key, Status
+from reknit.job.status.status import AlertKey, Status
 
 from .alerting import PendingAlerts
 from .counters import Totals
@@ -117,7 +117,7 @@ class Incidents:
         """Forget the non-finite steps after a later commit or a restore, if the loss is finite."""
         assert self.not_finite is not None
         older = isinstance(event, StepsCommitted) and event.last <= self.not_finite.latest.step
-        if older or event.run != status.run or status.non_finite_since is not None:
+        if older or event.run != status.run or status.losses.non_finite_since is not None:
             return self
         return dataclasses.replace(self, not_finite=None)
 
@@ -216,7 +216,7 @@ class View:
         return self.status.job
 
     @property
-    def raised(self) -> Mapping[Key, Alert]:
+    def raised(self) -> Mapping[AlertKey, Alert]:
         """The active alerts, according to the event log."""
         return self.status.alerts
 

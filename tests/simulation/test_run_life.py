@@ -11,8 +11,8 @@ from collections.abc import Callable, Collection
 import pytest
 
 from reknit.events import JobSubmitted
-from reknit.job.run import lifecycle
-from reknit.job.run.lifecycle import ExitDecision, JoinDecision, JoiningNode, StartDecision
+from reknit.job.run import join_policy, lifecycle
+from reknit.job.run.join_policy import ExitDecision, JoinDecision, JoiningNode, StartDecision
 from reknit.worker.ring.protocol.checkpoint_requests import CheckpointRequests
 from support.membership.run_model import GRACE, Job
 
@@ -149,7 +149,7 @@ def skip_final_checkpoint(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def start_new_run_for_late_node(monkeypatch: pytest.MonkeyPatch) -> None:
-    right = lifecycle.decide_join
+    right = join_policy.decide_join
 
     def decide_join_wrongly(
         job: str, state: lifecycle.RunState, node: JoiningNode, alive: Collection[str]
@@ -157,7 +157,7 @@ def start_new_run_for_late_node(monkeypatch: pytest.MonkeyPatch) -> None:
         found = right(job, state, node, alive)
         return StartDecision(node.spec, state.seq) if isinstance(found, ExitDecision) else found
 
-    monkeypatch.setattr(lifecycle, "decide_join", decide_join_wrongly)
+    monkeypatch.setattr(join_policy, "decide_join", decide_join_wrongly)
 
 
 def restore_oldest_checkpoint(monkeypatch: pytest.MonkeyPatch) -> None:

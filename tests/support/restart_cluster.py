@@ -92,7 +92,9 @@ class Cluster:
     def join(self, nodes: str) -> None:
         for node in nodes:
             self.desk.publish(
-                AgentJoined(node=node, run="r", host=node, pid=1, nproc=2, liveness=f"{node}:1")
+                AgentJoined(
+                    node=node, run="r", host=node, pid=1, nproc=2, liveness_address=f"{node}:1"
+                )
             )
             self.alive.append(node)
         self.ready(nodes)
@@ -111,7 +113,13 @@ class Cluster:
             )
             checked = self.checked.get(node)
             self.desk.publish(
-                NodeReady(node=node, run="r", members=members, node_rank=node_rank, checked=checked)
+                NodeReady(
+                    node=node,
+                    run="r",
+                    members=members,
+                    node_rank=node_rank,
+                    checked_generation=checked,
+                )
             )
         self.wait(0.25)
 

@@ -8,14 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import itertools
 import os
 import signal
 import time
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
-
-import psutil
 
 from reknit._utils.background_tasks import Tasks
 from reknit._utils.errors import ReknitError, UsageError
@@ -28,7 +27,6 @@ from reknit.events import (
     AnyHeartbeat,
     Event,
     JobSubmitted,
-    NodeHeartbeat,
     WorkerHeartbeat,
     WorldChanged,
     subscriptions,
@@ -82,7 +80,8 @@ from .gossip_transport import GossipTransport
 from .group_saver import GroupSaver
 from .health_check import HealthCheck
 from .local_workers import LocalWorkers
-from .node_resources import available_memory, measure_resources, worker_capacity
+from .node_reporter import HeartbeatSources, NodeReporter
+from .node_resources import available_memory, worker_capacity
 from .output import Console
 from .process_factory import ProcessFactory
 from .rank_handle import RankProcess
@@ -106,7 +105,10 @@ _FLUSH_SECONDS = 5.0
 _RECOVERY_HEAD_START = 0.15
 
 _FORKSERVER_STOP_TIMEOUT = 2.0
-# In a gossip epoch, the run's generation base is shifted above the sequence number.
+# A gossip epoch is the sequence number of the node's registration, plus the run's generation base
+# shifted by this many bits. A new event log restarts the sequence numbers, but has a higher base:
+# with the base 1000, the sequence number 7 gives 65,536,007. The parts are added and never decoded,
+# so a sequence number may exceed 16 bits.
 _EPOCH_BASE_SHIFT = 16
 
 
@@ -119,6 +121,9 @@ class Agent:
     Every observation becomes an input of `_dispatch`, which calls the reducer and passes its
     actions to `_perform`. A slow action runs as a task, and dispatches its outcome as a new input.
     All methods run on the event loop's thread, so the state needs no lock.
+
+    The agent registers by publishing `node.joined`, and repeats that if a new event log continues
+    the run. It exchanges events and heartbeats only with the log of its latest registration.
     """
 
     def __init__(
@@ -146,13 +151,7 @@ class Agent:
         self._factory = ProcessFactory(
             context, forkserver, self._workers.liveness_locks, self._report
         )
-        self._process_states: dict[str, str] = {}  # The kernel's state letters at the last tick.
-
-        # The health of this node.
-        self._own_process = psutil.Process()
         self._health_check = HealthCheck(context.health_check, context.health_check_timeout)
-        self._state_directory_problem: str | None = None
-        self._resources = measure_resources((), context.memory_bytes)
 
         # The direct connections to other nodes.
         self._liveness_server: asyncio.Server | None = None
@@ -167,6 +166,18 @@ class Agent:
         )
         self._saver = self._create_saver()
         self._standbys = self._create_standbys()
+
+        sources = HeartbeatSources(
+            self._bandwidth, self._gossip, self._snapshots, self._ranks, self._standbys
+        )
+        self._reporter = NodeReporter(context, self._workers, sources, self._report)
+
+    @property
+    def _has_registered(self) -> bool:
+        return self._state.joined_seq > 0
+
+    def _is_registered_with(self, event_log: str) -> bool:
+        return event_log == self._event_log
 
     def _create_gossip(self) -> GossipTransport:
         context = self._context
@@ -264,7 +275,7 @@ class Agent:
         self._event_log = bus.event_log_id
         self._ranks.use_event_log(self._event_log)
         bus.on_new_log.append(bus.discard_unsent)
-        seq = await bus.publish(context.job, self._registration(bus, again=False))
+        seq = await bus.publish(context.job, self._registration(bus, is_reregistration=False))
         self._state = replace(self._state, joined_seq=seq)
         self._update_last_will(seq)
         await self._start_gossip(bus, seq)
@@ -290,7 +301,7 @@ class Agent:
             base = latest.event.generation_base
         self._gossip.start((base << _EPOCH_BASE_SHIFT) + seq)
 
-    def _registration(self, bus: Bus, *, again: bool) -> AgentJoined:
+    def _registration(self, bus: Bus, *, is_reregistration: bool) -> AgentJoined:
         context = self._context
         liveness = ""
         if self._liveness_server is not None:
@@ -303,36 +314,45 @@ class Agent:
             nproc=context.nproc,
             client_id=bus.client_id,
             labels=context.labels,
-            gossip=self._gossip.address,
-            probe=self._bandwidth.open(),
-            liveness=liveness,
+            gossip_address=self._gossip.address,
+            probe_address=self._bandwidth.open(),
+            liveness_address=liveness,
             identity=context.identity,
             capacity=worker_capacity(self._threads_per_worker),
-            again=again,
+            is_reregistration=is_reregistration,
         )
 
     def _update_last_will(self, seq: int) -> None:
         if self._forkserver.will is not None:
             self._forkserver.will.enable(seq)
 
-    def _follow_run(self, bus: Bus, received: Received) -> None:
+    def _maintain_registration(self, bus: Bus, received: Received) -> None:
         """Register with each event log that opens the run after this agent has started."""
         context = self._context
-        match event := received.event:
+        match received.event:
             case JobSubmitted(run=context.run):
-                self._spec = event
-                if received.event_log != self._event_log or received.seq > self._state.joined_seq:
+                is_new_log = not self._is_registered_with(received.event_log)
+                if is_new_log or received.seq > self._state.joined_seq:
                     self._event_log = received.event_log
+                    # This value is provisional, until the registration returns as an event.
                     self._state = replace(self._state, joined_seq=received.seq)
-                    bus.post(context.job, self._registration(bus, again=True))
-            case AgentJoined(again=True, node=context.node, host=context.host, pid=self._state.pid):
+                    bus.post(context.job, self._registration(bus, is_reregistration=True))
+            case AgentJoined(
+                is_reregistration=True, node=context.node, host=context.host, pid=self._state.pid
+            ):
                 self._update_last_will(received.seq)
                 self._dispatch(Registered(received.seq, time.monotonic()))
-            case WorldChanged(run=context.run):
+
+    def _track_run(self, event: Event) -> None:
+        """Keep the run's submission and its latest membership."""
+        match event:
+            case JobSubmitted(run=self._context.run):
+                self._spec = event
+            case WorldChanged(run=self._context.run):
                 if self._world is None or event.generation >= self._world.generation:
                     self._world = event
-                # Ranks that were started on the other side of a partition must not commit in this
-                # log's term.
+                # During a partition, two logs can each start an attempt. The ranks may commit
+                # checkpoints for this log only if it confirms the attempt that they belong to.
                 if event.generation == self._ranks.generation:
                     self._ranks.use_event_log(self._event_log)
 
@@ -352,12 +372,13 @@ class Agent:
     def _on_event(self, received: Received) -> None:
         event = received.event
         assert self._bus is not None
-        self._follow_run(self._bus, received)
-        if received.event_log != self._event_log:
+        self._maintain_registration(self._bus, received)
+        self._track_run(event)
+        if not self._is_registered_with(received.event_log):
             return  # This log has not continued the run, so its events concern other nodes.
         match event:
-            case AgentJoined(run=self._context.run) if event.gossip:
-                self._gossip.meet([split(event.gossip)])
+            case AgentJoined(run=self._context.run) if event.gossip_address:
+                self._gossip.meet([split(event.gossip_address)])
         self._saver.on_event(event)
         self._standbys.on_event(event)
         self._bandwidth.on_event(event)
@@ -382,7 +403,7 @@ class Agent:
             self._saver.on_heartbeat(heartbeat, time.monotonic())
 
     def _on_signal(self, number: int) -> None:
-        if self._state.joined_seq == 0:
+        if not self._has_registered:
             # The node has not joined yet, so there is nothing to publish.
             self._perform(End(128 + number))
             return
@@ -390,11 +411,11 @@ class Agent:
 
     async def _tick_forever(self, bus: Bus) -> None:
         """Periodically sample the workers, advance the reducer's time, and send a heartbeat."""
-        count = 0
         interval = INTERVAL if self._context.mode == "ring" else RESTART_MODE_INTERVAL
-        while True:
+        ticks_per_disk_check = max(1, round(_MEASURE_DISK_SECONDS / interval))
+        ticks_per_scan = max(1, round(_PROCESS_SCAN_SECONDS / interval))
+        for tick in itertools.count():
             await _sleep_until_multiple_of(interval)
-            count += 1
             samples = procfs.sample_all(self._workers.pids())
             if (changed := self._saver.poll(self._workers.running, time.monotonic())) is not None:
                 self._dispatch(changed)
@@ -402,18 +423,18 @@ class Agent:
                 Ticked(time.monotonic(), samples, bus.connected, self._workers.ring_step())
             )
 
-            if count % round(_MEASURE_DISK_SECONDS / interval) == 1:
+            if tick % ticks_per_disk_check == 0:
                 self._workers.logs.refresh()
-            self._report_state_directory()
-            if count % round(_PROCESS_SCAN_SECONDS / interval) == 1:
+            self._reporter.report_state_directory()
+            if tick % ticks_per_scan == 0:
                 self._workers.orphan_killer.observe(
                     self._workers.pids(), self._forkserver.guard_pid
                 )
-                self._resources = measure_resources(
-                    self._workers.pids().values(), self._context.memory_bytes
-                )
+                self._reporter.refresh_resources()
             self._gossip.use_key(self._context.endpoint.key, self._context.job, wait=False)
-            self._process_states = {worker: sample.letter for worker, sample in samples.items()}
+            self._reporter.record_process_states(
+                {worker: sample.letter for worker, sample in samples.items()}
+            )
             self._handle_outages(bus)
             await self._send_heartbeat(bus)
 
@@ -425,33 +446,11 @@ class Agent:
         if message := self._death_notices.poll(self._world):
             self._report(message)
 
-    def _report_state_directory(self) -> None:
-        problem = self._workers.logs.problem
-        is_usable = problem is None
-        was_usable = self._state_directory_problem is None
-        if is_usable != was_usable:
-            self._report(problem or "the state directory works again")
-        self._state_directory_problem = problem
-
     async def _send_heartbeat(self, bus: Bus) -> None:
-        heartbeat = NodeHeartbeat(
-            node=self._context.node,
-            workers=self._process_states,
-            rss=self._own_process.memory_info().rss,
-            cpu_seconds=time.process_time(),
-            **self._resources,
-            disk_free=self._workers.logs.free_bytes,
-            state_directory_problem=self._state_directory_problem,
-            bandwidth=self._bandwidth.measured,
-            **self._gossip.report(),
-            **self._snapshots.heartbeat_fields(),
-            ranks=self._ranks.heartbeats(),
-            standbys=self._standbys.status,
-            progress=self._ranks.progress(),
-        )
+        heartbeat = self._reporter.heartbeat()
         self._bandwidth.measure(heartbeat.rtt)
         # A log that has not continued this run may have a different node with the same name.
-        if bus.event_log_id == self._event_log:
+        if self._is_registered_with(bus.event_log_id):
             await bus.send_heartbeat(self._context.job, heartbeat)
 
     def _on_gossip(self, event: GossipEvent) -> None:
@@ -527,7 +526,7 @@ class Agent:
     def _post(self, action: Post) -> None:
         """Publish an event, or drop it if this agent is not registered with the current log."""
         assert self._bus is not None
-        if self._bus.event_log_id == self._event_log:
+        if self._is_registered_with(self._bus.event_log_id):
             self._publisher.post(self._bus, self._context.job, action)
 
     async def _check_health(self) -> None:
@@ -603,7 +602,8 @@ class Agent:
             except (OSError, EOFError) as error:
                 if port is not None:
                     port.close()
-                self._forkserver.lost = isinstance(error, EOFError | ConnectionError)
+                if isinstance(error, EOFError | ConnectionError):
+                    self._forkserver.lost = True
                 reason = f"{type(error).__name__}: {error}"
                 self._dispatch(ForkFailed(worker, reason, time.monotonic()))
                 return
@@ -671,7 +671,7 @@ class Agent:
         def free_bytes() -> int:
             if self._standbys.status == "ready":
                 # No standby has changed, so the measurement of the last tick is valid.
-                return self._resources["memory_free"]
+                return self._reporter.free_memory
             return available_memory(self._workers.pids().values(), self._context.memory_bytes)
 
         while self._state.phase == "running":
@@ -717,8 +717,8 @@ class Agent:
             return
         nodes = [member.node for member in world.members]
         workers = [member.worker for member in world.members if member.node == self._context.node]
-        # Scripts give rank 0 extra work, so other nodes use what its node and the last one have in
-        # common.
+        # A node without its own record preloads the imports that the first and the last node have
+        # in common. That excludes modules that only rank 0 imports, such as a logging client.
         publish = self._context.node in (nodes[0], nodes[-1])
         for worker, role in self._ranks.roles(nodes, workers).items():
             self._standbys.start_recording(

@@ -73,8 +73,8 @@ class Bandwidth:
         """Track the probe addresses of other nodes, and whether the ring is training."""
         match event:
             case AgentJoined(run=self._context.run):
-                if event.probe and event.host != self._context.host:
-                    self._unmeasured[event.node] = event.probe
+                if event.probe_address and event.host != self._context.host:
+                    self._unmeasured[event.node] = event.probe_address
             case WorldChanged(mode="ring", run=self._context.run):
                 self._is_suspended = event.status != "paused"
 

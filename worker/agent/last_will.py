@@ -165,7 +165,10 @@ class WillPublisher:
             return  # The node never joined.
         node = self._will.node
         event = AgentLeft(
-            node=node, reason=f"its agent (pid {self._agent}) died", arrival=joined, swept=True
+            node=node,
+            reason=f"its agent (pid {self._agent}) died",
+            lost_join_seq=joined,
+            is_from_subreaper=True,
         )
         with suppress(ReknitError):
             bus.publish(self._will.job, event, id=f"left/{node}/{joined}", timeout=_PUBLISH_TIMEOUT)

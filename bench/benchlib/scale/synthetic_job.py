@@ -90,7 +90,7 @@ class SyntheticJob:
         self._round(lambda node: [self._exit(member) for member in self._members[node]])
         self._start_ranks()
         assert self._attempt.generation > failed.generation
-        assert self.states["monitor"].status.failure.rank == len(failed.members) - 1
+        assert self.states["monitor"].status.restart.failure.rank == len(failed.members) - 1
 
     def train(self, seconds: float) -> None:
         """Deliver only heartbeats and ticks."""

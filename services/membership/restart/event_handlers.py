@@ -99,7 +99,7 @@ def _apply_to_attempts(log_state: LogState, event: Event, seq: int) -> Attempts:
                 ready_seqs=put(attempts.ready_seqs, event.node, seq),
                 ready=put(attempts.ready, event.node, event),
             )
-        case AgentJoined(run=log_state.run, again=False):
+        case AgentJoined(run=log_state.run, is_reregistration=False):
             attempts = replace(attempts, dead_agents=attempts.dead_agents - {event.node})
             return _record_node_exit(attempts, event.node, "its agent was restarted")
         case AgentLeft() if log_state.has_left(event.node):

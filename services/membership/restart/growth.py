@@ -77,7 +77,7 @@ def _with_event(log_state: LogState, attempt: Attempt, event: Event, at: float) 
             run=log_state.run, generation=attempt.generation, milestone="first_step"
         ):
             growth = replace(growth, has_stepped=True, setup_seconds=at - attempt.started_at)
-        case AgentJoined(run=log_state.run, again=False):
+        case AgentJoined(run=log_state.run, is_reregistration=False):
             growth = _record_departures(growth, attempt, {event.node})
             growth = replace(growth, arrivals=_with_arrival(log_state, at))
         case AgentLeft() if log_state.has_left(event.node):

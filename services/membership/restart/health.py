@@ -29,7 +29,7 @@ def apply(attempts: Attempts, event: Event, run: str) -> Attempts:
             ready = without(attempts.ready, event.node)
             unhealthy = attempts.unhealthy | {event.node}
             return replace(attempts, latest=attempt, ready=ready, unhealthy=unhealthy)
-        case AgentJoined(again=False) if event.run == run:
+        case AgentJoined(is_reregistration=False) if event.run == run:
             # A new agent checks its node in any case.
             blamed = without(attempts.blamed, event.node)
             unhealthy = attempts.unhealthy - {event.node}
@@ -44,5 +44,5 @@ def being_checked(attempts: Attempts) -> set[str]:
     return {
         node
         for node, report in attempts.ready.items()
-        if report.checked is not None and report.checked < attempts.blamed.get(node, 0)
+        if report.awaits_health_check(attempts.blamed.get(node, 0))
     }

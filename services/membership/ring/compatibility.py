@@ -9,6 +9,8 @@ import itertools
 from collections.abc import Collection, Sequence
 from itertools import zip_longest
 
+import msgspec
+
 from reknit.events import Content, Terms, WorkerRegistered
 from reknit.job.sampling.dataset_content import find_differences
 from reknit.services.membership.participants import Worker, WorkerIncarnation
@@ -28,13 +30,15 @@ _PLAIN_FIELDS = (
     "seed",
     "transport",
     "order",
-    "left_out",
+    "dropped_samples",
     "batches",
-    "most",
+    "max_steps",
     "accumulate",
     "block_size",
     "gradient_dtype",
 )
+# Messages use the names that the event log shows.
+_STORED_NAMES = {field.name: field.encode_name for field in msgspec.structs.fields(Terms)}
 # The numerics that follow from a worker's accelerator model and from the instruction set of its
 # host CPU.
 _HARDWARE = ("device_model", "machine", "cpu_capability", "nnpack")
@@ -46,14 +50,14 @@ def configuration_difference(job: Terms, worker: Terms) -> str | None:
         ours = getattr(job, name)
         theirs = getattr(worker, name)
         if ours != theirs:
-            return f"{name} differs: the job has {ours}, this worker has {theirs}"
+            return f"{_STORED_NAMES[name]} differs: the job has {ours}, this worker has {theirs}"
 
-    if job.drawn != worker.drawn and job.order == "stream":
+    if job.sampler_order_digest != worker.sampler_order_digest and job.order == "stream":
         return (
             "the stream starts with different samples on this worker. Check for different files, "
             "a different file order, or an unseeded shuffle."
         )
-    if job.drawn != worker.drawn:
+    if job.sampler_order_digest != worker.sampler_order_digest:
         return (
             "the sampler yields the first epoch in a different order on this worker. Check "
             "whether it depends on the time, the process ID, hash() or a set."

@@ -8,7 +8,7 @@ from typing import Any
 
 from reknit.events import Alert
 from reknit.job.status.alerts import silenced_until
-from reknit.job.status.status import Key, Status
+from reknit.job.status.status import AlertKey, Status
 
 SEVERITIES = ("info", "warning", "critical")
 
@@ -48,7 +48,9 @@ class Notification:
 # recipients do not keep a stale alert.
 
 
-Muted = Mapping[Key, Notification]  # Active alerts whose notification was suppressed by a silence.
+Muted = Mapping[
+    AlertKey, Notification
+]  # Active alerts whose notification was suppressed by a silence.
 
 
 def apply_silences(

@@ -25,7 +25,7 @@ def check_failed(view: View, _now: float) -> Iterable[Finding]:
     The alert is cleared when another checkpoint is committed.
     """
     saving = view.status.saving
-    if saving.failed:
+    if saving.failure_reason:
         kept = "there is no earlier checkpoint"
         if saving.step is not None:
             kept = f"the checkpoint of step {saving.step} is intact"
@@ -36,7 +36,7 @@ def check_failed(view: View, _now: float) -> Iterable[Finding]:
         yield Finding(
             AlertType.CHECKPOINT_FAILED,
             view.job,
-            f"failed to save a checkpoint: {saving.failed}; {kept}",
+            f"failed to save a checkpoint: {saving.failure_reason}; {kept}",
             hint,
         )
 
@@ -46,7 +46,7 @@ def check_overdue(view: View, now: float) -> Iterable[Finding]:
     status = view.status
     spec = status.spec
     saving = status.saving
-    if spec is None or not status.is_running or status.stopping:
+    if spec is None or not status.is_running or status.stop_reason:
         return
 
     assert view.subscribed_at is not None

@@ -30,13 +30,13 @@ def check_script_errors(view: View, now: float) -> Iterable[Finding]:
 def _failed_rank(view: View, now: float) -> Iterable[Finding]:
     """Report the latest root cause, until the restarted ranks have run for `RECOVERED_AFTER`."""
     status = view.status
-    failure = status.failure
+    failure = status.restart.failure
     world = status.world
     if failure is None or world is None or status.state in ("completed", "stopped"):
         return
-    if status.restart_generation is not None:
+    if status.restart.recovery_generation is not None:
         is_recent = (
-            world.generation == status.restart_generation
+            world.generation == status.restart.recovery_generation
             and now - status.running_since < RECOVERED_AFTER
         )
         if not is_recent or failure.worker not in world.removed:

@@ -118,7 +118,7 @@ def _resume_differs(view: View, _now: float) -> Iterable[Finding]:
 
     Later resumes cannot undo that, so the alert lasts for the run.
     """
-    if (check := view.status.resume_mismatch) is not None:
+    if (check := view.status.resumes.mismatch) is not None:
         hint = "pass the missing state to reknit.State, and check the script with --test-resume"
         yield Finding(AlertType.RESUME_DIFFERS, view.job, describe_check(check), hint)
 
@@ -176,13 +176,13 @@ def _non_finite_loss(view: View, _now: float) -> Iterable[Finding]:
     status = view.status
     if status.mode != "ring":
         yield from _non_finite_logged_loss(view)
-    elif status.non_finite_since is not None:
+    elif status.losses.non_finite_since is not None:
         reason = "the loss has been non-finite"
-        if status.loss is not None and math.isnan(status.loss):
+        if status.losses.latest is not None and math.isnan(status.losses.latest):
             reason += " (nan)"
-        reason += f" since step {status.non_finite_since}"
+        reason += f" since step {status.losses.non_finite_since}"
         events = view.incidents.not_finite
-        if events is not None and events.first.step <= status.non_finite_since:
+        if events is not None and events.first.step <= status.losses.non_finite_since:
             reason += _origin(events.first)
 
         hint = "stop the job, and check the samples and the learning rate of that step"
@@ -212,7 +212,7 @@ def _non_finite_logged_loss(view: View) -> Iterable[Finding]:
 def _non_finite_gradient(view: View, _now: float) -> Iterable[Finding]:
     """Report a NaN or infinite gradient while the loss is finite."""
     events = view.incidents.not_finite
-    if events is not None and view.status.non_finite_since is None:
+    if events is not None and view.status.losses.non_finite_since is None:
         latest = events.latest
         reason = f"the gradient of step {latest.step} is not finite{_origin(latest)}"
         hint = (

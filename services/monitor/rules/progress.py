@@ -29,8 +29,10 @@ USER_CODE_FACTOR = 5.0
 def check_frozen_workers(view: View, _now: float) -> Iterable[Finding]:
     """Report the worker processes that are stopped or in uninterruptible sleep."""
     for name, worker in view.status.workers.items():
-        if worker.stuck and worker.state not in ("dead", "finished"):
-            reason = f"{name} (pid {worker.pid} on {worker.node}) is not running: {worker.stuck}"
+        if worker.stuck_reason and worker.state not in ("dead", "finished"):
+            reason = (
+                f"{name} (pid {worker.pid} on {worker.node}) is not running: {worker.stuck_reason}"
+            )
             yield Finding(
                 AlertType.WORKER_STUCK,
                 name,

@@ -182,7 +182,14 @@ class Manifest(Part, frozen=True):
 
 def _batching(terms: Terms) -> tuple[object, ...]:
     """Return the fields of a run configuration that can change a step's samples on a resume."""
-    return terms.slots, terms.micro_batch, terms.order, terms.left_out, terms.batches, terms.drawn
+    return (
+        terms.slots,
+        terms.micro_batch,
+        terms.order,
+        terms.dropped_samples,
+        terms.batches,
+        terms.sampler_order_digest,
+    )
 
 
 def draft_manifest(

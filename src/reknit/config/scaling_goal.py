@@ -14,7 +14,7 @@ HINT = (
     "use efficiency=0.8, deadline=6h, deadline=2026-12-24T08:00 or cost; prefix it with `act,` "
     "to scale automatically"
 )
-# A deadline at or above this value is a Unix time, and a smaller one is a duration.
+# `text_of` writes an absolute deadline as a number. A number below this value is a duration.
 _MIN_UNIX_TIME = 1e9
 _UNITS = {"": 1.0, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 
@@ -24,19 +24,28 @@ class Goal:
     """The objective of the autoscaler, its limits, and whether it acts or only suggests."""
 
     kind: Literal["efficiency", "deadline", "cost"] = "efficiency"
-    # Minimum efficiency (0 to 1), or the deadline as seconds or Unix time. Unused for cost.
-    value: float = EFFICIENCY
+    # For the kind `efficiency`: the minimum scaling efficiency, from 0 to 1.
+    efficiency: float = EFFICIENCY
+    # For the kind `deadline`: either the seconds from the submission, or a Unix time.
+    deadline_after: float | None = None
+    deadline_at: float | None = None
     # Whether to scale the job, instead of only suggesting a number of workers.
     act: bool = False
-    # Minimum number of workers.
-    least: int = 1
-    # Maximum number of workers. 0 leaves only the limits of node capacity and micro-batch count.
-    most: int = 0
+    min_workers: int = 1
+    # None leaves only the limits of node capacity and micro-batch count.
+    max_workers: int | None = None
 
-    def by(self, now: float) -> Goal:
+    def with_absolute_deadline(self, now: float) -> Goal:
         """Return a copy in which a deadline relative to `now` is converted to Unix time."""
-        is_relative = self.kind == "deadline" and self.value < _MIN_UNIX_TIME
-        return dataclasses.replace(self, value=now + self.value) if is_relative else self
+        if self.deadline_after is None:
+            return self
+        return dataclasses.replace(self, deadline_after=None, deadline_at=now + self.deadline_after)
+
+    def seconds_left(self, now: float) -> float:
+        """Return the time until the deadline. A relative deadline counts from `now`."""
+        deadline_at = self.with_absolute_deadline(now).deadline_at
+        assert deadline_at is not None
+        return deadline_at - now
 
 
 def parse(text: str) -> Goal | None:
@@ -51,9 +60,10 @@ def parse(text: str) -> Goal | None:
     goal = Goal()
     for option in options:
         goal = _apply_option(goal, option)
-    if goal.most and goal.most < goal.least:
+    if goal.max_workers is not None and goal.max_workers < goal.min_workers:
         raise UsageError(
-            f"invalid autoscaling goal: max={goal.most} is below min={goal.least}", hint=HINT
+            f"invalid autoscaling goal: max={goal.max_workers} is below min={goal.min_workers}",
+            hint=HINT,
         )
     return goal
 
@@ -62,14 +72,30 @@ def text_of(goal: Goal | None) -> str:
     """Format an autoscaling goal as a value for `--autoscale`. None becomes the empty string."""
     if goal is None:
         return ""
-    objective = goal.kind if goal.kind == "cost" else f"{goal.kind}={goal.value:.15g}"
     mode = "act" if goal.act else "suggest"
-    options = [mode, objective]
-    if goal.least > 1:
-        options.append(f"min={goal.least}")
-    if goal.most:
-        options.append(f"max={goal.most}")
+    options = [mode, _format_objective(goal)]
+    if goal.min_workers > 1:
+        options.append(f"min={goal.min_workers}")
+    if goal.max_workers is not None:
+        options.append(f"max={goal.max_workers}")
     return ",".join(options)
+
+
+def _format_objective(goal: Goal) -> str:
+    match goal.kind:
+        case "efficiency":
+            return f"efficiency={goal.efficiency:.15g}"
+        case "deadline":
+            deadline = goal.deadline_after if goal.deadline_at is None else goal.deadline_at
+            return f"deadline={deadline:.15g}"
+        case "cost":
+            return "cost"
+
+
+def _with_deadline(goal: Goal, seconds: float) -> Goal:
+    if seconds < _MIN_UNIX_TIME:
+        return dataclasses.replace(goal, kind="deadline", deadline_after=seconds, deadline_at=None)
+    return dataclasses.replace(goal, kind="deadline", deadline_after=None, deadline_at=seconds)
 
 
 def _apply_option(goal: Goal, option: str) -> Goal:
@@ -78,15 +104,17 @@ def _apply_option(goal: Goal, option: str) -> Goal:
         case ("act" | "suggest") as mode, "":
             return dataclasses.replace(goal, act=mode == "act")
         case "cost", "":
-            return dataclasses.replace(goal, kind="cost", value=0.0)
+            return dataclasses.replace(goal, kind="cost")
         case "efficiency", argument:
-            return dataclasses.replace(goal, kind="efficiency", value=_parse_efficiency(argument))
+            return dataclasses.replace(
+                goal, kind="efficiency", efficiency=_parse_efficiency(argument)
+            )
         case "deadline", argument if argument:
-            return dataclasses.replace(goal, kind="deadline", value=_parse_deadline(argument))
+            return _with_deadline(goal, _parse_deadline(argument))
         case "min", argument if _is_positive_integer(argument):
-            return dataclasses.replace(goal, least=int(argument))
+            return dataclasses.replace(goal, min_workers=int(argument))
         case "max", argument if _is_positive_integer(argument):
-            return dataclasses.replace(goal, most=int(argument))
+            return dataclasses.replace(goal, max_workers=int(argument))
     raise UsageError(f"invalid autoscaling goal {option!r}", hint=HINT)
 
 

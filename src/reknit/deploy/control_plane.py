@@ -9,9 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import dataclasses
+import enum
 import os
-import signal
 import subprocess
 import sys
 import time
@@ -23,7 +22,7 @@ from typing import NamedTuple
 from reknit._utils import output, state_files
 from reknit._utils.background_tasks import Tasks
 from reknit._utils.background_writer import BackgroundWriter
-from reknit._utils.errors import ControlPlaneUnreachable, ReknitError
+from reknit._utils.errors import ControlPlaneUnreachable
 from reknit._utils.prctl import with_parent_death_signal
 from reknit.bus.bus import Bus
 from reknit.bus.service_runner.service import JOB, PING
@@ -36,33 +35,28 @@ from reknit.config.resolve import MONITOR_PORT_FILE
 from reknit.security.dashboard_token import TOKEN_FILE
 
 from . import broker_lookup
+from .broker_watchdog import CHECK_INTERVAL, BrokerWatchdog
 from .dashboard_url import read_token, with_token
 from .embedded_broker import Broker, BrokerCredentials
 from .job_reader import ping_all
 from .notify import Notify
 from .process_supervisor import ProcessSupervisor, module
+from .service_health import (
+    HEALTHY_PING_INTERVAL,
+    PING_INTERVAL,
+    SERVICES,
+    ServiceMonitor,
+    ping_services,
+)
 
-SERVICES = ("membership", "shards", "checkpoint", "monitor")
+# The monitor service writes the dashboard's port to this file, or the reason why it has none.
 DASHBOARD_PORT_FILE = "monitor.port"
 
-# Consecutive pings without a reply after which a service is restarted, or reported if it is
-# external. A duration would also count the time for which the launcher itself was suspended.
-MAX_MISSED_PINGS = 10
-# Seconds between checks of the broker, and between pings while a service is not replying.
-PING_INTERVAL = 1.0
-# Seconds between pings while all services have replied to the last one.
-_HEALTHY_PING_INTERVAL = 3.0
-# Seconds that a service has to reply to a ping.
-_PING_TIMEOUT = 0.8
 # Seconds between checks of the broker while the connection to it is down.
 _DISCONNECTED_CHECK_INTERVAL = 0.25
 # Seconds between the broker's own pings of its clients. Only ring mode needs frequent pings,
 # because it uses the disconnect of an unresponsive client as evidence of a failure.
 _RESTART_MODE_BROKER_PING_INTERVAL = 5
-
-# The bounds of the backoff after a failed restart of the broker, in seconds.
-_MIN_RETRY_PAUSE = 0.1
-_MAX_RETRY_PAUSE = 5.0
 
 # Seconds to wait for the lock on the broker's directory.
 _LOCK_TIMEOUT = 0.3
@@ -87,32 +81,25 @@ class DashboardMessage(NamedTuple):
     is_available: bool
 
 
-@dataclasses.dataclass(slots=True)
-class _ServiceHealth:
-    """The ping history of a service, which counts as starting until its first reply."""
+class _Role(enum.Enum):
+    """The responsibility of this process for the broker and the services."""
 
-    has_replied: bool = False
-    missed_pings: int = 0
-
-    @property
-    def is_healthy(self) -> bool:
-        return self.has_replied and self.missed_pings == 0
-
-    @property
-    def is_hung(self) -> bool:
-        return self.has_replied and self.missed_pings >= MAX_MISSED_PINGS
+    # This process runs them, and restarts them when they fail.
+    HOST = enum.auto()
+    # Another launcher of the job runs them, so this process supervises nothing.
+    PEER_CLIENT = enum.auto()
+    # They are independent of the launchers. This process only warns of unresponsive services.
+    EXTERNAL_CLIENT = enum.auto()
 
 
 class ControlPlane:
     """The broker and the services of a job, supervised for the lifetime of the launcher.
 
-    First select the broker, which gives this process one of three roles:
+    First select the broker, which determines the role of this process:
 
-    * Host: `try_start_broker` or `start_or_join` has started the broker. This process runs the
-      services, and restarts them and the broker when they fail.
-    * Client of another launcher: `start_or_join` has found a running broker, or `configure` has
-      named one that this process did not start. This process supervises nothing.
-    * Client of an external broker, after `use`: This process only warns of unresponsive services.
+    * `use_external_broker` makes it an `EXTERNAL_CLIENT`.
+    * `try_start_broker` and `start_or_join` make it the `HOST` if they start the broker. Otherwise,
+      it remains a `PEER_CLIENT`. In a rendezvous, call `set_broker_address` first.
 
     Then, in any role, call `serve`, run `watch` as a task, and finally call `stop`. Call all
     methods on the main thread.
@@ -123,10 +110,6 @@ class ControlPlane:
         supervisor: Starts and restarts the services.
         notify: Prints a message.
         restart_mode_only: Whether no ring uses the broker, which can then ping less often.
-
-    Attributes:
-        hosts_broker: Whether this process runs the broker.
-        storage_problem: Why the local broker cannot store events.
     """
 
     def __init__(
@@ -139,14 +122,11 @@ class ControlPlane:
         restart_mode_only: bool = False,
     ) -> None:
         self.directory = directory
-        self.hosts_broker = False
-        self.storage_problem: str | None = None
+        self._role = _Role.PEER_CLIENT
         self._log_directory = logs
         self._supervisor = supervisor
         self._notify = notify
         self._endpoint: Endpoint | None = None
-        # Whether the broker is independent of the job's launchers.
-        self._is_external = False
 
         # The broker that this process may start.
         self._broker: Broker | None = None
@@ -156,13 +136,20 @@ class ControlPlane:
         self._port = 0
         self._credentials: BrokerCredentials | None = None
         self._broker_ping_interval = _RESTART_MODE_BROKER_PING_INTERVAL if restart_mode_only else 1
-        # The failure to copy events that was already reported, which is not printed again.
-        self._copy_error: str | None = None
-        self._storage_checker = BackgroundWriter("broker-storage")
+        self._watchdog: BrokerWatchdog | None = None
 
-        self._services = {name: _ServiceHealth() for name in SERVICES}
         self._dashboard: DashboardMessage | None = None
         self._dashboard_read: Future[None] | None = None
+
+    @property
+    def hosts_broker(self) -> bool:
+        """Whether this process runs the broker."""
+        return self._role is _Role.HOST
+
+    @property
+    def storage_problem(self) -> str | None:
+        """Why the local broker cannot store events, if `watch` has found that it cannot."""
+        return self._watchdog.storage_problem if self._watchdog else None
 
     @property
     def endpoint(self) -> Endpoint:
@@ -173,12 +160,8 @@ class ControlPlane:
     @property
     def process_ids(self) -> tuple[ProcessId, ...]:
         """The broker's process, or an empty tuple if another process runs the broker."""
-        pid = self._broker_pid
+        pid = self._broker.pid if self._broker else None
         return (ProcessId.of(pid, "broker"),) if pid else ()
-
-    @property
-    def _broker_pid(self) -> int | None:
-        return self._broker.pid if self._broker else None
 
     @property
     def _dashboard_port_file(self) -> Path:
@@ -197,12 +180,12 @@ class ControlPlane:
     def _read_dashboard(self) -> None:
         self._dashboard = read_dashboard_message(self._log_directory, self.endpoint)
 
-    def use(self, endpoint: Endpoint) -> None:
+    def use_external_broker(self, endpoint: Endpoint) -> None:
         """Select an existing NATS broker instead of starting one."""
-        self._is_external = True
+        self._role = _Role.EXTERNAL_CLIENT
         self._endpoint = endpoint
 
-    def configure(
+    def set_broker_address(
         self, endpoint: Endpoint, host: str, port: int, credentials: BrokerCredentials
     ) -> None:
         """Fix the broker's address and credentials, so that any node can start it."""
@@ -241,8 +224,8 @@ class ControlPlane:
             self._directory_lock.close()
             raise
 
-        self.hosts_broker = True
-        if self._credentials is None:  # Otherwise, `configure` has set the nodes' common endpoint.
+        self._role = _Role.HOST
+        if self._credentials is None:  # Otherwise, `set_broker_address` has set the endpoint.
             self._endpoint = self._broker.endpoint
         self.directory.save_endpoint(self.endpoint)
         return True
@@ -282,7 +265,7 @@ class ControlPlane:
         problem = f"no membership service is responding on the broker {self.endpoint.url}"
         started = time.monotonic()
         has_warned = False
-        while not await ping_all(bus, {"membership": ("membership", PING)}, _HEALTHY_PING_INTERVAL):
+        while not await ping_all(bus, {"membership": ("membership", PING)}, HEALTHY_PING_INTERVAL):
             if not bus.connected:
                 return  # The next request waits for the broker, and reports it as the cause.
             waited = time.monotonic() - started
@@ -317,9 +300,6 @@ class ControlPlane:
             # another process that took over the port.
             (self._log_directory.path / TOKEN_FILE).unlink(missing_ok=True)
 
-    async def _ping_services(self, bus: Bus) -> set[str]:
-        return await ping_all(bus, {name: (name, PING) for name in SERVICES}, _PING_TIMEOUT)
-
     async def wait_for_services(self, bus: Bus, timeout: float) -> list[str]:
         """Wait up to `timeout` seconds for all services to reply.
 
@@ -328,7 +308,7 @@ class ControlPlane:
         deadline = time.monotonic() + timeout
         missing = list(SERVICES)
         while missing and time.monotonic() < deadline:
-            responding = await self._ping_services(bus)
+            responding = await ping_services(bus)
             missing = [name for name in SERVICES if name not in responding]
         return missing
 
@@ -337,35 +317,26 @@ class ControlPlane:
 
         `on_broker_restart` is called each time a new broker process starts.
         """
-        if not (self.hosts_broker or self._is_external):
-            return  # Another launcher of this job supervises them.
-        async with Tasks() as tasks:
-            if self.endpoint.key:
-                tasks.start(self._reload_certificates())
-            await self._supervise(bus, on_broker_restart)
+        if self._role is _Role.EXTERNAL_CLIENT:
+            await self._supervise(bus, ServiceMonitor(supervisor=None, notify=self._notify))
+        elif self._role is _Role.HOST:
+            assert self._broker is not None
+            assert self.directory is not None
+            self._watchdog = BrokerWatchdog(
+                self._broker, self.directory, self._notify, on_broker_restart
+            )
+            async with Tasks() as tasks:
+                if self.endpoint.key:
+                    tasks.start(self._watchdog.reload_certificates_forever())
+                await self._supervise(bus, ServiceMonitor(self._supervisor, self._notify))
 
-    async def _reload_certificates(self) -> None:
-        while True:
-            await asyncio.sleep(PING_INTERVAL)
-            if self._broker is None:
-                continue
-            try:
-                await asyncio.wrap_future(state_files.writer.call(self._broker.reload))
-            except (ReknitError, OSError) as error:
-                self._notify(f"failed to reload the broker's certificates: {error}", warning=True)
-                await asyncio.sleep(_MAX_RETRY_PAUSE)
-
-    async def _supervise(self, bus: Bus, on_broker_restart: Callable[[], None]) -> None:
-        """Check the broker's storage, its process and the services until the supervisor stops."""
-        pinged_at = time.monotonic()
-        known_pid = self._broker_pid
-        checked_at = pinged_at
-        pause = _MIN_RETRY_PAUSE
+    async def _supervise(self, bus: Bus, services: ServiceMonitor) -> None:
+        """Poll the local broker and the services until the supervisor stops."""
         # A broker that exits breaks the connection, so a disconnect triggers an immediate check.
         disconnected = asyncio.Event()
         bus.on_disconnect.append(disconnected.set)
         while True:
-            timeout = PING_INTERVAL if bus.connected else _DISCONNECTED_CHECK_INTERVAL
+            timeout = CHECK_INTERVAL if bus.connected else _DISCONNECTED_CHECK_INTERVAL
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(timeout):
                     await disconnected.wait()
@@ -373,91 +344,9 @@ class ControlPlane:
             if self._supervisor.stopping():
                 return
 
-            try:
-                if time.monotonic() - checked_at >= PING_INTERVAL:
-                    checked_at = time.monotonic()
-                    await self._check_storage()
-                self._restart_broker_if_exited()
-                if self._broker_pid != known_pid:
-                    known_pid = self._broker_pid
-                    on_broker_restart()
-                pause = _MIN_RETRY_PAUSE
-            except (ReknitError, OSError) as error:
-                self._notify(f"failed to restart the broker: {error}", warning=True)
-                await asyncio.sleep(pause)
-                pause = min(_MAX_RETRY_PAUSE, pause * 2)
-
-            are_healthy = all(service.is_healthy for service in self._services.values())
-            interval = _HEALTHY_PING_INTERVAL if are_healthy else PING_INTERVAL
-            if time.monotonic() - pinged_at >= interval and bus.connected:
-                pinged_at = time.monotonic()
-                await self._check_services(bus)
-
-    def _restart_broker_if_exited(self) -> None:
-        if self._broker is not None and not self._broker.alive:
-            assert self.directory is not None
-            self._notify("the broker exited; restarting it while training continues", warning=True)
-            broker_lookup.wait_for_store(self.directory.store)
-            self._broker.start()
-
-    async def _check_storage(self) -> None:
-        """Maintain the local broker's storage, and restart the broker after a failed write."""
-        broker = self._broker
-        if broker is None:
-            return
-
-        broker.storage.maintain()
-        copy_error = broker.storage.copy_error
-        if copy_error is not None and self._copy_error is None:
-            self._notify(
-                f"failed to copy events to {broker.store}: {copy_error}; retrying while the job "
-                "runs",
-                warning=True,
-            )
-        self._copy_error = copy_error
-
-        failure = await asyncio.wrap_future(self._storage_checker.call(broker.check_storage))
-        if failure is None:
-            self.storage_problem = None
-        elif failure.has_space:
-            broker.stop()
-            broker.start()
-            self._notify(
-                "restarted the broker, which has space again after a failed write to "
-                f"{failure.cause}",
-                warning=True,
-            )
-        elif self.storage_problem is None:
-            self.storage_problem = f"the broker cannot store events in {failure.cause}"
-            self._notify(
-                f"{self.storage_problem}; free some space, or the job cannot recover from a "
-                "failure",
-                warning=True,
-            )
-
-    async def _check_services(self, bus: Bus) -> None:
-        """Ping the services once. Kill a hung local service, so that the supervisor restarts it."""
-        responding = await self._ping_services(bus)
-        for name, state in self._services.items():
-            if name in responding:
-                state.has_replied = True
-            # A ping that is missed while the broker is unreachable is not the service's fault.
-            if name in responding or not bus.connected:
-                state.missed_pings = 0
-                continue
-
-            state.missed_pings += 1
-            if not self.hosts_broker:
-                if state.missed_pings == MAX_MISSED_PINGS:
-                    self._notify(
-                        f"the {name} service is not responding; check that `reknit up` or `reknit "
-                        f"service {name}` runs",
-                        warning=True,
-                    )
-            elif state.is_hung and self._supervisor.pid(name):
-                self._notify(f"the {name} service is not responding; restarting it", warning=True)
-                state.has_replied = False
-                self._supervisor.signal(name, signal.SIGKILL)
+            if self._watchdog is not None:
+                await self._watchdog.poll()
+            await services.poll(bus)
 
     def stop(self) -> None:
         """Stop the broker gracefully and release the lock on its data directory."""

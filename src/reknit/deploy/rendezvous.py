@@ -194,7 +194,7 @@ async def connect(role: RendezvousRole, plane: ControlPlane, source: str) -> Bus
     # host itself.
     everywhere = "::" if ":" in role.address else "0.0.0.0"  # noqa: S104
     interface = rendezvous.host if is_loopback(rendezvous.host) else everywhere
-    plane.configure(endpoint, interface, rendezvous.port, credentials)
+    plane.set_broker_address(endpoint, interface, rendezvous.port, credentials)
     if role.may_host:
         await _start_broker(role, plane)
 
@@ -204,7 +204,7 @@ async def connect(role: RendezvousRole, plane: ControlPlane, source: str) -> Bus
         # hosted an earlier run. The server name keeps commands such as `reknit status` from reading
         # that store.
         endpoint = msgspec.structs.replace(endpoint, store=greeting.server_name)
-        plane.configure(endpoint, interface, rendezvous.port, credentials)
+        plane.set_broker_address(endpoint, interface, rendezvous.port, credentials)
 
     try:
         return await Bus.connect(endpoint, source=source, timeout=rendezvous.timeout)

@@ -23,8 +23,9 @@ from reknit.events import AnyHeartbeat, ServerHeartbeat
 from reknit.telemetry import environment
 
 from . import broker_lookup, process_supervisor
-from .control_plane import DASHBOARD_PORT_FILE, SERVICES, ControlPlane, read_dashboard_message
+from .control_plane import DASHBOARD_PORT_FILE, ControlPlane, read_dashboard_message
 from .local_addresses import check_host
+from .service_health import SERVICES
 
 _STARTUP_TIMEOUT = 30.0  # Seconds for all services to start replying.
 # Seconds to wait for the heartbeats of running jobs. Nodes send at least two per second.

@@ -54,10 +54,15 @@ Order = Literal["shuffled", "in order", "drawn", "draws", "stream"]
 """
 
 
+MAX_ACCUMULATION_KEY = -1
+"""The key of `Terms.accumulate` that is no step. Its value limits adaptive accumulation."""
+
+
 class Terms(Part, frozen=True):
     """The run configuration that a joining worker must share with the job to be admitted.
 
     Configurations are compared field by field, and the first difference is reported.
+    `field(name=...)` gives the name under which existing logs and checkpoints store a field.
     """
 
     # Micro-batches per step, across all workers.
@@ -85,19 +90,19 @@ class Terms(Part, frozen=True):
     code: dict[str, str] = {}
     order: Order = "shuffled"
     # Number of samples dropped from each epoch by the loader's `drop_last`.
-    left_out: int = 0
+    dropped_samples: int = msgspec.field(default=0, name="left_out")
     # Micro-batches per epoch drawn by the script's sampler, or 0 without a sampler.
     batches: int = 0
     # Maximum number of steps in the run, or 0 for no limit.
-    most: int = 0
+    max_steps: int = msgspec.field(default=0, name="most")
     # Digest of the sample order that the script's sampler draws for the first epoch.
-    drawn: int = 0
+    sampler_order_digest: int = msgspec.field(default=0, name="drawn")
     # Number of micro-batches per block of the gradient sum, which determines its rounding.
     block_size: int = 1
     gradient_dtype: GradientDtype = "fp32"
     # The gradient accumulation schedule, or empty if gradients are not accumulated. Each key is a
-    # training step, and its value is the number of steps per optimizer update from then on. The key
-    # -1 holds the upper limit for adaptive accumulation, which is based on the gradient noise.
+    # training step, and its value is the number of steps per optimizer update from then on. For
+    # example, `{0: 1, 500: 4}` accumulates 4 steps from step 500 on. See `MAX_ACCUMULATION_KEY`.
     accumulate: dict[int, int] = {}
 
 
@@ -179,9 +184,23 @@ class Scores(Part, frozen=True):
     weights: tuple[float, ...]
 
 
-_Conclusive: TypeAlias = Literal["exit", "dying", "refused", "verification", "leave", "join"]
+_Conclusive: TypeAlias = Literal[
+    "exit",  # The agent has collected the process's exit status.
+    "dying",  # The process is being terminated.
+    "refused",  # A TCP probe of the worker's port was refused.
+    "verification",  # The worker failed a redundant computation check.
+    "leave",  # The worker's agent has left.
+    "join",  # A newer process has taken the worker's name or address.
+]
 _Inconclusive: TypeAlias = Literal[
-    "disconnect", "heartbeat", "unreachable", "ring", "gossip", "progress", "frozen", "asked"
+    "disconnect",  # The connection to the broker has closed.
+    "heartbeat",  # Heartbeats are overdue.
+    "unreachable",  # A TCP probe has timed out.
+    "ring",  # A ring connection has broken.
+    "gossip",  # The node does not reply to the probes of other agents.
+    "progress",  # Other workers are waiting for this worker.
+    "frozen",  # The kernel reports that the process is stopped.
+    "asked",  # Accepted when decoding, but never published.
 ]
 EvidenceSource: TypeAlias = Literal[_Conclusive, _Inconclusive]
 

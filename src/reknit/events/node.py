@@ -1,10 +1,18 @@
-"""Events about nodes and their agents."""
+"""Events about nodes and their agents.
+
+`field(name=...)` gives the name under which existing event logs store a field.
+"""
 
 from __future__ import annotations
 
 from typing import Literal
 
+from msgspec import field
+
 from .common import Event, Layout, Member
+
+# The value of `NodeReady.checked_generation` until a health check has succeeded.
+NEVER_CHECKED = -1
 
 
 class AgentJoined(Event, frozen=True, tag="node.joined"):
@@ -21,17 +29,17 @@ class AgentJoined(Event, frozen=True, tag="node.joined"):
     # other in the ring.
     labels: dict[str, str] = {}
     # `host:port` of the agent's gossip socket, or empty if gossip is off.
-    gossip: str = ""
+    gossip_address: str = field(default="", name="gossip")
     # The scheduler's ID for the run that this node was started for, or empty if unknown.
     identity: str = ""
     # Number of workers that the node's CPUs or accelerators can support, or 0 if unknown.
     capacity: int = 0
     # Whether a running agent registers with a new event log, so that its workers still exist.
-    again: bool = False
+    is_reregistration: bool = field(default=False, name="again")
     # `host:port` of the node's bandwidth probe, or empty if it has none.
-    probe: str = ""
+    probe_address: str = field(default="", name="probe")
     # Restart mode: `host:port` that accepts connections for as long as the agent's process exists.
-    liveness: str = ""
+    liveness_address: str = field(default="", name="liveness")
 
 
 class NodeReady(Event, frozen=True, tag="node.ready"):
@@ -45,10 +53,13 @@ class NodeReady(Event, frozen=True, tag="node.ready"):
     node_rank: int = -1
     # Whether a resize needs new standbys, because a package may read the rank.
     depends_on_rank: bool = False
-    # The generation of the latest attempt that preceded the node's last successful health check. It
-    # is 0 if there was no such attempt, -1 if no check has succeeded yet, and None without
-    # `--health-check`.
-    checked: int | None = None
+    # The generation of the latest attempt that preceded the node's last successful health check,
+    # where 0 precedes all attempts. None without `--health-check`. Use `awaits_health_check`.
+    checked_generation: int | None = field(default=None, name="checked")
+
+    def awaits_health_check(self, generation: int) -> bool:
+        """Return whether the node has yet to pass a health check after the given attempt."""
+        return self.checked_generation is not None and self.checked_generation < generation
 
 
 class NodeUnhealthy(Event, frozen=True, tag="node.unhealthy"):
@@ -82,29 +93,35 @@ class NodePrepared(Event, frozen=True, tag="node.prepared"):
 
 
 class AgentLeft(Event, frozen=True, tag="node.left"):
-    """A node's agent is exiting or has been lost. The node's workers have already exited."""
+    """A node's agent is exiting or has been lost. The node's workers have already exited.
+
+    Either the agent reports its own exit, or a third party reports its loss. A node can have
+    several agents in turn, so both identify the agent by the sequence number of its `node.joined`
+    event. Sequence numbers start at 1. An event with neither number refers to the latest agent.
+    """
 
     node: str
     reason: str = ""
-    # If another process reports the agent's exit, the sequence number of its `node.joined` event; 0
-    # for the latest.
-    arrival: int = 0
-    # Sequence number of the matching `node.joined` if the agent reports its own exit, or 0.
-    joined: int = 0
-    # Published by the agent's subreaper, which kills the node's remaining processes.
-    swept: bool = False
+
+    # --- Set by the agent itself ---
+    own_join_seq: int = field(default=0, name="joined")
     # True if the run or the node's scripts have finished. False if the node was asked to leave or
     # was lost.
     done: bool = False
-    # Membership published this event because the agent and all its workers are unresponsive.
-    lost: bool = False
     # The agent exited by itself, because its workers failed and it does not restart them.
     gave_up: bool = False
 
+    # --- Set by a third party ---
+    lost_join_seq: int = field(default=0, name="arrival")
+    # Published by the agent's subreaper, which kills the node's remaining processes.
+    is_from_subreaper: bool = field(default=False, name="swept")
+    # Membership published this event because the agent and all its workers are unresponsive.
+    lost: bool = False
+
     @property
     def is_third_party_report(self) -> bool:
-        """Whether another process reports the loss of the agent that `arrival` identifies."""
-        return self.arrival > 0
+        """Whether another process reports the loss of the agent."""
+        return self.lost_join_seq > 0
 
 
 class NodeQuarantined(Event, frozen=True, tag="node.quarantined"):

@@ -7,6 +7,8 @@ from typing import Literal
 from .common import Event, RankError, Terms
 from .heartbeats import Stall
 
+_HANG_SIGNATURE_PREFIX = "hang "
+
 
 class WorkerStarted(Event, frozen=True, tag="worker.started"):
     """The agent forked a worker process, which has not been admitted to the job yet."""
@@ -99,6 +101,7 @@ class WorkerFailed(Event, frozen=True, tag="worker.failed"):
     error: str
     # Python traceback or stack of the failed worker. May be empty.
     traceback: str
+
     # Ring mode: the step in which the worker failed, or -1 if unknown.
     step: int = -1
     # Ring mode: the index of the micro-batch that the worker was computing, or -1 if there was
@@ -106,20 +109,30 @@ class WorkerFailed(Event, frozen=True, tag="worker.failed"):
     slot: int = -1
     # Ring mode: dataset indices of the samples in that micro-batch, or empty if unknown.
     samples: tuple[int, ...] = ()
-    # In restart mode, the rank whose failure caused all ranks to stop. One such event is published
-    # per restart.
+    # Ring mode: the name of the exception's class, or empty if there was no exception.
+    error_type: str = ""
+    # Ring mode: reknit rejected the script with a `UsageError`.
+    usage_error: bool = False
+
+    # Restart mode: the rank whose failure caused all ranks to stop. It is -1 in ring mode.
     rank: int = -1
     # Restart mode: equal for repetitions of the same failure; empty if the cause was external.
     signature: str = ""
     # Restart mode: the failure ends the run.
     fatal: bool = False
-    # Ring mode: the name of the exception's class, or empty if there was no exception.
-    error_type: str = ""
-    # Ring mode: reknit rejected the script with a `UsageError`.
-    usage_error: bool = False
     # Restart mode: the evidence identifies no node, and `worker` and `rank` are only one of the
     # affected ranks.
     unattributed: bool = False
+
+    @property
+    def is_root_cause(self) -> bool:
+        """Whether this is the one event that explains a failed attempt in restart mode."""
+        return self.rank >= 0
+
+    @property
+    def is_hang(self) -> bool:
+        """Whether the attempt failed because its ranks stopped making progress."""
+        return self.signature.startswith(_HANG_SIGNATURE_PREFIX)
 
 
 class WorkerLeasing(Event, frozen=True, tag="worker.leasing"):

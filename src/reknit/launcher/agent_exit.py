@@ -61,7 +61,7 @@ class AgentExitPolicy:
             return True
         # Only the agent knows whether a ring still trains without the broker.
         if code == MISSING_NODES_EXIT_CODE:
-            if not self._observer.status.stopping:
+            if not self._observer.status.stop_reason:
                 self._on_broker_timeout()
             return True
 

@@ -34,10 +34,12 @@ class StopCauses:
 
     Attributes:
         requested: Set by the first stop signal, preemption notice or call of `fail`.
-        signals: The stop signals in order of arrival. A preemption notice counts as SIGTERM.
+        signals: The stop signals in order of arrival. A preemption notice counts as SIGTERM, and
+            `stop_signals.action_for` ignores the real SIGTERM that follows it.
         notice: The text of the preemption notice.
         is_preemption: Whether the notice arrived before any stop signal.
         fatal_error: The description of a fatal error in the launcher.
+        has_lost_broker: Whether this node gave up waiting for the broker.
     """
 
     requested: asyncio.Event = dataclasses.field(default_factory=asyncio.Event)
@@ -45,6 +47,7 @@ class StopCauses:
     notice: str | None = None
     is_preemption: bool = False
     fatal_error: str | None = None
+    has_lost_broker: bool = False
 
     @property
     def first_signal(self) -> int | None:
@@ -69,6 +72,25 @@ class StopCauses:
         """Request a stop because of a signal."""
         self.signals.append(number)
         self.requested.set()
+
+    def add_preemption_notice(self, notice: str) -> None:
+        """Request a stop because of a preemption notice that precedes any stop signal."""
+        self.notice = notice
+        self.is_preemption = True
+        self.add_signal(signal.SIGTERM)
+
+    def explain_signal(self, notice: str | None) -> None:
+        """Record the preemption notice, if any, that was found after a stop signal."""
+        self.notice = notice
+
+    def record_broker_loss(self, error: str) -> None:
+        """Record a fatal timeout of the broker.
+
+        This leaves `requested` unchanged. The agent has either exited already, or the loop that
+        supervises it reads `fatal_error` and stops it.
+        """
+        self.fatal_error = error
+        self.has_lost_broker = True
 
     def fail(self, error: str) -> None:
         """Request a stop because of a fatal error."""
@@ -149,7 +171,7 @@ class Departure:
                 await self._wait_for_agent_left()
             return finished.outcome, finished.reason
         if code == MISSING_NODES_EXIT_CODE:  # The other nodes give up too, but may still be saving.
-            return "failed", self._stop.fatal_error or self._observer.status.stopping
+            return "failed", self._stop.fatal_error or self._observer.status.stop_reason
         if peers:
             return await self._outcome_with_peers(code, peers)
         return self._outcome_of_last_node(code)
@@ -199,7 +221,7 @@ class Departure:
             return "drained", f"the job continues on {names}"
         if self._stop.reason is not None:
             return "stopped", self._stop.reason
-        return "stopped", self._observer.status.stopping or "all nodes have left"
+        return "stopped", self._observer.status.stop_reason or "all nodes have left"
 
     def _outcome_of_last_node(self, code: int) -> tuple[str, str]:
         """Return the outcome of an unfinished run in which no other node responds."""
@@ -223,7 +245,7 @@ class Departure:
 
     async def _are_all_stopping(self, peers: set[str]) -> bool:
         """Return whether the given nodes, which have just responded, are leaving the job too."""
-        if self._observer.status.stopping:
+        if self._observer.status.stop_reason:
             return True
         if not self._stop.signals:
             return False

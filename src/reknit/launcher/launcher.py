@@ -3,9 +3,7 @@
 The launcher connects to a broker, requests or joins a run, starts the services and the agent, waits
 for the agent to exit, and prints a summary.
 
-The first stop signal is forwarded to the agent, and this node leaves gracefully. A later SIGINT or
-SIGTERM kills all processes that were started here. SIGUSR1 and SIGUSR2 are only forwarded, unless
-`--signals-to-handle` lists them. SIGHUP is ignored in ring mode and under nohup.
+The `stop_signals` module describes how the launcher reacts to signals.
 
 No process outlives the launcher. The kernel kills its children when it exits, and as a subreaper it
 adopts and kills orphaned descendants.
@@ -16,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import enum
 import functools
 import os
 import signal
@@ -55,8 +54,8 @@ from reknit.job.run.terms import SUPERSEDED, LeaseState
 from reknit.telemetry import environment
 
 from .agent_exit import AgentExitPolicy
-from .command_line import repeat_command
 from .departure import FINISH_EVENT_TIMEOUT, Departure, StopCauses
+from .final_report import print_summary, report_finished_run
 from .host_list_reporter import HostListReporter
 from .log_recovery import LogRecovery
 from .observer import RunObserver
@@ -71,15 +70,11 @@ from .run_spec import (
     count_node_workers,
     new_run_id,
 )
+from .stop_signals import SignalAction, action_for, handled_signals
 from .storage_watchdog import stop_if_storage_stalls
 from .submission import JoinedRun, Submission
 from .summary import (
     RunSummary,
-    final_summary,
-    goodput_line,
-    loss_spike_advice,
-    next_steps,
-    numerical_fault_advice,
     summarize_outcome,
 )
 from .term_lease import RunView, TermLease, broker_key
@@ -95,8 +90,13 @@ _STARTUP_SECONDS = 10.0
 _AGENT_EXIT_MARGIN = 10.0
 # Seconds that the remaining processes may take to exit after the agent.
 _SERVICE_GRACE = 5.0
-# The event categories needed for the summary of a run. They exclude the per-step events.
-_SUMMARY_AREAS = ("job", "node", "worker", "world", "checkpoint")
+
+
+class _RunResult(enum.Enum):
+    """How this node's participation in one run has ended."""
+
+    ENDED = enum.auto()  # The launcher exits.
+    DISPLACED = enum.auto()  # A competing run had precedence, so the launcher tries to join again.
 
 
 class Launcher:
@@ -105,10 +105,10 @@ class Launcher:
     `run` is called once, on the main thread, and passes through these phases:
 
     1. `_connect` starts or finds the broker.
-    2. `_enter` requests or joins a run, which determines `_spec` and `_node`.
-    3. `_join_run` claims the run's term (its right to write checkpoints; see docs/design/runs.md),
-       and supervises the agent until its final exit. If a competing run displaces this one before
-       it has started, the launcher returns to phase 2 with a new run ID.
+    2. `_request_or_join_run` determines `_spec` and `_node`.
+    3. `_execute_run` claims the run's term (its right to write checkpoints; see
+       docs/design/runs.md), and supervises the agent until its final exit. If a competing run
+       displaces this one before it has started, the launcher returns to phase 2 with a new run ID.
     4. `_conclude` determines this node's outcome and prints the summary.
     5. `_shut_down` stops the remaining processes. It also runs after an error in any other phase.
 
@@ -164,8 +164,6 @@ class Launcher:
         # Why and how this node exits.
         self._stop_causes = StopCauses()
         self._agent_exit_code = 0
-        # Whether this node gave up waiting for the broker.
-        self._has_lost_broker = False
         # The outcome as `reknit status --all` shows it.
         self._outcome_text = ""
 
@@ -187,15 +185,7 @@ class Launcher:
 
     async def run(self) -> int:
         """Take part in the job until this node's processes exit, and return the exit code."""
-        handled = {
-            *self._launch.ranks.stop_signals,
-            *process_supervisor.USER_SIGNALS,
-            signal.SIGHUP,
-            signal.SIGQUIT,
-        }
-        # nohup starts a command with SIGHUP ignored, and a handler would undo that.
-        if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:
-            handled.remove(signal.SIGHUP)
+        handled = handled_signals(self._launch.ranks.stop_signals)
         process_supervisor.become_supervisor(self._on_signal)
         for number in handled:
             asyncio.get_running_loop().add_signal_handler(number, self._on_signal, number)
@@ -226,11 +216,13 @@ class Launcher:
         self._background.start(self._plane.watch(bus, self._record_processes))
 
         while True:
-            joined_run = await self._enter(bus)
+            joined_run = await self._request_or_join_run(bus)
             if joined_run.finished is not None:
-                await self._report_finished_run(bus, joined_run.finished)
+                await report_finished_run(
+                    bus, joined_run.finished, self._launch, self._observer, self._screen
+                )
                 return joined_run.finished.outcome
-            if await self._join_run(bus, joined_run):
+            if await self._execute_run(bus, joined_run) is _RunResult.ENDED:
                 break
             spec = msgspec.structs.replace(self._launch.spec, run=new_run_id())
             self._launch = dataclasses.replace(self._launch, spec=spec)
@@ -251,7 +243,7 @@ class Launcher:
         """Return whether the bus is connected to the event log that has opened this node's run."""
         return bus.connected and bus.event_log_id == self._observer.event_log
 
-    async def _enter(self, bus: Bus) -> JoinedRun:
+    async def _request_or_join_run(self, bus: Bus) -> JoinedRun:
         """Wait until the membership service has opened a run for this node."""
         submission = Submission(
             bus,
@@ -275,11 +267,8 @@ class Launcher:
         self._observer.take_part_in(joined_run.spec, joined_run.node, joined_run.event_log)
         return joined_run
 
-    async def _join_run(self, bus: Bus, joined_run: JoinedRun) -> bool:
-        """Run this node's agent.
-
-        Return False if the run never started, because a competing run had precedence.
-        """
+    async def _execute_run(self, bus: Bus, joined_run: JoinedRun) -> _RunResult:
+        """Claim the run's term, follow its events, and run the agent until its final exit."""
         # A joining node uses the run's transport.
         if self._spec.transport != self._launch.spec.transport:
             await check_transport(self._spec.transport, self._node)
@@ -287,7 +276,8 @@ class Launcher:
         self.has_joined_run = True
         self._record_processes()
         await bus.serve(run_service(self._launch.job), self._node, self._reply_with_run)
-        await bus.serve(run_service(self._launch.job), ACTIVE_RUN, self._reply_with_run)
+        if is_first_run:  # Unlike the node's name, this subject is the same for every run.
+            await bus.serve(run_service(self._launch.job), ACTIVE_RUN, self._reply_with_run)
 
         lease = self._start_lease(bus)
         self._lease = lease
@@ -304,8 +294,7 @@ class Launcher:
         subscription = await bus.follow(
             self._on_event, job=self._launch.job, areas=areas, abridged=True
         )
-        self._observer.is_abridged = subscription.is_abridged
-        self._observer.live = True
+        self._observer.finish_replay(is_abridged=subscription.is_abridged)
 
         await lease.wait_for_claim()
         if is_first_run:
@@ -322,10 +311,11 @@ class Launcher:
         is_withdrawn = finished is not None and finished.withdrawn
         was_displaced = has_lost_claim or is_withdrawn
         if self._stop_causes.requested.is_set() or not was_displaced:
-            return True
+            return _RunResult.ENDED
+        bus.on_disconnect.remove(lease.renew_now)
         await subscription.stop()
         await lease.release()
-        return False
+        return _RunResult.DISPLACED
 
     def _start_lease(self, bus: Bus) -> TermLease:
         def observe() -> RunView:
@@ -368,7 +358,7 @@ class Launcher:
             self._stop_causes.fail(event.reason)
 
         lease_events = (JobSubmitted, JobFinished, JobStopRequested, CheckpointFailed)
-        if self._observer.live and isinstance(event, lease_events):
+        if self._observer.is_live and isinstance(event, lease_events):
             self._renew_lease()
 
     def _renew_lease(self) -> None:
@@ -376,7 +366,7 @@ class Launcher:
             self._lease.renew_now()
 
     def _lease_state(self, bus: Bus) -> LeaseState:
-        if self._is_leaving or self._observer.status.stopping:
+        if self._is_leaving or self._observer.status.stop_reason:
             return "stopping"
         if self._is_connected_to_run(bus):
             return "running"
@@ -398,7 +388,7 @@ class Launcher:
             bus = await rendezvous.connect(role, self._plane, source)
         else:
             if self._location.endpoint is not None:
-                self._plane.use(self._location.endpoint)
+                self._plane.use_external_broker(self._location.endpoint)
             else:
                 await self._plane.start_or_join(
                     "run", host=self._location.host, port=self._location.port
@@ -421,22 +411,6 @@ class Launcher:
                 secret=self._launch.secret,
             )
             await self._supervisor.start(program, reduction_servers.has_drained)
-
-    async def _report_finished_run(self, bus: Bus, end: JobFinished) -> None:
-        """Print the outcome of a run that finished before this node joined it."""
-        await bus.read(
-            self._observer.on_event, job=self._launch.job, areas=_SUMMARY_AREAS, abridged=True
-        )
-        verb = "completed" if end.outcome == "completed" else "finished"
-        self._screen.note(
-            f"run {end.run} of job {self._launch.job} {verb} before this node joined, so "
-            "there is nothing to do; add --resume never to train again from step 0"
-        )
-        summary = RunSummary(
-            end.outcome, end.reason, 0.0, self._observer.status, self._observer.failures
-        )
-        for text, color in final_summary(summary):
-            self._screen.note(text, color)
 
     async def _reply_with_run(self, _request: bytes) -> bytes:
         """Reply to a ping with the run's ID, or with no data if this node will not continue it."""
@@ -535,16 +509,15 @@ class Launcher:
     def _give_up_on_broker(self, timeout: float) -> None:
         role = self._location.rendezvous_role
         address = self._plane.endpoint.url if role is None else role.rendezvous
-        self._stop_causes.fatal_error = f"the broker at {address} was unreachable for {timeout:g} s"
-        self._has_lost_broker = True
+        self._stop_causes.record_broker_loss(
+            f"the broker at {address} was unreachable for {timeout:g} s"
+        )
 
     async def _handle_preemption(self) -> None:
         """Wait for a preemption notice, and handle it like SIGTERM."""
         notice = await self._preemption.wait()
         if not self._stop_causes.signals:
-            self._stop_causes.notice = notice
-            self._stop_causes.is_preemption = True
-            self._stop_causes.add_signal(signal.SIGTERM)
+            self._stop_causes.add_preemption_notice(notice)
 
     def _departure(self, bus: Bus) -> Departure:
         return Departure(
@@ -557,14 +530,14 @@ class Launcher:
 
     async def _leave(self, bus: Bus) -> None:
         """Forward the first stop signal to the agent."""
-        self._observer.is_leaving = True
+        self._observer.mark_leaving()
         self._renew_lease()
         # An agent that is still starting has no ranks, and ignores some of the other signals.
         number = self._stop_causes.signals[0] if self._observer.has_joined else signal.SIGTERM
         self._supervisor.signal(AGENT, number)
 
         if self._stop_causes.notice is None:
-            self._stop_causes.notice = await self._preemption.poll()
+            self._stop_causes.explain_signal(await self._preemption.poll())
         if self._stop_causes.notice and self._observer.has_joined:
             # Record the reason for the other nodes.
             bus.post(
@@ -583,7 +556,7 @@ class Launcher:
         assert self._lease is not None
         if outcome == "completed":
             await self._lease.record_completion()
-        await self._observer.find_unannounced_checkpoint()
+        await self._observer.update_status_from_storage()
         status = self._observer.status
         if outcome == "failed" and self._stop_causes.fatal_error and status.finished is None:
             # The run is only interrupted.
@@ -593,39 +566,25 @@ class Launcher:
 
         if self._plane.hosts_broker:
             await departure.wait_for_peers(outcome)
-        await self._print_summary(bus, outcome, reason)
+        summary = await self._verify_and_summarize(bus, outcome, reason)
+        await print_summary(bus, summary, self._launch, self._observer, self._screen)
         return outcome
 
-    async def _print_summary(self, bus: Bus, outcome: str, reason: str) -> None:
+    async def _verify_and_summarize(self, bus: Bus, outcome: str, reason: str) -> RunSummary:
         proof = None
         if outcome != "drained" and bus.connected:
             proof = await verify_ledger(bus, self._launch.job, self._notify)
         await bus.flush(2.0)
-        self._screen.status("")
-
-        status = self._observer.status
-        summary = RunSummary(
+        return RunSummary(
             outcome=outcome,
             reason=reason,
             seconds=time.monotonic() - self._started_at,
-            status=status,
+            status=self._observer.status,
             failures=self._observer.failures,
             proof=proof,
             code=self._agent_exit_code,
             fatal_error=self._stop_causes.fatal_error,
         )
-        command = functools.partial(repeat_command, self._launch)
-        summary_lines = final_summary(summary)
-        summary_lines += next_steps(status, outcome)
-        summary_lines += loss_spike_advice(status, command)
-        summary_lines += numerical_fault_advice(status, command)
-
-        timeline = await self._observer.complete_timeline(bus)
-        goodput = goodput_line(timeline, self._observer.status)
-        # People and schedulers look for the cause of a failure at the end of the output.
-        lines = goodput + summary_lines if outcome == "failed" else summary_lines + goodput
-        for text, color in lines:
-            self._screen.note(text, color)
 
     async def _shut_down(self) -> None:
         """Stop all processes and release the locks. Any earlier phase may have been skipped."""
@@ -656,27 +615,21 @@ class Launcher:
             outcome,
             agent_code=self._agent_exit_code,
             stop_signal=self._stop_causes.first_signal,
-            has_timed_out=self._has_lost_broker or lacked_nodes,
+            has_timed_out=self._stop_causes.has_lost_broker or lacked_nodes,
             is_dismissed=self._observer.was_removed or is_agent_done,
         )
         return exit_code(end)
 
     def _on_signal(self, number: int) -> None:
-        """Forward a signal, or request or force a stop, as the module's docstring describes."""
-        if number == signal.SIGHUP and self._spec.mode == "ring":
-            return
-        if number not in self._launch.ranks.stop_signals:
-            if self._observer.has_joined:
-                self._supervisor.signal(AGENT, number)
-            return
-        if self._stop_causes.signals and number not in (signal.SIGINT, signal.SIGTERM):
-            # A closing terminal, for example, sends SIGHUP twice. That must not shorten the grace
-            # period.
-            return
-        if self._stop_causes.is_preemption and number == signal.SIGTERM:
-            # The preemption notice announced this SIGTERM, so it must not shorten the grace period.
-            return
+        action = action_for(
+            number, self._spec.mode, self._launch.ranks.stop_signals, self._stop_causes
+        )
+        if action is SignalAction.STOP:
+            self._request_stop(number)
+        elif action is SignalAction.FORWARD and self._observer.has_joined:
+            self._supervisor.signal(AGENT, number)
 
+    def _request_stop(self, number: int) -> None:
         self._stop_causes.add_signal(number)
         if self._stop_causes.is_forced:
             self._notify("killing all processes on this node", warning=True)
@@ -690,7 +643,7 @@ class Launcher:
             self._notify(str(notice), warning=True)
         if notice.kind == "given up" and notice.name in {AGENT, "membership"}:
             self._stop_causes.fail(str(notice))
-        if notice.kind == "started" and self._observer.live:
+        if notice.kind == "started" and self._observer.is_live:
             self._record_processes()
 
     def _on_agent_output(self, _name: str, is_stderr: bool, lines: list[str]) -> None:

@@ -241,7 +241,7 @@ def _failure_reason(
         return lifecycle.describe_nan_weights(failures.nan_parameter)
     if fatal_error:
         return fatal_error
-    if failures.unsaved_result and not status.stopping:
+    if failures.unsaved_result and not status.stop_reason:
         return failures.unsaved_result
 
     was_signaled = code > 128  # A stop signal made the agent exit without a grace period.

@@ -112,7 +112,7 @@ def _training_line(status: Status, world: WorldChanged, *, compact: bool) -> str
     if leader is not None and not compact:
         parts.append(_describe_epoch(status, committed))
 
-    loss = status.loss
+    loss = status.losses.latest
     if leader is not None and leader.loss is not None:
         loss = leader.loss
     if loss is not None:

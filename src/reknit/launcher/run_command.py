@@ -33,22 +33,26 @@ def run_node(settings: Settings, script_name: str, args: tuple[str, ...]) -> int
 
     with contextlib.ExitStack() as stack:
         namer = JobNamer(settings, flags, script, home, stack)
+
+        def reserve_name() -> tuple[str, bool]:
+            reserved = namer.reserve()
+            return reserved.name, reserved.resumes
+
         if flags.rendezvous is None:
             rendezvous_role = None
-            directory = home.job(namer.choose())
+            directory = home.job(namer.reserve().name)
         else:
             rendezvous_role = rendezvous.locate(
                 flags.rendezvous,
                 job_id=flags.job,
-                choose_name=lambda: (namer.choose(), namer.resumes),
+                choose_name=reserve_name,
                 secret=secret,
                 home=home,
                 host=settings.node.host,
             )
-            namer.resumes |= rendezvous_role.resumes
             directory = home.job(rendezvous_role.job)
 
-        is_new_job = not directory.path.exists() or directory == namer.created_directory
+        is_new_job = not directory.path.exists() or namer.has_created(directory)
         location = locate_control_plane(settings, home, directory, rendezvous_role)
         key = key_for(home, location, directory.name)
         if key is not None:
@@ -68,7 +72,9 @@ def run_node(settings: Settings, script_name: str, args: tuple[str, ...]) -> int
                 key=key,
                 rendezvous_role=rendezvous_role,
             )
-            launcher = Launcher(namer.apply_to(launch), directory, location, screen)
+            host_resumes = rendezvous_role is not None and rendezvous_role.resumes
+            launch = namer.apply_to(launch, host_resumes=host_resumes)
+            launcher = Launcher(launch, directory, location, screen)
             namer.record_start(directory)
             code = asyncio.run(launcher.run())
             namer.record_exit(directory, code)

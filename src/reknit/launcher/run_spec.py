@@ -408,7 +408,7 @@ def _autoscale(text: str) -> str:
     """Normalize an autoscaling goal, and make a relative deadline such as 6h absolute."""
     goal = scaling_goal.parse(text)
     if goal:
-        goal = goal.by(time.time())
+        goal = goal.with_absolute_deadline(time.time())
     return scaling_goal.text_of(goal)
 
 

@@ -2,6 +2,10 @@
 
 If several nodes request a run at the same time, the service opens one of them, and the other nodes
 join it.
+
+Only one run at a time may write a job's checkpoints, and that period is its *term*. Its launchers
+keep the term alive by renewing *lease* files, so a new run must wait for those to expire. See
+`term_lease`.
 """
 
 from __future__ import annotations
@@ -9,8 +13,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import enum
 import time
-from typing import Literal
+from collections.abc import Callable, Coroutine
+from typing import Any, Generic, TypeVar
 
 import msgspec
 
@@ -30,15 +36,15 @@ from reknit.checkpoint.run_record import RunRecords
 from reknit.config.home import JobDirectory
 from reknit.deploy.job_reader import ACTIVE_RUN, responding_nodes, run_service
 from reknit.events import JobFinished, JobScaled, JobSubmitted, RunRequested, subscriptions
-from reknit.job.run import history, lifecycle, resume
-from reknit.job.run.lifecycle import ExitDecision, JoinDecision, JoiningNode, StartDecision
+from reknit.job.run import history, join_policy, lifecycle, resume
+from reknit.job.run.join_policy import ExitDecision, JoinDecision, JoiningNode, StartDecision
 from reknit.job.run.resume import RunRecord
 from reknit.job.status.worker_counts import format_worker_counts
 
 from .preflight import lasting_fault, wait_for_checkpoint_dir
 from .run_spec import LaunchSpec, check_torch_connections
 from .starting_point import FRESH_START_HINT, choose_starting_point, describe_size, with_weights
-from .term_lease import next_term
+from .term_lease import wait_for_next_term
 
 _RETRY_INTERVAL = 0.2
 # Seconds that an unfinished run's launchers have to reply before the run is replaced.
@@ -49,6 +55,41 @@ _RECONSIDER_INTERVAL = 2.0
 _NOTICE_DELAY = 3.0
 
 _log = log.get("launcher")
+_T = TypeVar("_T")
+
+
+class _Retry(enum.Enum):
+    """Why an attempt to enter a run must be repeated."""
+
+    OUTDATED = enum.auto()  # A run has opened, or the event log was replaced, during the decision.
+    LEASES_ALIVE = enum.auto()  # The interrupted run may still be training.
+    NAME_IN_USE = enum.auto()  # Another local launcher holds this node's name.
+    REQUESTING = enum.auto()  # A new run is being prepared, or has been requested.
+
+
+class _SlowTask(Generic[_T]):
+    """A task that spans several attempts, and keeps its result until it is reset."""
+
+    def __init__(self) -> None:
+        self._task: asyncio.Task[_T] | None = None
+
+    async def poll(self, start: Callable[[], Coroutine[Any, Any, _T]]) -> _T | None:
+        """Start the task if necessary, and wait briefly for its result.
+
+        Returns None if the task is still running, or was reset during the wait.
+        """
+        if self._task is None:
+            self._task = asyncio.create_task(start())
+        await asyncio.wait({self._task}, timeout=_RECONSIDER_INTERVAL)
+        if self._task is None or not self._task.done():
+            return None
+        return self._task.result()
+
+    def reset(self) -> None:
+        """Cancel the task, and discard its result."""
+        if self._task is not None:
+            self._task.cancel()
+        self._task = None
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -118,12 +159,10 @@ class Submission:
         self._run_state = lifecycle.RunState()
         # Set when a run is opened, or the event log is replaced.
         self._decision_outdated = asyncio.Event()
-        # Runs `_prepare`.
-        self._preparation: asyncio.Task[tuple[JobSubmitted, str]] | None = None
-        # Runs `next_term` for `_have_leases_ended`.
-        self._lease_expiry: asyncio.Task[int | None] | None = None
+        self._preparation: _SlowTask[tuple[JobSubmitted, str]] = _SlowTask()
+        self._lease_expiry: _SlowTask[int | None] = _SlowTask()
         # Describes the starting point of the requested run.
-        self._notice: str | None = None
+        self._starting_point_notice: str | None = None
 
     async def enter(self) -> JoinedRun:
         """Wait until this node belongs to a run."""
@@ -146,7 +185,7 @@ class Submission:
                     return entry
 
                 is_notice_due = time.monotonic() - started > _NOTICE_DELAY
-                if entry == "name in use" and is_notice_due and not has_notified:
+                if entry is _Retry.NAME_IN_USE and is_notice_due and not has_notified:
                     self._screen.note(
                         f"waiting for the previous launcher of node {self._launch.node} to exit"
                     )
@@ -168,43 +207,55 @@ class Submission:
     def _invalidate(self) -> None:
         """Mark the current decision as outdated, and cancel the tasks that depend on it."""
         self._decision_outdated.set()
-        for task in (self._preparation, self._lease_expiry):
-            if task is not None:
-                task.cancel()
-        self._lease_expiry = None
-        self._preparation = None
+        self._preparation.reset()
+        self._lease_expiry.reset()
 
-    async def _try_to_enter(self) -> JoinedRun | Literal["name in use", "undecided"]:
+    async def _try_to_enter(self) -> JoinedRun | _Retry:
         """Make one decision and act on it. Return the run, or the reason for another attempt."""
-        launch = self._launch
         run_state = self._run_state
         event_log = self._bus.event_log_id
         decision = await self._decide(run_state)
         if self._decision_outdated.is_set():
-            return "undecided"
-        rejoins = isinstance(decision, JoinDecision) and decision.interrupted
-        if rejoins and not await self._have_leases_ended():
-            return "undecided"
-        if isinstance(decision, ExitDecision):
-            assert run_state.spec is not None
-            return JoinedRun(run_state.spec, launch.node, event_log, decision.end)
+            return _Retry.OUTDATED
+        match decision:
+            case StartDecision():
+                return await self._try_to_start(run_state, decision)
+            case JoinDecision():
+                return await self._try_to_join(run_state, decision, event_log)
+            case ExitDecision():
+                assert run_state.spec is not None
+                return JoinedRun(run_state.spec, self._launch.node, event_log, decision.end)
 
-        node = launch.node if isinstance(decision, StartDecision) else decision.node
-        if not self._node_name_lock.enter_context(self._directory.claim(node)):
-            # Another local launcher holds this node name for a run that is starting or stopping.
-            await asyncio.sleep(_RETRY_INTERVAL)
-            return "name in use"
-        if isinstance(decision, StartDecision):
-            await self._request(run_state, decision)
-            return "undecided"
+    async def _try_to_start(self, run_state: lifecycle.RunState, decision: StartDecision) -> _Retry:
+        if not await self._lock_name_or_back_off(self._launch.node):
+            return _Retry.NAME_IN_USE
+        await self._request(run_state, decision)
+        return _Retry.REQUESTING
 
+    async def _try_to_join(
+        self, run_state: lifecycle.RunState, decision: JoinDecision, event_log: str
+    ) -> JoinedRun | _Retry:
+        if decision.interrupted and not await self._wait_for_lease_expiry():
+            return _Retry.LEASES_ALIVE
+        if not await self._lock_name_or_back_off(decision.node):
+            return _Retry.NAME_IN_USE
+
+        launch = self._launch
         if decision.spec.run == launch.spec.run:
             self._screen.note(f"job {launch.job}: {describe_size(decision.spec)}")
-            if self._notice:
-                self._screen.note(self._notice, "yellow")
+            if self._starting_point_notice:
+                self._screen.note(self._starting_point_notice, "yellow")
         else:
-            await self._join(run_state, decision)
-        return JoinedRun(decision.spec, node, event_log)
+            await self._validate_and_announce_join(run_state, decision)
+        return JoinedRun(decision.spec, decision.node, event_log)
+
+    async def _lock_name_or_back_off(self, node: str) -> bool:
+        """Lock a node name on this machine. If it is taken, pause and return False."""
+        if self._node_name_lock.enter_context(self._directory.claim(node)):
+            return True
+        # Another local launcher holds this node name for a run that is starting or stopping.
+        await asyncio.sleep(_RETRY_INTERVAL)
+        return False
 
     async def _decide(
         self, run_state: lifecycle.RunState
@@ -217,12 +268,13 @@ class Submission:
             return JoinDecision(run_state.spec, launch.node, interrupted=False)
 
         # A ring that any node has joined can be rejoined even if none of its launchers is left.
-        can_be_resumed = run_state.mode == "ring" and bool(run_state.participants)
-        has_launcher = True
+        is_known_abandoned = False
         alive: set[str] = set()
         if run_state.open:
-            if not can_be_resumed:
-                has_launcher = await has_live_launcher(bus, launch.job, launch.node, run_state)
+            if not run_state.can_be_rejoined:
+                is_known_abandoned = not await has_live_launcher(
+                    bus, launch.job, launch.node, run_state
+                )
             alive = await responding_nodes(bus, launch.job, run_state.nodes)
 
         decision = await _decide_with_record(
@@ -230,9 +282,9 @@ class Submission:
             run_state,
             self._joining,
             alive | self._directory.claimed(),
-            has_launcher=has_launcher,
+            has_launcher=not is_known_abandoned,
         )
-        if isinstance(decision, StartDecision) and decision.canceled_run and has_launcher:
+        if isinstance(decision, StartDecision) and decision.canceled_run and not is_known_abandoned:
             # Ping again with a longer timeout before replacing the run. Its leases would prevent a
             # wrong takeover only if this node shares its checkpoint directory.
             alive = await responding_nodes(
@@ -244,21 +296,22 @@ class Submission:
                 )
         return decision
 
-    async def _have_leases_ended(self) -> bool:
-        """Wait briefly for the leases of an interrupted ring to expire.
+    async def _wait_for_lease_expiry(self) -> bool:
+        """Wait briefly for the leases of an interrupted ring, and return whether they expired.
 
         The ring may only look interrupted, because it can train without the broker.
         """
-        if self._lease_expiry is None:
-            waiting = next_term(self._launch, self._broker, self._screen.note, is_independent=False)
-            self._lease_expiry = asyncio.create_task(waiting)
-        expiry = self._lease_expiry
-        await asyncio.wait({expiry}, timeout=_RECONSIDER_INTERVAL)
-        if self._decision_outdated.is_set() or not expiry.done():
-            return False
-        return expiry.result() is not None
+        # Without `is_independent`, the task either returns a term or raises an error.
+        term = await self._lease_expiry.poll(
+            lambda: wait_for_next_term(
+                self._launch, self._broker, self._screen.note, is_independent=False
+            )
+        )
+        return term is not None
 
-    async def _join(self, run_state: lifecycle.RunState, decision: JoinDecision) -> None:
+    async def _validate_and_announce_join(
+        self, run_state: lifecycle.RunState, decision: JoinDecision
+    ) -> None:
         """Check that this node can join another command's run, and print the notices for it.
 
         When it resumes an interrupted run, also request the size that `decision` specifies.
@@ -297,13 +350,10 @@ class Submission:
         If the preparation is not done, return without a request. The next attempt can then join
         another node's run, even while this node's storage hangs.
         """
-        if self._preparation is None:
-            self._preparation = asyncio.create_task(self._prepare(run_state, decision))
-        preparation = self._preparation
-        await asyncio.wait({preparation}, timeout=_RECONSIDER_INTERVAL)
-        if self._decision_outdated.is_set() or not preparation.done():
+        prepared = await self._preparation.poll(lambda: self._prepare(run_state, decision))
+        if prepared is None:
             return
-        spec, self._notice = preparation.result()
+        spec, self._starting_point_notice = prepared
         with contextlib.suppress(LogReplaced, TimeoutError):
             await self._bus.publish(
                 self._launch.job, RunRequested(spec=spec, after=decision.expect_last)
@@ -320,8 +370,9 @@ class Submission:
         """
         launch = self._launch
         await in_thread(wait_for_checkpoint_dir, launch.spec.checkpoint_dir, launch.job)
+        # A run that neither resumes nor replaces a run can start without a term if that is in use.
         is_independent = not (launch.auto_resume or launch.spec.resume or decision.canceled_run)
-        term = await next_term(
+        term = await wait_for_next_term(
             launch, self._broker, self._screen.note, is_independent=is_independent
         )
         spec, notice = await in_thread(_build_submission, launch, run_state, decision)
@@ -353,7 +404,7 @@ async def _decide_with_record(
     interrupted = run_state.open and bool(run_state.participants) and not alive
     if interrupted and same_directory and await _is_obsolete(launch, run_state):
         return StartDecision(launch.spec, run_state.seq, canceled_run=run_state.run)
-    return lifecycle.decide_join(launch.job, run_state, joining, alive, has_launcher=has_launcher)
+    return join_policy.decide_join(launch.job, run_state, joining, alive, has_launcher=has_launcher)
 
 
 async def _is_obsolete(launch: LaunchSpec, run_state: lifecycle.RunState) -> bool:

@@ -171,7 +171,7 @@ def _with_resume_checks(summary: RunSummary, text: str, color: Color) -> tuple[s
     checks = summarize_checks(status, ended=ended, detail=summary.outcome == "completed")
     test = decisive_test(status)
     is_verified = test is not None and test.verdict == "verified"
-    if status.resume_mismatch is not None:
+    if status.resumes.mismatch is not None:
         color = "red"
     elif checks and color == "green" and not is_verified:
         color = "yellow"
@@ -358,7 +358,7 @@ def _reached_step(status: Status) -> int | None:
     world = status.world
     if world is not None and world.members:
         # A rank reports its last step when it exits.
-        has_reported = status.last_step_generation == world.generation
+        has_reported = status.restart.last_step_generation == world.generation
         if status.finished is None and not has_reported:
             return None
     return status.reported.step or 0
@@ -424,9 +424,14 @@ def checkpoint_warning(status: Status, outcome: str) -> str | None:
 
 def _describe_failed_saves(saving: SavingStatus) -> str:
     if saving.step is None:
-        return f"no checkpoint was written: {saving.failures} failed; last error: {saving.failed}"
+        return (
+            f"no checkpoint was written: {saving.failures} failed; last error: "
+            f"{saving.failure_reason}"
+        )
     later = "a later checkpoint" if saving.failures == 1 else f"{saving.failures} later checkpoints"
-    return f"the latest checkpoint is at step {saving.step}; {later} failed: {saving.failed}"
+    return (
+        f"the latest checkpoint is at step {saving.step}; {later} failed: {saving.failure_reason}"
+    )
 
 
 def _no_checkpoint_warning(saving: SavingStatus, steps: int) -> str:

@@ -62,7 +62,7 @@ def broker_key(url: str) -> str:
     return hashlib.sha256(f"{host}/{url}".encode()).hexdigest()[:16]
 
 
-async def next_term(
+async def wait_for_next_term(
     launch: LaunchSpec, broker: str, notify: Callable[[str], None], *, is_independent: bool
 ) -> int | None:
     """Wait until the job's latest term is no longer alive, and return the number of the next one.
@@ -283,7 +283,7 @@ class TermLease:
             if self._claimed_event_log is None and not is_submitter:
                 # This node has a separate directory, whose terms belong to other runs.
                 return False
-            # The storage was full at the request, or a purge has removed the mark.
+            # The storage was full when the run was submitted, or a purge has removed the mark.
             records.mark(spec.run)
 
         standing = records.standing(spec, event_log)

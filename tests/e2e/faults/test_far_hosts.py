@@ -24,8 +24,8 @@ from harness.hosts import Host, Hosts
 from harness.sandbox import Command, Sandbox
 from harness.step_log import StepLog
 from harness.waiting import TIMEOUT, until
-from reknit.deploy.control_plane import SERVICES
 from reknit.deploy.embedded_broker import binary
+from reknit.deploy.service_health import SERVICES
 from support.clusters import CONFIG
 from support.runs.multi_host_job import network
 from support.runs.step_notes import SCRIPT, assert_matches_baseline, wait_until_training_together

@@ -17,7 +17,7 @@ from harness.processes import send_signal
 from harness.sandbox import Sandbox
 from harness.step_log import Step, StepLog
 from harness.waiting import TIMEOUT, until
-from reknit.deploy.control_plane import SERVICES
+from reknit.deploy.service_health import SERVICES
 from support.clusters import Cluster
 from support.runs.step_notes import SCRIPT, assert_matches_baseline, wait_until_training_together
 from support.runs.timings import record

@@ -22,7 +22,7 @@ from reknit.cli.app import application
 from reknit.config.resolve import INTERNAL_ENV, resolve
 from reknit.config.settings import NAMES, NodeSettings, env_names
 from reknit.deploy import broker_lookup
-from reknit.deploy.control_plane import SERVICES
+from reknit.deploy.service_health import SERVICES
 from reknit.services.monitor.metrics import STATES
 from reknit.services.monitor.providers import kubernetes
 from support.reference_pages import documented_metrics

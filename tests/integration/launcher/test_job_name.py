@@ -41,11 +41,12 @@ def test_requeued_job_keeps_its_name_with_another_host_id_and_state_directory(
     first, second = (
         namer(tmp_path / host, rdzv_endpoint=host, rdzv_id=host, **flags) for host in "ab"
     )
-    name = first.choose()
+    original = first.reserve()
     monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
-    assert namer(tmp_path, "--other", rdzv_endpoint="b", **flags).choose() != name
-    assert second.choose() == name
-    assert (first.resumes, second.resumes) == (False, True)
+    assert namer(tmp_path, "--other", rdzv_endpoint="b", **flags).reserve().name != original.name
+    requeued = second.reserve()
+    assert requeued.name == original.name
+    assert (original.resumes, requeued.resumes) == (False, True)
 
 
 def test_resume_reports_changed_variables_but_not_changed_endpoints(
@@ -54,7 +55,7 @@ def test_resume_reports_changed_variables_but_not_changed_endpoints(
     for requeues, host in enumerate("ab"):
         monkeypatch.setenv("SLURM_RESTART_COUNT", str(requeues))
         monkeypatch.setenv("SEED", host)
-        namer(tmp_path, nnodes="2", rdzv_endpoint=host, rdzv_id=host).choose()
+        namer(tmp_path, nnodes="2", rdzv_endpoint=host, rdzv_id=host).reserve()
     assert "differs in SEED;" in capfd.readouterr().err
 
 
@@ -64,7 +65,7 @@ def test_further_claims_reveal_nothing_more_about_a_secret(
     monkeypatch.setenv("PASSWORD", "hunter2")
     for job_id in "12":
         monkeypatch.setenv("SLURM_JOB_ID", job_id)
-        namer(tmp_path).choose()
+        namer(tmp_path).reserve()
     first, second = (
         json.loads(path.read_bytes())["invocation"]["variables"]
         for path in tmp_path.rglob("1.json")
@@ -75,7 +76,14 @@ def test_further_claims_reveal_nothing_more_about_a_secret(
 def test_concurrent_commands_receive_different_names(tmp_path: Path) -> None:
     with ThreadPoolExecutor(4) as pool:
         assert (
-            len(set(pool.map(JobNamer.choose, [namer(tmp_path, node=node) for node in "abcd"])))
+            len(
+                set(
+                    pool.map(
+                        lambda each: each.reserve().name,
+                        [namer(tmp_path, node=node) for node in "abcd"],
+                    )
+                )
+            )
             == 4
         )
 
@@ -84,7 +92,7 @@ def test_unfinished_run_is_reported_until_it_completes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     def notice(*args: str) -> str:
-        namer(tmp_path, *args).choose()
+        namer(tmp_path, *args).reserve()
         return capfd.readouterr().err
 
     monkeypatch.delenv("SLURM_JOB_ID")

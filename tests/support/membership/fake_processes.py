@@ -108,7 +108,7 @@ class FakeProcesses:
                 pid=1,
                 nproc=nproc,
                 client_id=next(self._client),
-                gossip=f"{name}:7000",
+                gossip_address=f"{name}:7000",
             )
         )
 

@@ -22,8 +22,8 @@ from reknit.events import (
     JobStopRequested,
     JobSubmitted,
 )
-from reknit.job.run import lifecycle, resume
-from reknit.job.run.lifecycle import ExitDecision, JoinDecision, JoiningNode, StartDecision
+from reknit.job.run import join_policy, lifecycle, resume
+from reknit.job.run.join_policy import ExitDecision, JoinDecision, JoiningNode, StartDecision
 from support.membership.fake_cluster import JOB
 from support.membership.fake_processes import TERMS
 from support.membership.process_model import GRACE, Process
@@ -150,7 +150,7 @@ class Job(Workers):
         self._runs += 1
         spec = msgspec.structs.replace(self.spec, run=f"r{self._runs}")
         try:
-            decision = lifecycle.decide_join(
+            decision = join_policy.decide_join(
                 JOB, state, JoiningNode(spec, node, True, self.identity), alive
             )
         except UsageError:
@@ -239,8 +239,8 @@ class Job(Workers):
         if launcher.joined:
             left = AgentLeft(
                 node=launcher.name,
-                arrival=launcher.joined,
-                swept=True,
+                lost_join_seq=launcher.joined,
+                is_from_subreaper=True,
                 reason="its agent was killed",
             )
             self.later(self.rng.uniform(0.005, 0.05), lambda: self.publish(left) and None)

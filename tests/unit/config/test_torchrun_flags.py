@@ -32,8 +32,8 @@ from reknit.config.torchrun_flags import (
 from reknit.deploy import local_addresses, rendezvous
 from reknit.events import AgentJoined, AgentLeft, Event, JobFinished, JobSubmitted
 from reknit.events.subjects import valid_name
-from reknit.job.run import lifecycle
-from reknit.job.run.lifecycle import ExitDecision, JoinDecision, JoiningNode, StartDecision
+from reknit.job.run import join_policy, lifecycle
+from reknit.job.run.join_policy import ExitDecision, JoinDecision, JoiningNode, StartDecision
 
 ROOT = Path(__file__).parents[3]
 ACTIONS = [
@@ -254,7 +254,7 @@ def decide(
     run_state = lifecycle.RunState()
     for seq, event in enumerate((spec, JOINED, *events), 1):
         run_state = lifecycle.apply_event(run_state, event, seq)
-    return lifecycle.decide_join(
+    return join_policy.decide_join(
         "j", run_state, joining_node, alive.split(), has_launcher=bool(alive)
     )
 

@@ -94,12 +94,12 @@ def test_final_warning_describes_resumable_state(
 
 def test_failure_reported_by_several_writers_counts_once() -> None:
     found = status(failed("a"), failed("a", "w1 cannot write to /ck: No space left on device"))
-    assert (found.saving.failures, found.saving.failed) == (1, FULL)
+    assert (found.saving.failures, found.saving.failure_reason) == (1, FULL)
 
 
 def test_late_failure_does_not_revert_committed_checkpoint() -> None:
     found = status(committed("a", 20), failed("a"))
-    assert (found.saving.failures, found.saving.failed, found.saving.step) == (0, "", 20)
+    assert (found.saving.failures, found.saving.failure_reason, found.saving.step) == (0, "", 20)
 
 
 def test_request_is_shown_until_a_checkpoint_ends() -> None:

@@ -490,7 +490,7 @@ def test_run_stopped_after_last_step_completes_only_when_saved(
     error: str | None, outcome: str
 ) -> None:
     ended = status(exited("w1", 0, expected=True))
-    ended = dataclasses.replace(ended, terms=TERMS, stopping="a stop was requested")
+    ended = dataclasses.replace(ended, terms=TERMS, stop_reason="a stop was requested")
     ended = dataclasses.replace(ended, committed=ended.steps)
     finished = WorkerFinished(
         worker="w1", incarnation=1, generation=1, step=ended.steps, save_error=error

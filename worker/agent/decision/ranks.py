@@ -225,7 +225,7 @@ def _announce_idle_processes(state: AgentState) -> Decision:
         members=members,
         node_rank=state.node_rank,
         depends_on_rank=state.depends_on_rank,
-        checked=checked,
+        checked_generation=checked,
     )
     state = replace(
         state, announced_members=members, announcement_count=state.announcement_count + 1

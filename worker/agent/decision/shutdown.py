@@ -256,7 +256,7 @@ def _end(state: AgentState) -> Decision:
     left = AgentLeft(
         node=state.node,
         reason=state.exit_reason,
-        joined=state.joined_seq,
+        own_join_seq=state.joined_seq,
         done=done,
         gave_up=gave_up,
     )

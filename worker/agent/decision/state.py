@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import Concatenate, Literal, ParamSpec
 
 from reknit import events
+from reknit.events.node import NEVER_CHECKED
 
 from .actions import Action
 from .frozen_process import StallState
@@ -169,7 +170,7 @@ class Health:
 
     latest_attempt: int = 0
     required_generation: int = 0
-    passed_generation: int = -1
+    passed_generation: int = NEVER_CHECKED
     running_generation: int | None = None
     retry_at: float | None = None
 

@@ -185,7 +185,7 @@ def batches_of_loader(
         order: Order = "shuffled" if type(sampler) is RandomSampler else "in order"
         left_out = samples % size if loader.drop_last else 0
         schedule = SampleSchedule(
-            samples, size, slots, epochs, seed, order=order, left_out=left_out
+            samples, size, slots, epochs, seed, order=order, dropped_samples=left_out
         )
     else:
         sampler_order = SamplerOrder(loader, samples, seed)

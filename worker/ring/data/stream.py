@@ -150,14 +150,14 @@ class StreamReader:
         lane = layout.lane(position.slot)
         reader = self._reader(position.epoch, lane)
 
-        offset = layout.begin(step_in_epoch, position.slot)
-        next_offset = layout.begin(step_in_epoch + 1, position.slot)
+        offset = layout.start_offset(step_in_epoch, position.slot)
+        next_offset = layout.start_offset(step_in_epoch + 1, position.slot)
         lookahead = max(_LOOKAHEAD_SAMPLES, layout.size) if layout.drop_last else _LOOKAHEAD_SAMPLES
-        keep_from = layout.begin(max(0, step_in_epoch - _KEPT_STEPS), 0)
+        keep_from = layout.start_offset(max(0, step_in_epoch - _KEPT_STEPS), 0)
         samples = reader.samples(
             offset, next_offset + lookahead, self._resume_point(position), keep_from=keep_from
         )
-        start, end = layout.samples(offset, reader.length)
+        start, end = layout.sample_range(offset, reader.length)
         if position.is_guessed and start == end:
             raise UsageError(
                 f"cannot resume at step {step_in_epoch}, because the stream ends before that step",
@@ -175,11 +175,13 @@ class StreamReader:
     ) -> LaneNote | None:
         """Return a note if a micro-batch is not full, ends its slot or has a resume point."""
         layout = self._layout
-        next_offset = layout.begin(position.step_in_epoch + 1, position.slot)
-        next_start, next_end = layout.samples(next_offset, reader.length)
+        next_offset = layout.start_offset(position.step_in_epoch + 1, position.slot)
+        next_start, next_end = layout.sample_range(next_offset, reader.length)
         has_ended = next_start == next_end
         packed = b""
-        if position.step_in_epoch > 0 and layout.marked(layout.lane(position.slot), offset):
+        if position.step_in_epoch > 0 and layout.should_snapshot(
+            layout.lane(position.slot), offset
+        ):
             packed = _pack_resume_point(reader.resume_point_at(offset, size))
         if size == layout.size and not has_ended and not packed:
             return None
@@ -190,7 +192,7 @@ class StreamReader:
             return None
         saved_step, packed = position.resume_point
         state, samples, digest = msgpack_codec.unpack(packed)
-        return ResumePoint(self._layout.begin(saved_step, 0), state, samples, digest)
+        return ResumePoint(self._layout.start_offset(saved_step, 0), state, samples, digest)
 
     def _open(self, epoch: int, lane: int) -> PartitionReader:
         def seed(offset: int) -> None:
@@ -198,7 +200,9 @@ class StreamReader:
             self._seeder.seed_data(xxhash.xxh3_64_intdigest(key.encode()) >> 1)
 
         return PartitionReader(
-            partial(self._partitioner.open, lane, epoch), seed, partial(self._layout.marked, lane)
+            partial(self._partitioner.open, lane, epoch),
+            seed,
+            partial(self._layout.should_snapshot, lane),
         )
 
 
@@ -293,15 +297,15 @@ class StreamBatches(Batches):
 
     def ends_epoch(self, step: int) -> bool:
         """Return whether the committed step ``step`` used the last samples of its epoch."""
-        return self._position.first == step + 1 and step >= 0
+        return self._position.epoch_start_step == step + 1 and step >= 0
 
     def is_exhausted(self) -> bool:
         """Return whether the last epoch has ended."""
-        return self._position.over
+        return self._position.is_finished
 
     def advance_after_commit(self, step: int, notes: Sequence[tuple[int, LaneNote]]) -> None:
         """Advance the position by what each micro-batch of a committed step has read."""
-        self._last_committed = _StepSize(step, stream_position.count(notes, self._layout))
+        self._last_committed = _StepSize(step, stream_position.count_samples(notes, self._layout))
         after = self._position.after(step, notes, self._layout)
         if after.epoch != self._position.epoch:
             self._previous_epoch = self._position
@@ -335,7 +339,7 @@ class StreamBatches(Batches):
 
     def _position_at(self, step: int) -> StreamPosition:
         """Return the position for ``step``, which may be the last step of the previous epoch."""
-        return self._position if step >= self._position.first else self._previous_epoch
+        return self._position if step >= self._position.epoch_start_step else self._previous_epoch
 
     # Micro-batches
 
@@ -345,7 +349,7 @@ class StreamBatches(Batches):
 
     def auditable(self, step: int, /) -> bool:
         """Return whether a peer's micro-batch in ``step`` can be read cheaply to verify it."""
-        offset = self._layout.begin(step - self._position.first, 0)
+        offset = self._layout.start_offset(step - self._position.epoch_start_step, 0)
         can_resume_all_lanes = len(self._position.states) == self._layout.lanes
         return offset <= stream_position.MAX_REREAD_SAMPLES or can_resume_all_lanes
 
@@ -356,7 +360,7 @@ class StreamBatches(Batches):
         if position.resume_point is not None:
             saved_step, _ = position.resume_point
             nearest_step = max(nearest_step, saved_step)
-        distance = self._layout.begin(position.step_in_epoch, 0) - self._layout.begin(
+        distance = self._layout.start_offset(position.step_in_epoch, 0) - self._layout.start_offset(
             nearest_step, 0
         )
         return distance > stream_position.MAX_REREAD_SAMPLES
@@ -383,7 +387,9 @@ class StreamBatches(Batches):
             for (epoch, lane), reached in self._last_read_steps.items()
             if epoch == position.epoch
         }
-        self._last_read_steps[position.epoch, self._layout.lane(slot)] = step - position.first
+        self._last_read_steps[position.epoch, self._layout.lane(slot)] = (
+            step - position.epoch_start_step
+        )
         self._read_ranges = {
             (read_step, read_slot): span
             for (read_step, read_slot), span in self._read_ranges.items()
@@ -401,7 +407,7 @@ class StreamBatches(Batches):
         is_last_epoch = is_limited_by_epochs and position.epoch + 1 >= self.schedule.epochs
         return BatchPosition(
             epoch=position.epoch,
-            step_in_epoch=step - position.first,
+            step_in_epoch=step - position.epoch_start_step,
             slot=slot,
             is_last_epoch=is_last_epoch,
             resume_point=position.states.get(self._layout.lane(slot)),

@@ -95,7 +95,9 @@ class JobEventListener:
                 driver.send(ev.RunStopRequested())
             case WorkerRefused() if self._is_this_worker(event):
                 driver.send(ev.Failed(RefusedByJob(event.reason)))
-            case AgentJoined(again=True, run=driver.context.run, node=driver.context.node):
+            case AgentJoined(
+                is_reregistration=True, run=driver.context.run, node=driver.context.node
+            ):
                 driver.sink.register_again(self._caught_up())
             case ChaosRequested():
                 self._faults.on_request(event)

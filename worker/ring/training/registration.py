@@ -66,7 +66,7 @@ class Registration:
         parameters = [parameter for _, parameter in self._tracked.parameters()]
         terms = Terms(
             **dataclasses.asdict(schedule),
-            drawn=self._batches.first_order_digest or 0,
+            sampler_order_digest=self._batches.first_order_digest or 0,
             accumulate=self._accumulate,
             block_size=self._driver.state.config.block_size,
             gradient_dtype=context.gradient_dtype,

@@ -16,8 +16,8 @@ from reknit.config.child_process_env import Endpoint
 from reknit.config.home import ControlDirectory, Home
 from reknit.config.settings import Settings, get_help_text
 from reknit.deploy import broker_lookup, local_addresses, process_supervisor, reduction_servers
-from reknit.deploy.control_plane import SERVICES
 from reknit.deploy.process_supervisor import Program
+from reknit.deploy.service_health import SERVICES
 from reknit.events.subjects import valid_name
 from reknit.launcher import run_spec
 

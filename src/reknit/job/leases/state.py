@@ -126,7 +126,7 @@ def apply_event(state: Leases, event: Event) -> Leases:  # noqa: C901, PLR0911, 
             return _set_reassignable_in_all_leases(
                 state, lambda holder: holder.worker == event.worker, is_reassignable=is_stopped
             )
-        case AgentLeft() | AgentJoined(again=False):
+        case AgentLeft() | AgentJoined(is_reregistration=False):
             return _set_reassignable_in_all_leases(
                 state,
                 lambda holder: state.nodes.get(holder.worker) == event.node,

@@ -15,8 +15,11 @@ from array import array
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from reknit.events import CheckpointRestored, JobFinished, OrderDrawn, Range, StepsCommitted
-from reknit.job.sampling.sample_order import SampleSchedule
+from reknit._utils.errors import UsageError
+from reknit.events import CheckpointRestored, JobFinished, OrderDrawn, Range, StepsCommitted, Terms
+from reknit.job.sampling.sample_order import SampleSchedule, schedule_of
+
+from .spans import StepSpan, can_compare_all_steps, first_difference, merge_spans
 
 
 class SlotOwner(NamedTuple):
@@ -120,34 +123,15 @@ class Contradiction:
     text: str
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class StepSpan:
-    """The consecutive steps `[first, end)`, all computed with the same micro-batch assignment."""
+@dataclasses.dataclass(slots=True)
+class LedgerCounts:
+    """The statistics of a run. `report.Proof` describes the fields of the same names."""
 
-    first: int
-    end: int
-    generation: int
-    # Index of the assignment in `StepHistory.known_owners`.
-    owners_index: int
-    # Sequence number of the record with the first step.
-    first_seq: int
-    # Sequence number of the record with the last step.
-    last_seq: int
-    # Rolling hashes of the last steps. Earlier ones were discarded or never reported.
-    chains: array[int]
-    # Number of failed members that the ring bypassed. Higher means later within a generation.
-    bypassed_members: int = 0
-
-    @property
-    def ring_version(self) -> tuple[int, int]:
-        """A key that orders spans by how recently their ring was formed."""
-        return self.generation, self.bypassed_members
-
-    def part(self, first: int, end: int) -> StepSpan:
-        """Return a copy of this span that is restricted to the steps `[first, end)`."""
-        dropped = self.end - len(self.chains)
-        chains = self.chains[max(first - dropped, 0) : max(end - dropped, 0)]
-        return dataclasses.replace(self, first=first, end=end, chains=chains)
+    rollbacks: int = 0
+    lost_steps: int = 0
+    computed_again: int = 0
+    duplicates: int = 0
+    compared: int = 0
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -170,7 +154,7 @@ class StepHistory:
     affected steps are then added to `missing_hash_ranges`, and the caller must rebuild the history
     from the event log, passing those steps as `protected_ranges`.
 
-    `exactly_once.Ledger` builds the history in log order. It sets `schedule` when a worker
+    `exactly_once.Ledger` builds the history in log order. It calls `configure` when a worker
     registers, calls `inherit` if the run resumes an earlier one, and then calls `commit` for each
     record and `restore` for each restore. Invalid records are added to `problems` permanently,
     whereas a later rollback can remove an entry from `contradictions`.
@@ -185,34 +169,37 @@ class StepHistory:
         self.run = run
         self.schedule: SampleSchedule | None = None
         self.finished: JobFinished | None = None
-        self.spans: list[StepSpan] = []
-        self.missing_hash_ranges: set[tuple[int, int]] = set()
-        self.known_owners: list[tuple[SlotOwner, ...]] = []
-        self._owner_numbers: dict[tuple[SlotOwner, ...], int] = {}
-        self._unmerged_spans = unmerged_spans
-        self._protected_ranges = tuple(protected_ranges)
-        # Number of spans at which old spans are merged.
-        self._merge_threshold = 2 * unmerged_spans
-        self.restores: list[LedgerRollback] = []
-        # The order that the script's sampler drew, by epoch.
-        self.orders: dict[int, OrderDrawn] = {}
-        # `report.Proof` describes these counters.
-        self.rollbacks = 0
-        self.lost_steps = 0
-        self.computed_again = 0
-        self.duplicates = 0
-        self.compared = 0
-        # Number of steps in a state that the script loaded itself.
-        self.script_loaded_steps = 0
-        # Number of steps, from step 0 on, that a restored checkpoint records as verified.
-        self.verified_steps = 0
-        self.inherited: Inherited | None = None
         # True in restart mode, which does not track samples.
         self.is_restart_mode = False
+        # The order that the script's sampler drew, by epoch.
+        self.orders: dict[int, OrderDrawn] = {}
+
+        # The committed steps.
+        self.spans: list[StepSpan] = []
+        self.known_owners: list[tuple[SlotOwner, ...]] = []
+        self._owner_numbers: dict[tuple[SlotOwner, ...], int] = {}
+        self.restores: list[LedgerRollback] = []
         # Whether the history has ever contained a step, including inherited ones.
         self.has_had_steps = False
         # Whether this run has committed a step itself.
         self._has_own_steps = False
+
+        # The origin of the steps that precede this run.
+        self.inherited: Inherited | None = None
+        # Number of steps in a state that the script loaded itself.
+        self.script_loaded_steps = 0
+        # Number of steps, from step 0 on, that a restored checkpoint records as verified.
+        self.verified_steps = 0
+
+        # The limits on memory use.
+        self.missing_hash_ranges: set[tuple[int, int]] = set()
+        self._unmerged_spans = unmerged_spans
+        self._protected_ranges = tuple(protected_ranges)
+        # Number of spans at which old spans are merged.
+        self._merge_threshold = 2 * unmerged_spans
+
+        # The findings.
+        self.counts = LedgerCounts()
         self.problems: list[str] = []
         self.contradictions: list[Contradiction] = []
 
@@ -220,6 +207,14 @@ class StepHistory:
     def end(self) -> int:
         """The index of the step that follows the latest committed step."""
         return self.spans[-1].end if self.spans else 0
+
+    def configure(self, terms: Terms) -> None:
+        """Replace the sample schedule. An invalid configuration is reported in `problems`."""
+        try:
+            self.schedule = schedule_of(terms)
+        except UsageError as error:
+            self.schedule = None
+            self.problems.append(f"the run configuration is invalid: {error}")
 
     def commit(self, record: StepsCommitted, seq: int) -> None:
         """Add the steps of a `StepsCommitted` event to the run's history.
@@ -250,8 +245,8 @@ class StepHistory:
         )
         if self._insert_span(span):
             self._has_own_steps = True
-            self.computed_again += record.computed_again
-            self.compared += record.compared
+            self.counts.computed_again += record.computed_again
+            self.counts.compared += record.compared
 
     def _record_order(self, event: OrderDrawn, seq: int) -> None:
         """Record the order that a sampler produced for an epoch, and check that workers agree."""
@@ -263,7 +258,7 @@ class StepHistory:
             )
 
     def _insert_span(self, new: StepSpan) -> bool:
-        """Insert a range of committed steps, and return whether the history changed."""
+        """Insert a range of committed steps, and return whether any of them was accepted as new."""
         self.has_had_steps = True
         if new.first >= self.end:
             self.spans.append(new)
@@ -280,7 +275,8 @@ class StepHistory:
         changed = False
         cuts = {new.first, new.end}
         for old in overlapping:
-            cuts |= {old.first, old.end, self._first_difference(old, new)}
+            self._request_rebuild_if_needed(old, new)
+            cuts |= {old.first, old.end, first_difference(old, new)}
         for first, last in itertools.pairwise(sorted(cuts)):
             parts = [
                 span.part(first, last)
@@ -297,34 +293,20 @@ class StepHistory:
         self.spans[start:end] = resolved
         return changed
 
-    def _first_difference(self, old: StepSpan, new: StepSpan) -> int:
-        """Return the first step at which two overlapping spans have different rolling hashes.
-
-        If no hash differs, the result is the end of the steps that both reports cover.
-        """
-        first = max(old.first, new.first)
-        end = min(old.end, new.end)
-        old_hashes = old.part(first, end).chains
-        new_hashes = new.part(first, end).chains
-        comparable = min(len(old_hashes), len(new_hashes))
-        # A merged span lacks the hashes and record numbers of its steps, so request a rebuild.
-        if comparable < end - first or old.first_seq != old.last_seq:
-            self.missing_hash_ranges.add((first, end))
-
-        # A span keeps the hashes of its last steps, so they are aligned at the end.
-        for offset in range(-comparable, 0):
-            if old_hashes[offset] != new_hashes[offset]:
-                return end + offset
-        return end
+    def _request_rebuild_if_needed(self, old: StepSpan, new: StepSpan) -> None:
+        if not can_compare_all_steps(old, new):
+            self.missing_hash_ranges.add((max(old.first, new.first), min(old.end, new.end)))
 
     def _resolve(self, old: StepSpan, new: StepSpan) -> tuple[StepSpan, bool]:
         """Choose which of two reports of the same steps to keep, and record any conflict.
 
-        Returns the chosen report and whether it changes the history.
+        Returns the chosen report, and whether `new` is accepted as a valid recomputation. A
+        conflicting report is never accepted, even if it is kept.
         """
-        same = self._first_difference(old, new) == old.end
+        self._request_rebuild_if_needed(old, new)
+        same = first_difference(old, new) == old.end
         if same and old.owners_index == new.owners_index:
-            self.duplicates += old.end - old.first
+            self.counts.duplicates += old.end - old.first
             return dataclasses.replace(old, generation=min(old.generation, new.generation)), False
 
         is_newer = new.ring_version > old.ring_version
@@ -357,27 +339,7 @@ class StepHistory:
         `unmerged_spans` ranges are kept.
         """
         cut = max(len(self.spans) - unmerged_spans, 0)
-        old = self.spans[:cut]
-        self.spans = self.spans[cut:]
-        merged: list[StepSpan] = []
-        follows_protected = True
-        for span in old:
-            is_protected = any(
-                first < span.end and span.first < end for first, end in self._protected_ranges
-            )
-            may_merge = not is_protected and not follows_protected
-            last = merged[-1] if may_merge else span  # A span never merges with itself.
-            is_contiguous = last.end == span.first and last.generation == span.generation
-            if is_contiguous and last.owners_index == span.owners_index:
-                merged[-1] = dataclasses.replace(
-                    last, end=span.end, last_seq=span.last_seq, chains=span.chains[-1:]
-                )
-            elif is_protected:
-                merged.append(span)
-            else:
-                merged.append(dataclasses.replace(span, chains=span.chains[-1:]))
-            follows_protected = is_protected
-        self.spans = merged + self.spans
+        self.spans = merge_spans(self.spans[:cut], self._protected_ranges) + self.spans[cut:]
         self._merge_threshold = len(self.spans) + self._unmerged_spans
 
     def restore(self, event: CheckpointRestored, seq: int) -> None:
@@ -390,20 +352,20 @@ class StepHistory:
             cut = span.end
             if restore.fences(span.generation, span.end - 1):
                 cut = max(span.first, event.step)
-            self.lost_steps += span.end - cut
+            self.counts.lost_steps += span.end - cut
             if cut > span.first:
                 kept.append(span.part(span.first, cut))
         self.spans = kept
         if self.inherited is not None:
             self.inherited = Inherited(self.inherited.history, min(self.inherited.step, event.step))
         if self._has_own_steps:
-            self.rollbacks += 1
+            self.counts.rollbacks += 1
         self.contradictions = [
             conflict
             for conflict in self.contradictions
             if not restore.fences(conflict.generation, conflict.step)
         ]
-        recorded_chain = self.chain_before(event.step) if event.chain else 0
+        recorded_chain = self.request_hash_before(event.step) if event.chain else 0
         last = self.span_at(event.step - 1)
         if last is not None and recorded_chain and recorded_chain != event.chain:
             self.problems.append(
@@ -419,7 +381,7 @@ class StepHistory:
             return self.spans[place]
         return None
 
-    def chain_before(self, step: int) -> int:
+    def request_hash_before(self, step: int) -> int:
         """Return the rolling hash of all steps before `step`, or 0 if it is unknown.
 
         If the hash was discarded, its step is added to `missing_hash_ranges`.
@@ -455,8 +417,12 @@ class StepHistory:
         batches = {schedule.batch for schedule in schedules if schedule is not None}
         if step == original_step and len(batches) == 1:
             self.spans = inherited_spans
-        elif 0 < original_step == sum(span.end - span.first for span in inherited_spans):
-            # The batch size changed, so the step numbers differ, but the same samples were used.
+            return
+
+        # The batch size changed, so the same samples have other step numbers. A history with gaps
+        # cannot be renumbered, so nothing is inherited from it.
+        inherited_steps = sum(span.end - span.first for span in inherited_spans)
+        if inherited_spans and inherited_steps == original_step:
             self.spans = [
                 dataclasses.replace(
                     inherited_spans[-1], first=0, end=step, first_seq=inherited_spans[0].first_seq

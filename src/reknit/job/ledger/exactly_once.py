@@ -43,10 +43,11 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.job.sampling.permutation import permute
-from reknit.job.sampling.sample_order import SampleSchedule, schedule_of
+from reknit.job.sampling.sample_order import SampleSchedule
 
-from .committed_steps import StepHistory, StepSpan
+from .committed_steps import StepHistory
 from .report import EpochProof, Proof
+from .spans import StepSpan
 
 # Further problems are only counted.
 MAX_PROBLEMS = 20
@@ -109,7 +110,9 @@ class Ledger:
                 self._history_for(run).is_restart_mode = event.mode != "ring"
             case WorkerRegistered():
                 self._terms[event.worker, event.incarnation] = event.terms
-                self._set_schedule_if_missing(self._history_for(event.run), event.terms)
+                history = self._history_for(event.run)
+                if history.schedule is None:
+                    history.configure(event.terms)
             case WorldChanged(mode="ring", run=run, status="running", members=members):
                 self._set_schedule_from_members(
                     self._history_for(run),
@@ -129,13 +132,6 @@ class Ledger:
             self.histories[run] = StepHistory(run, self._unmerged_spans, self._protected_ranges)
         return self.histories[run]
 
-    def _set_schedule_if_missing(self, history: StepHistory, terms: Terms) -> None:
-        if history.schedule is None:
-            try:
-                history.schedule = schedule_of(terms)
-            except UsageError as error:
-                history.problems.append(f"the run configuration is invalid: {error}")
-
     def _set_schedule_from_members(
         self, history: StepHistory, members: list[tuple[str, int]]
     ) -> None:
@@ -145,8 +141,7 @@ class Ledger:
             return
         for member in members:
             if member in self._terms:
-                history.schedule = None
-                self._set_schedule_if_missing(history, self._terms[member])
+                history.configure(self._terms[member])
                 return
 
     def _restore(self, event: CheckpointRestored, seq: int) -> None:
@@ -174,17 +169,18 @@ class Ledger:
             other
             for other in earlier
             if _is_continuation(history.schedule, other.schedule, event)
-            and other.chain_before(before)
+            and other.request_hash_before(before)
         ]
         for other in compatible:
-            if other.chain_before(before) == event.chain:
+            if other.request_hash_before(before) == event.chain:
                 return other
         return compatible[0] if compatible else None
 
 
 def _original_step(event: CheckpointRestored) -> int:
     """Return the checkpoint's step count in the numbering of the run that wrote it."""
-    return event.step if event.counted < 0 else event.counted
+    is_renumbered = event.counted >= 0
+    return event.counted if is_renumbered else event.step
 
 
 def _is_continuation(
@@ -261,7 +257,7 @@ def prove(history: StepHistory | None, max_counted: int = MAX_COUNTED) -> Proof:
     if schedule is not None:
         if not schedule.open_ended:
             total_steps = schedule.steps
-        if schedule.order == "drawn":
+        if schedule.order == "drawn":  # The script's sampler determines the order.
             epochs = _verify_drawn_epochs(history, schedule)
         elif schedule.order != "stream" and not schedule.endless:
             # Otherwise the sample count is unknown.
@@ -290,12 +286,12 @@ def prove(history: StepHistory | None, max_counted: int = MAX_COUNTED) -> Proof:
         from_checkpoint=steps - sum(span.end - span.first for span in history.spans),
         steps_in_all=total_steps,
         samples=sum(proof.samples for proof in epochs),
-        rollbacks=history.rollbacks,
-        lost_steps=history.lost_steps,
+        rollbacks=history.counts.rollbacks,
+        lost_steps=history.counts.lost_steps,
         generations=len({span.generation for span in history.spans}),
-        computed_again=history.computed_again,
-        compared=history.compared,
-        duplicates=history.duplicates,
+        computed_again=history.counts.computed_again,
+        compared=history.counts.compared,
+        duplicates=history.counts.duplicates,
         problems=tuple(problems),
         missing=missing,
         claim=_claim(schedule, epochs, history),
@@ -323,6 +319,7 @@ def _proven_spans(history: StepHistory) -> list[StepSpan]:
     return [stored, *later]
 
 
+# The keys are values of `events.common.Order` for data without sample indices.
 _CLAIMS = {
     "draws": "every generated micro-batch",
     "stream": "every micro-batch of each stream partition",
@@ -342,8 +339,10 @@ def _claim(
         return "every sample" if uses_all else "every sample from the sampler"
     if schedule.order in _CLAIMS:
         return _CLAIMS[schedule.order]
-    if schedule.left_out:
-        return f"every sample (except the {schedule.left_out} per epoch that drop_last skips)"
+    if schedule.dropped_samples:
+        return (
+            f"every sample (except the {schedule.dropped_samples} per epoch that drop_last skips)"
+        )
     return "every sample"
 
 
@@ -378,18 +377,18 @@ def _find_stale_records(history: StepHistory) -> Iterator[str]:
 def _by_epoch(
     spans: Sequence[StepSpan], steps_per_epoch: int
 ) -> Iterator[tuple[int, list[tuple[int, int]]]]:
-    """Yield each epoch with its committed steps `[first, end)`, relative to the epoch's start."""
-    segments = (
-        (
-            epoch,
-            max(span.first - epoch * steps_per_epoch, 0),
-            min(span.end - epoch * steps_per_epoch, steps_per_epoch),
-        )
-        for span in spans
-        for epoch in range(span.first // steps_per_epoch, (span.end - 1) // steps_per_epoch + 1)
-    )
-    for epoch, group in itertools.groupby(segments, lambda segment: segment[0]):
-        yield epoch, [(first, end) for _, first, end in group]
+    """Yield each epoch with its committed steps `[first, end)`, relative to the epoch's start.
+
+    With 10 steps per epoch, the span `[8, 13)` yields `(0, [(8, 10)])` and `(1, [(0, 3)])`.
+    """
+    segments: dict[int, list[tuple[int, int]]] = {}
+    for span in spans:
+        for epoch in range(span.first // steps_per_epoch, (span.end - 1) // steps_per_epoch + 1):
+            epoch_start = epoch * steps_per_epoch
+            first = max(span.first - epoch_start, 0)
+            end = min(span.end - epoch_start, steps_per_epoch)
+            segments.setdefault(epoch, []).append((first, end))
+    yield from segments.items()
 
 
 def _verify_epochs(
@@ -479,6 +478,8 @@ def _check_completion(history: StepHistory, schedule: SampleSchedule) -> tuple[l
         return [], f"{rest} are not committed yet"
     if finished.outcome != "completed":
         return [], f"{rest} were never run: the run {finished.outcome}"
-    if 0 < finished.step < schedule.steps - 1 and count >= finished.step:
+    last_step = schedule.steps - 1
+    has_ended_early = 0 < finished.step < last_step
+    if has_ended_early and count >= finished.step:
         return [], f"{rest} were never run: the script left the loop early"
     return [f"the run completed, but there is no record of {rest}"], ""

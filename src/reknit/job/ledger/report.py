@@ -12,7 +12,10 @@ _MAX_LISTED_EPOCHS = 5  # More verified epochs are summarized in one line.
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class EpochProof:
-    """The result of checking that one epoch used each sample exactly once."""
+    """The result of checking that one epoch used each sample exactly once.
+
+    The field names of this class and of `Proof` are keys of the command's JSON output.
+    """
 
     # Zero-based epoch number.
     epoch: int
@@ -145,6 +148,14 @@ _METHOD_DESCRIPTIONS = {
 }
 
 
+def _describe_epoch(epoch: EpochProof) -> str:
+    if not epoch.once and epoch.steps != epoch.of:
+        return "not complete"
+    if not epoch.once and epoch.how in ("counted", "order"):
+        return "the order repeats a sample"
+    return _METHOD_DESCRIPTIONS[epoch.how]
+
+
 def _epoch_lines(epochs: tuple[EpochProof, ...]) -> list[str]:
     verified = [epoch for epoch in epochs if epoch.once]
     lines = []
@@ -157,8 +168,7 @@ def _epoch_lines(epochs: tuple[EpochProof, ...]) -> list[str]:
         )
         epochs = tuple(epoch for epoch in epochs if not epoch.once)
     for epoch in epochs:
-        is_complete = epoch.once or epoch.steps == epoch.of
-        state = _METHOD_DESCRIPTIONS[epoch.how] if is_complete else "not complete"
+        state = _describe_epoch(epoch)
         lines.append(
             f"epoch {epoch.epoch + 1}: {epoch.steps} of {epoch.of} steps, {epoch.samples} "
             f"samples, {state}"

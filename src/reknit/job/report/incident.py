@@ -24,7 +24,7 @@ Phase = Literal[
 ]
 Kind = Literal[
     "start",
-    "end",
+    "unexplained",  # No event has named a cause, as after the last step of a completed job.
     "failure",
     "hang",
     "node lost",
@@ -65,10 +65,14 @@ class PhaseSpan(NamedTuple):
 class Incident:
     """The time from the last step before a disruption to the start of the first new step.
 
-    An incident is filled in as events arrive. Its kind is `end` while no cause is known, and
-    remains so if the job has simply completed. `enter` appends a mark for each phase of the
-    recovery. The first step afterward sets `first_step_at`, and `recovered_at` is set once any lost
-    steps have been repeated. A script that reports no steps has recovered when it is launched.
+    An incident is filled in as events arrive, and passes through these stages:
+
+    1. Training has stopped. `enter` appends a mark for each phase of the recovery.
+    2. `has_first_step`: A step has completed again, but lost steps may remain to be repeated.
+    3. `has_recovered`: All lost steps have been repeated. A script that reports no steps skips
+       stage 2, and has recovered when it is launched.
+
+    Independently of the stage, an incident `is_unexplained` until an event determines its kind.
 
     The startup of a job is represented as an incident of the kind `start`.
     """
@@ -105,6 +109,31 @@ class Incident:
     # The steps that an operator's rollback has abandoned, counted from 0.
     abandoned_steps: range | None = None
 
+    @property
+    def is_unexplained(self) -> bool:
+        """Whether no event has shown why training stopped."""
+        return self.kind == "unexplained"
+
+    @property
+    def has_first_step(self) -> bool:
+        """Whether a step has completed since the disruption."""
+        return self.first_step_at is not None
+
+    @property
+    def has_recovered(self) -> bool:
+        """Whether the job has regained the progress that it had before the disruption."""
+        return self.recovered_at is not None
+
+    @property
+    def is_restoring(self) -> bool:
+        """Whether the latest phase is the restore of the training state."""
+        return bool(self.marks) and self.marks[-1].phase == "restoring"
+
+    @property
+    def is_without_nodes(self) -> bool:
+        """Whether the job occupies no node in the latest phase."""
+        return bool(self.marks) and not self.marks[-1].has_nodes
+
     def enter(self, phase: Phase, at: float, *, has_nodes: bool = True) -> Incident:
         """Return the incident with a further phase, unless it is in that phase already."""
         if self.marks and (self.marks[-1].phase, self.marks[-1].has_nodes) == (phase, has_nodes):
@@ -124,35 +153,46 @@ class Incident:
 
         ``step_seconds`` is used if the incident does not know the duration of a normal step.
         """
+        marks, end = self._marks_and_end(self.step_seconds or step_seconds)
+        end = limit if end is None else min(end, limit)
+        return _spans_between(marks, start, max(start, end))
+
+    def _marks_and_end(self, step_seconds: float | None) -> tuple[list[Mark], float | None]:
+        """Return the marks of all phases, and the end of the incident if it has ended.
+
+        The time by which the first step exceeds a normal one belongs to the phase before it. For
+        example, if `setup` starts at 10 s, the first step ends at 17 s and a normal step takes 2 s,
+        `setup` lasts until 15 s. The incident then ends, or continues with `repeated_steps`.
+        """
         marks = [
             Mark("saving", self.start),
             Mark(self._first_phase, self.start + self.saving_after),
             *self.marks,
         ]
-        end = limit if self.recovered_at is None else self.recovered_at
-        if self.first_step_at is not None:
-            # The time by which the first step exceeds a normal one belongs to the phase before it.
-            normal = self.step_seconds or step_seconds
-            step_start = marks[-1].at
-            if normal:
-                step_start = max(step_start, self.first_step_at - normal)
-            if self.repeated_steps:
-                marks.append(Mark("repeated_steps", step_start))
-            else:
-                end = step_start
-        end = max(start, min(end, limit))
+        if self.first_step_at is None:
+            return marks, self.recovered_at
 
-        # The request for a graceful stop precedes the last step, for example, so the marks may be
-        # out of order.
-        times = [start]
-        for mark in marks[1:]:
-            times.append(min(max(times[-1], mark.at), end))
-        times.append(end)
-        spans = (
-            PhaseSpan(mark.phase, span_start, span_end, mark.has_nodes)
-            for mark, (span_start, span_end) in zip(marks, itertools.pairwise(times), strict=True)
-        )
-        return [span for span in spans if span.seconds > 0]
+        training_starts_at = marks[-1].at
+        if step_seconds:
+            training_starts_at = max(training_starts_at, self.first_step_at - step_seconds)
+        if self.repeated_steps:
+            return [*marks, Mark("repeated_steps", training_starts_at)], self.recovered_at
+        return marks, training_starts_at
+
+
+def _spans_between(marks: Sequence[Mark], start: float, end: float) -> list[PhaseSpan]:
+    """Divide the time from `start` to `end` at the marks, and omit the empty phases."""
+    # The request for a graceful stop precedes the last step, for example, so the marks may be
+    # out of order.
+    times = [start]
+    for mark in marks[1:]:
+        times.append(min(max(times[-1], mark.at), end))
+    times.append(end)
+    spans = (
+        PhaseSpan(mark.phase, span_start, span_end, mark.has_nodes)
+        for mark, (span_start, span_end) in zip(marks, itertools.pairwise(times), strict=True)
+    )
+    return [span for span in spans if span.seconds > 0]
 
 
 def divide(
@@ -178,8 +218,10 @@ def abandoned_seconds(
     seconds = 0.0
     kept_step = math.inf
     last_step = 0
-    periods = zip(itertools.pairwise(incidents), _periods(incidents, until), strict=False)
-    for (incident, following), (start, limit) in reversed(list(periods)):
+    periods = list(_periods(incidents, until))
+    for index in reversed(range(len(incidents) - 1)):
+        incident = incidents[index]
+        following = incidents[index + 1]
         # If no rank has reported its last step, the training time ends at the state that the next
         # attempt has found.
         found_step = following.reached_step
@@ -190,21 +232,30 @@ def abandoned_seconds(
             last_step = following.last_step
         elif found_step is not None:
             last_step = found_step
-        if incident.reached_step is None or last_step <= max(kept_step, incident.reached_step):
-            continue
 
-        spans = incident.spans(start, limit, step_seconds)
-        lost = sum(span.seconds for span in spans) + following.saving_before
-        share = min(1.0, (last_step - kept_step) / (last_step - incident.reached_step))
-        seconds += share * max(0.0, limit - start - lost)
+        if share := _abandoned_share(incident.reached_step, last_step, kept_step):
+            start, limit = periods[index]
+            spans = incident.spans(start, limit, step_seconds)
+            lost = sum(span.seconds for span in spans) + following.saving_before
+            seconds += share * max(0.0, limit - start - lost)
     return seconds
+
+
+def _abandoned_share(first_step: int | None, last_step: int, kept_step: float) -> float:
+    """Return the fraction of a period's steps that lie beyond the target of a rollback.
+
+    If a period trained from step 100 to step 200, a rollback to step 170 abandons 0.3 of it.
+    """
+    if first_step is None or last_step <= max(kept_step, first_step):
+        return 0.0
+    return min(1.0, (last_step - kept_step) / (last_step - first_step))
 
 
 def _periods(incidents: Sequence[Incident], until: float) -> Iterator[tuple[float, float]]:
     """Return the start of each incident together with the start of the next one."""
     starts = [incident.start for incident in incidents[:1]]
     for previous, incident in itertools.pairwise(incidents):
-        has_trained = previous.first_step_at is not None or previous.recovered_at is not None
+        has_trained = previous.has_first_step or previous.has_recovered
         start = incident.start if has_trained else incident.noticed
         starts.append(max(starts[-1], start))
     return itertools.pairwise(min(start, until) for start in (*starts, until))

@@ -32,7 +32,7 @@ _KINDS_KEPT_ON_RESUBMISSION: frozenset[Kind] = frozenset(
     {"stop", "preemption", *_KINDS_KEPT_ON_STOP}
 )
 # These kinds name no cause, so the reason for the failure of the run has yet to be recorded.
-_KINDS_WITHOUT_CAUSE: frozenset[Kind] = frozenset({"start", "end"})
+_KINDS_WITHOUT_CAUSE: frozenset[Kind] = frozenset({"start", "unexplained"})
 
 
 def apply_event(timeline: Timeline, event: Event, status: Status, at: float) -> Timeline:
@@ -80,12 +80,8 @@ def _apply_submission(timeline: Timeline, spec: JobSubmitted, at: float) -> Time
             runs=(spec.run,), first_run=first_run, incidents=(start,), counts_steps=is_ring
         )
 
-    # Ensure that an incident is open for the gap between the runs, whichever mode the previous
-    # run had. The functions of restart mode open one only if an attempt was still running.
     left_at = timeline.ended or timeline.latest
-    timeline = restart_mode.forget_attempt(restart_mode.disrupt(timeline, left_at))
-    if timeline.incident.recovered_at is not None:
-        timeline = ring_mode.disrupt(timeline, left_at)
+    timeline = _ensure_open_incident(timeline, left_at)
 
     incident = timeline.incident.enter("waiting_for_nodes", left_at, has_nodes=False)
     incident = incident.enter("startup", at)
@@ -98,6 +94,16 @@ def _apply_submission(timeline: Timeline, spec: JobSubmitted, at: float) -> Time
     return dataclasses.replace(timeline, runs=(*timeline.runs, spec.run), ended=None)
 
 
+def _ensure_open_incident(timeline: Timeline, at: float) -> Timeline:
+    """Open an incident for the gap after a run of either mode, unless one is open."""
+    if timeline.attempt is not None:
+        timeline = restart_mode.disrupt(timeline, at)
+    timeline = restart_mode.conclude_attempt(timeline)
+    if timeline.incident.has_recovered:
+        timeline = ring_mode.disrupt(timeline, at)
+    return timeline
+
+
 def _apply_run_end(timeline: Timeline, event: JobFinished, status: Status, at: float) -> Timeline:
     """End the timeline, and label its last incident with the reason for the end of the run.
 
@@ -105,6 +111,7 @@ def _apply_run_end(timeline: Timeline, event: JobFinished, status: Status, at: f
     """
     attempt = timeline.attempt
     has_nodes = any(node.up for node in status.nodes.values())
+    # A live node reports the exits of its ranks, which disrupts the attempt before the run ends.
     has_open_attempt = attempt is not None and not attempt.disrupted
     is_abandoned = not has_nodes or has_open_attempt
     if is_abandoned and event.outcome == "stopped":
@@ -118,7 +125,7 @@ def _apply_run_end(timeline: Timeline, event: JobFinished, status: Status, at: f
 
     kind = timeline.incident.kind
     if event.outcome == "stopped" and kind not in _KINDS_KEPT_ON_STOP:
-        if status.stopping:
+        if status.stop_reason:
             timeline = timeline.amend(kind="stop", cause=event.reason, node="")
         else:
             # A preempted run ends only when it is replaced, so earlier events explain it better.

@@ -5,7 +5,7 @@ Each attempt lies between two incidents:
 1. A running `world.changed` starts the attempt. Its milestones (`setup`, `restore`, `first_step`
    and `repeated_steps`) complete the incident from which it recovers.
 2. The first sign that the attempt is ending calls `disrupt`, which opens the next incident with the
-   provisional kind `end`. Later events correct its kind, its cause and its start.
+   kind `unexplained`. Later events correct its kind, its cause and its start.
 
 The events of these stages can overlap, so a late milestone amends the previous incident.
 """
@@ -63,7 +63,7 @@ def _apply_to_attempt(
             timeline = _apply_rank_exit(disrupt(timeline, at), event, at)
         case LastStepReported(run=status.run, generation=attempt.generation):
             timeline = _apply_last_step(disrupt(timeline, at), attempt, event, at)
-        case WorkerFailed() if 0 <= event.rank < len(attempt.nodes):
+        case WorkerFailed(is_root_cause=True) if event.rank < len(attempt.nodes):
             timeline = _apply_root_cause(disrupt(timeline, at), event, attempt, at)
         case MilestoneReached(run=status.run, generation=attempt.generation):
             timeline = _apply_milestone(timeline, attempt, event, at)
@@ -75,8 +75,8 @@ def _apply_to_attempt(
             timeline = _apply_numerical_fault(timeline, attempt, event, at)
         case HistoryChanged(run=status.run, generation=attempt.generation):
             timeline = _apply_history_change(timeline, attempt, event, at)
-        case CheckpointCommitted() if attempt.saving_in_recovery is not None:
-            # The attempt has recovered, and was still training when this checkpoint started.
+        case CheckpointCommitted() if attempt.has_recovered:
+            # The attempt was still training when this checkpoint started.
             timeline = dataclasses.replace(timeline, progress_at=at - event.seconds)
     return timeline
 
@@ -84,21 +84,22 @@ def _apply_to_attempt(
 def disrupt(timeline: Timeline, at: float) -> Timeline:
     """Start the incident that ends the running attempt, unless it has started.
 
-    Its kind is `end` until a later event identifies the cause.
+    It is unexplained until a later event identifies the cause.
     """
     if timeline.attempt is None or timeline.attempt.disrupted:
         return timeline
     timeline = dataclasses.replace(
         timeline, attempt=dataclasses.replace(timeline.attempt, disrupted=True)
     )
-    timeline = timeline.begin("end", at, at)
+    timeline = timeline.begin("unexplained", at, at)
     return timeline.with_incident(timeline.incident.enter("stopping", at))
 
 
-def forget_attempt(timeline: Timeline) -> Timeline:
+def conclude_attempt(timeline: Timeline) -> Timeline:
     """Conclude the latest attempt.
 
-    If no rank has reported its last step, all steps since a checkpoint are lost.
+    If no rank has reported its last step, all steps since a checkpoint are lost, so the start of
+    the incident moves back to the latest known progress.
     """
     lacks_last_step = timeline.attempt is not None and timeline.incident.last_step is None
     if lacks_last_step and timeline.progress_at is not None:
@@ -118,7 +119,7 @@ def _start_attempt(timeline: Timeline, world: WorldChanged, at: float) -> Timeli
     discarded if their number has changed.
     """
     previous = timeline.attempt
-    timeline = forget_attempt(disrupt(timeline, at))
+    timeline = conclude_attempt(disrupt(timeline, at))
     nodes = tuple(member.node for member in world.members)
     if previous is not None and previous.nodes != nodes:
         if len(previous.nodes) != len(nodes):
@@ -147,7 +148,7 @@ def _apply_pause(timeline: Timeline, world: WorldChanged, at: float) -> Timeline
 
 
 def _label_as_planned(timeline: Timeline, cause: str, node: str) -> Timeline:
-    if timeline.incident.kind != "end":  # An earlier event has explained the incident.
+    if not timeline.incident.is_unexplained:
         return timeline
     return timeline.amend(kind="planned restart", cause=cause, node=node)
 
@@ -165,7 +166,7 @@ def _apply_rank_exit(timeline: Timeline, event: WorkerExited, at: float) -> Time
             kind="failure", cause=f"{event.worker} has exited", node=event.node
         )
     # The ranks of a job that has completed or stopped are not replaced.
-    if not attempt.running and timeline.incident.kind != "end":
+    if not attempt.running and not timeline.incident.is_unexplained:
         timeline = timeline.with_incident(timeline.incident.enter("waiting_for_nodes", at))
     return timeline
 
@@ -179,21 +180,32 @@ def _apply_last_step(
     is_outdated = reported_step is not None and step <= reported_step
     if event.idle_seconds is None or is_outdated:
         return timeline
-    at = reported_at - event.idle_seconds
-    saving_before = 0.0
+    saving_since_recovery = 0.0
     if attempt.saving_in_recovery is not None:
-        saving_before = max(0.0, event.saving_before - attempt.saving_in_recovery)
+        # The event's total includes the saves during the recovery, which its incident has counted.
+        saving_since_recovery = max(0.0, event.saving_before - attempt.saving_in_recovery)
     timeline = timeline.amend(
-        start=at,
+        start=reported_at - event.idle_seconds,
         last_step=event.step,
-        saving_before=saving_before,
+        saving_before=saving_since_recovery,
         saving_after=event.saving_after,
     )
+    return _estimate_step_time(timeline, attempt, step, total_saving=event.saving_before)
+
+
+def _estimate_step_time(
+    timeline: Timeline, attempt: TimelineAttempt, step: int, *, total_saving: float
+) -> Timeline:
+    """Record the mean step time of an attempt that has ended after `step` steps.
+
+    If step 11 ended at 100 s, step 31 ended at 145 s, and saving took 5 s, the result is
+    (145 - 100 - 5) / (31 - 11) = 2 s.
+    """
     recovery = timeline.incidents[_PREVIOUS]
     if attempt.first_step is None or recovery.first_step_at is None or step <= attempt.first_step:
         return timeline
 
-    training_seconds = max(0.0, at - recovery.first_step_at - event.saving_before)
+    training_seconds = max(0.0, timeline.incident.start - recovery.first_step_at - total_saving)
     step_seconds = training_seconds / (step - attempt.first_step)
     if not recovery.step_seconds:
         timeline = timeline.amend(_PREVIOUS, step_seconds=step_seconds)
@@ -205,7 +217,7 @@ def _apply_root_cause(
 ) -> Timeline:
     """Label the open incident as a hang, a lost node or a failure, and name its node."""
     node = "" if event.unattributed else attempt.nodes[event.rank]
-    if event.signature.startswith("hang "):
+    if event.is_hang:
         return timeline.amend(kind="hang", cause=event.error, node=node)
     # The root cause of any other failure is published when no rank is left. A lost node reports no
     # exits, so a rank that still appears to be running was lost with its node.

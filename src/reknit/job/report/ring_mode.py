@@ -2,6 +2,14 @@
 
 Each membership change is an incident. The records of committed steps tell when it started and
 ended. They are published in batches, so a record may arrive after later membership changes.
+
+An incident passes through these stages:
+
+1. Paused (`is_paused`): No ring exists. The phase follows the workers' states: `startup`, `setup`
+   or `waiting_for_nodes`. Further membership changes belong to the same incident.
+2. Restoring: A running `world.changed` has formed a ring. A further change starts a new incident.
+3. Repeating: The ring has committed a step, but is still behind the highest earlier step count.
+4. Recovered: The ring has reached that count.
 """
 
 from __future__ import annotations
@@ -37,7 +45,7 @@ def apply_event(timeline: Timeline, event: Event, status: Status, at: float) -> 
     match event:
         case StepsCommitted() if event.run == status.run:
             return _apply_committed_steps(timeline, event, at - event.age)
-        case CheckpointCommitted() if _is_training(timeline):
+        case CheckpointCommitted() if timeline.incident.has_recovered:
             return dataclasses.replace(
                 timeline, saving_seconds=timeline.saving_seconds + event.cost
             )
@@ -52,21 +60,20 @@ def apply_event(timeline: Timeline, event: Event, status: Status, at: float) -> 
 
 
 def disrupt(timeline: Timeline, at: float, generation: int = _NO_RECOVERY) -> Timeline:
-    """Start an incident that lasts until the given generation, or a later one, commits a step."""
+    """Start an incident that lasts until the given generation, or a later one, commits a step.
+
+    It is unexplained until the caller amends its kind.
+    """
     start = at if timeline.progress_at is None else timeline.progress_at
-    return timeline.begin("end", start, at, generation=generation, last_step=timeline.reached)
+    return timeline.begin(
+        "unexplained", start, at, generation=generation, last_step=timeline.reached
+    )
 
 
 def is_paused(timeline: Timeline) -> bool:
     """Return whether the latest incident has not reached the formation of a new ring."""
     incident = timeline.incident
-    if incident.first_step_at is not None:
-        return False
-    return not incident.marks or incident.marks[-1].phase != "restoring"
-
-
-def _is_training(timeline: Timeline) -> bool:
-    return timeline.incident.recovered_at is not None
+    return not incident.has_first_step and not incident.is_restoring
 
 
 def _apply_membership_change(
@@ -101,6 +108,7 @@ def _apply_last_departure(
 ) -> Timeline:
     """Record that the last node has left, which is a preemption after normal training."""
     if not is_paused(timeline):
+        # The next ring ends the incident. If the run has had no ring yet, any generation does.
         generation = status.world.generation + 1 if status.world is not None else 0
         timeline = disrupt(timeline, at, generation)
     incident = timeline.incident
@@ -110,7 +118,7 @@ def _apply_last_departure(
         )
     # Nodes that were killed are reported only when the job is submitted again, so the last step
     # is a better estimate of when they left.
-    left_at = incident.start if event.arrival else at
+    left_at = incident.start if event.is_third_party_report else at
     return timeline.with_incident(incident.enter("waiting_for_nodes", left_at, has_nodes=False))
 
 
@@ -125,8 +133,7 @@ def _update_phase(timeline: Timeline, status: Status, at: float) -> Timeline:
     elif any(worker.state == "starting" for worker in status.workers.values()):
         incident = incident.enter("setup", at)
     elif status.workers:
-        is_returning = bool(incident.marks) and not incident.marks[-1].has_nodes
-        phase: Phase = "startup" if is_returning else "waiting_for_nodes"
+        phase: Phase = "startup" if incident.is_without_nodes else "waiting_for_nodes"
         incident = incident.enter(phase, at)
     return timeline.with_incident(incident)
 
@@ -135,17 +142,26 @@ def _apply_committed_steps(timeline: Timeline, event: StepsCommitted, at: float)
     """Apply the record of some steps, the last of which was committed at a given time."""
     timed = sum(event.times.values())
     step_seconds = event.seconds / timed if timed else timeline.step_seconds
-    index = len(timeline.incidents) - 1
-    while index > 0 and timeline.incidents[index].generation > event.generation:
-        timeline = timeline.amend(index, start=at)  # The steps preceded this incident.
-        index -= 1
+    index = _index_of_incident_before(timeline, event.generation)
+    for later in range(index + 1, len(timeline.incidents)):
+        # The record has arrived late, and shows that training continued until `at`.
+        timeline = timeline.amend(later, start=at)
+
     incident = timeline.incidents[index]
-    if incident.recovered_at is None or incident.step_seconds is None:
+    if not incident.has_recovered or incident.step_seconds is None:
         timeline = timeline.with_incident(
             _advance_recovery(incident, event, at, timeline.reached, step_seconds), index
         )
     reached = max(timeline.reached, event.last + 1)
     return dataclasses.replace(timeline, reached=reached, progress_at=at, step_seconds=step_seconds)
+
+
+def _index_of_incident_before(timeline: Timeline, generation: int) -> int:
+    """Return the index of the latest incident that preceded the steps of a generation."""
+    index = len(timeline.incidents) - 1
+    while index > 0 and timeline.incidents[index].generation > generation:
+        index -= 1
+    return index
 
 
 def _advance_recovery(
@@ -156,13 +172,16 @@ def _advance_recovery(
     `reached` is the highest step count before this record, and `seconds` is the duration of a
     normal step. The recovery ends when the job is back at `reached`. If the record extends beyond
     that, the duration of its new steps is subtracted from `at`.
+
+    For example, a job had completed 100 steps of 2 s each. A record of the steps 90 to 104 that
+    ends at 60 s has 10 repeated steps and 5 new ones, so the job recovered at 60 - 5 * 2 = 50 s.
     """
-    if incident.first_step_at is None:
+    if not incident.has_first_step:
         repeated = max(0, reached - event.first)
         incident = dataclasses.replace(
             incident, first_step_at=at - event.seconds, repeated_steps=repeated
         )
-    if incident.recovered_at is None and event.last + 1 >= reached:
+    if not incident.has_recovered and event.last + 1 >= reached:
         new_steps = event.last + 1 - max(reached, event.first)
         incident = dataclasses.replace(incident, recovered_at=at - new_steps * (seconds or 0.0))
     return dataclasses.replace(incident, step_seconds=incident.step_seconds or seconds)

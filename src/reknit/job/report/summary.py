@@ -70,7 +70,7 @@ def summarize(timeline: Timeline, status: Status, now: float | None = None) -> d
 
     incidents = []
     for number, (incident, spans) in enumerate(divided):
-        if incident.kind not in ("start", "end"):
+        if incident.kind not in ("start", "unexplained"):
             ongoing = is_running and incident is timeline.incident
             incidents.append(_describe_incident(timeline, status, number, spans, ongoing=ongoing))
 

@@ -27,6 +27,11 @@ class TimelineAttempt:
     # Seconds for which saving blocked the recovery, or None until the attempt has recovered.
     saving_in_recovery: float | None = None
 
+    @property
+    def has_recovered(self) -> bool:
+        """Whether the attempt has completed its first step and all repeated steps."""
+        return self.saving_in_recovery is not None
+
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Timeline:

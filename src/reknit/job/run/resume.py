@@ -16,7 +16,8 @@ import msgspec
 from reknit._utils.errors import UsageError
 from reknit.events import HistoryRequest, JobSubmitted
 
-from .lifecycle import RunState, first_difference
+from .join_policy import first_difference
+from .lifecycle import RunState
 
 _HASH_ITERATIONS = 100_000  # Makes guessing a password among the arguments expensive.
 

@@ -8,8 +8,8 @@ micro-batches as possible. Batch normalization cannot train on a single sample, 
 remaining sample is either paired with a sample from the previous step or added to another
 micro-batch.
 
-If the script uses a custom sampler, the schedule contains only the number of micro-batches, not the
-sample indices.
+If the script uses a custom sampler or a stream, the schedule contains only the number of
+micro-batches, not the sample indices. `SampleSchedule.has_sample_indices` distinguishes the cases.
 """
 
 from __future__ import annotations
@@ -33,14 +33,18 @@ UNBOUNDED_EPOCHS = 1_000_000
 """A run with at least this many epochs is treated as one that trains until its script stops it."""
 
 
+def _ceil_div(dividend: int, divisor: int) -> int:
+    return (dividend + divisor - 1) // divisor
+
+
 @dataclasses.dataclass(frozen=True, slots=True)
 class SampleSchedule:
     """Maps the steps and micro-batches of a run to positions in its dataset.
 
-    Each field has the name of the serialized field of `Terms` from which `schedule_of` copies it.
+    Each field has the name of the field of `Terms` from which `schedule_of` copies it.
     """
 
-    # Length of the dataset, at least 1.
+    # Length of the dataset, at least 1. A stream has no length, and uses 1.
     samples: int
     # Samples per micro-batch.
     micro_batch: int
@@ -51,11 +55,11 @@ class SampleSchedule:
     seed: int
     order: Order = "shuffled"
     # Samples dropped from each epoch by `drop_last`.
-    left_out: int = 0
-    # Micro-batches per epoch drawn by the script's sampler, or 0 without a sampler.
+    dropped_samples: int = 0
+    # Micro-batches per epoch of a custom sampler or a stream, or else 0.
     batches: int = 0
     # Maximum number of steps in the run, or 0 for no limit.
-    most: int = 0
+    max_steps: int = 0
 
     def __post_init__(self) -> None:
         for name in ("samples", "micro_batch", "slots", "epochs"):
@@ -65,7 +69,7 @@ class SampleSchedule:
                     f"{subject} must be at least 1, but got {getattr(self, name)}",
                     hint=f"make sure that {name} is positive",
                 )
-        if self.left_out >= self.samples:
+        if self.dropped_samples >= self.samples:
             raise UsageError(
                 f"drop_last drops all samples: the dataset has {self.samples}, fewer than one "
                 f"micro-batch of {self.micro_batch}",
@@ -88,6 +92,21 @@ class SampleSchedule:
         return cls(1, micro_batch, slots, epochs, seed, order="stream", batches=steps * slots)
 
     @property
+    def has_sample_indices(self) -> bool:
+        """Whether the schedule selects the samples, instead of only counting micro-batches."""
+        return self.batches == 0
+
+    @property
+    def uses_custom_sampler(self) -> bool:
+        """Whether the script's sampler determines the sample order."""
+        return self.order == "drawn"
+
+    @property
+    def generates_batches(self) -> bool:
+        """Whether the script generates its batches without a dataset."""
+        return self.order == "draws"
+
+    @property
     def endless(self) -> bool:
         """Whether the number of steps per epoch is unknown, as with a streaming dataset."""
         return self.steps_per_epoch >= ENDLESS
@@ -105,9 +124,9 @@ class SampleSchedule:
     @property
     def steps_per_epoch(self) -> int:
         """Number of steps per epoch, including a partial last step."""
-        if self.batches:
-            return -(-self.batches // self.slots)
-        return -(-self.samples_per_epoch // self.batch)
+        if self.has_sample_indices:
+            return _ceil_div(self.samples_per_epoch, self.batch)
+        return _ceil_div(self.batches, self.slots)
 
     @property
     def samples_per_epoch(self) -> int:
@@ -115,13 +134,13 @@ class SampleSchedule:
 
         Not valid if the script uses a custom sampler.
         """
-        return self.samples - self.left_out
+        return self.samples - self.dropped_samples
 
     @property
     def steps(self) -> int:
         """Total number of steps in the run."""
         total = self.steps_per_epoch * self.epochs
-        return min(total, self.most) if self.most else total
+        return min(total, self.max_steps) if self.max_steps else total
 
     def of_steps(self, steps: int) -> SampleSchedule:
         """Return a copy that runs for `steps` steps, with as many epochs as that requires."""
@@ -129,7 +148,9 @@ class SampleSchedule:
             raise UsageError(
                 f"steps must be at least 1, but got {steps}", hint="set steps to a positive integer"
             )
-        return dataclasses.replace(self, epochs=-(-steps // self.steps_per_epoch), most=steps)
+        return dataclasses.replace(
+            self, epochs=_ceil_div(steps, self.steps_per_epoch), max_steps=steps
+        )
 
     def epoch_of(self, step: int) -> int:
         """Return the zero-based epoch that a step belongs to."""
@@ -145,15 +166,15 @@ class SampleSchedule:
             UsageError: If the orders differ, or no step of this schedule starts at the same sample.
         """
         # Extending a run that generates its batches does not affect its earlier steps.
-        draws = self.order == earlier.order == "draws"
-        self._check_same_order(earlier, may_change_length=draws)
+        both_generate = self.generates_batches and earlier.generates_batches
+        self._check_same_order(earlier, may_change_length=both_generate)
 
-        if draws:
+        if both_generate:
             epoch = 0
             steps = step
         else:
             epoch, steps = divmod(step, earlier.steps_per_epoch)
-        if steps and self._batching() != earlier._batching():
+        if steps and not self._has_same_batching(earlier):
             raise UsageError(
                 "the data loader samples or batches differently than in the earlier run, which "
                 f"stopped in the middle of epoch {epoch + 1}",
@@ -162,12 +183,19 @@ class SampleSchedule:
                     "checkpoint at the end of an epoch"
                 ),
             )
-        if self.batches or earlier.batches:
-            return epoch * self.steps_per_epoch + steps
+        if self.has_sample_indices and earlier.has_sample_indices:
+            steps = self._convert_steps(earlier, epoch, steps)
+        return epoch * self.steps_per_epoch + steps
+
+    def _convert_steps(self, earlier: SampleSchedule, epoch: int, steps: int) -> int:
+        """Return how many steps use the same samples as the first `steps` steps of `earlier`.
+
+        For example, 6 steps of 32 samples are 3 steps of 64. For 5 steps, this raises an error.
+        """
         consumed = steps * earlier.batch
         # Whether a single last sample borrows one from the previous step depends on the batch size.
         is_boundary = consumed % self.batch == 0
-        if is_boundary and steps and not draws:
+        if is_boundary and steps and not self.generates_batches:
             first, _ = self.span(consumed // self.batch)
             earlier_first, _ = earlier.span(steps)
             is_boundary = first == earlier_first
@@ -182,7 +210,7 @@ class SampleSchedule:
                     f"{consumed}"
                 ),
             )
-        return epoch * self.steps_per_epoch + consumed // self.batch
+        return consumed // self.batch
 
     def _check_same_order(self, earlier: SampleSchedule, *, may_change_length: bool) -> None:
         if self.samples != earlier.samples and not may_change_length:
@@ -201,18 +229,23 @@ class SampleSchedule:
                 hint=f"pass seed={earlier.seed} to ring.steps",
             )
 
-    def _batching(self) -> tuple[object, ...]:
-        """Return the parameters that must not change when a run resumes within an epoch."""
-        drawn = (self.slots, self.micro_batch) if self.batches else ()
-        batches = self.batches if self.order == "drawn" else 0
-        return self.order, self.left_out, drawn, batches
+    def _has_same_batching(self, earlier: SampleSchedule) -> bool:
+        """Compare the parameters that must not change when a run resumes within an epoch."""
+        if self.order != earlier.order or self.dropped_samples != earlier.dropped_samples:
+            return False
+        if self.has_sample_indices or earlier.has_sample_indices:
+            # With indices on both sides, `_convert_steps` handles a new batch size.
+            return self.has_sample_indices == earlier.has_sample_indices
+        if self.uses_custom_sampler and self.batches != earlier.batches:
+            return False
+        return self.slots == earlier.slots and self.micro_batch == earlier.micro_batch
 
     def span(self, step: int) -> tuple[int, int]:
         """Return the range `[first, end)` of the epoch's sample order that a training step uses.
 
-        With a custom sampler, the range counts micro-batches instead of samples.
+        Without sample indices, the range counts micro-batches instead of samples.
         """
-        if self.batches:
+        if not self.has_sample_indices:
             first = (step % self.steps_per_epoch) * self.slots
             return first, min(first + self.slots, self.batches)
         steps = self.steps_per_epoch
@@ -221,9 +254,10 @@ class SampleSchedule:
         steps_left = steps - 1 - step % steps
         first = (step % steps) * batch
         end = min(first + batch, samples_per_epoch)
-        has_single_last_sample = samples_per_epoch % batch == 1 and samples_per_epoch > batch > 2
-        if has_single_last_sample and self.micro_batch > 1:
-            # The last step borrows a sample from the previous step.
+        has_single_last_sample = samples_per_epoch % batch == 1 and steps > 1
+        if has_single_last_sample and batch > 2 and self.micro_batch > 1:
+            # The last step borrows a sample from the previous step: 9 samples in batches of 4
+            # become steps of 4, 3 and 2. A batch of 2 has no sample to spare.
             if steps_left == 0:
                 first -= 1
             elif steps_left == 1:
@@ -233,11 +267,13 @@ class SampleSchedule:
     def used_slots(self, step: int) -> int:
         """Return the number of micro-batches in a step. An epoch's last step may have fewer."""
         first, end = self.span(step)
-        if self.batches:
+        if not self.has_sample_indices:
             return end - first
-        used = -(-(end - first) // self.micro_batch)
-        if used > 1 and (end - first) // used < min(2, self.micro_batch):
-            return used - 1  # This avoids a micro-batch with a single sample.
+        used = _ceil_div(end - first, self.micro_batch)
+        if used > 1 and self.micro_batch > 1 and end - first < 2 * used:
+            # Avoid a micro-batch with a single sample: 5 samples in micro-batches of 2 are divided
+            # into 3 and 2, instead of 2, 2 and 1.
+            return used - 1
         return used
 
     def slot_span(self, step: int, slot: int) -> tuple[int, int]:
@@ -282,7 +318,7 @@ class SampleSchedule:
         `n` is at most `micro_batch`, except that it can be 3 at the end of an epoch if
         `micro_batch` is 2. This method cannot be used if the script has a custom sampler.
         """
-        if self.batches:
+        if not self.has_sample_indices:
             raise AssertionError(
                 "slot_samples is not available when the script uses a custom sampler"
             )

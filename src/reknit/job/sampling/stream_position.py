@@ -1,9 +1,9 @@
 """Tracks a run's position in a streaming dataset, and divides its samples into micro-batches.
 
-The dataset is split into one partition (`lane` in the code) for each micro-batch of a step. A
-worker reads only the partitions of the micro-batches that it computes. A dataset that cannot be
-split has a single partition, which every worker reads and divides into consecutive micro-batches.
-An exhausted partition yields empty micro-batches, and the epoch ends when all partitions are
+The dataset is split into *lanes*, which are disjoint sequences of samples, one for each micro-batch
+of a step. A worker reads only the lanes of the micro-batches that it computes. A dataset that
+cannot be split has a single lane, which every worker reads and divides into consecutive
+micro-batches. An exhausted lane yields empty micro-batches, and the epoch ends when all lanes are
 exhausted.
 """
 
@@ -11,6 +11,8 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Mapping, Sequence
+
+import msgspec
 
 SNAPSHOT_INTERVAL = 16
 """Steps between two snapshots of a streaming dataset's state, which limits the batches reread after
@@ -24,14 +26,14 @@ worker's result.
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class LaneNote:
-    """A worker's report on reading one micro-batch from its partition of a streaming dataset.
+    """A worker's report on reading one micro-batch from its lane of a streaming dataset.
 
     It is omitted if the micro-batch is full and there is nothing else to report.
     """
 
     # Number of samples in the micro-batch.
     size: int
-    # Whether the partition is exhausted.
+    # Whether the lane is exhausted.
     ended: bool = False
     # Whether this is the run's last epoch.
     last: bool = False
@@ -41,77 +43,86 @@ class LaneNote:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class StreamLayout:
-    """Describes how a streaming dataset is divided into partitions and micro-batches."""
+    """Describes how a streaming dataset is divided into lanes and micro-batches."""
 
     slots: int
     size: int  # Number of samples in a full micro-batch.
-    lanes: int  # Number of partitions, which is either `slots` or 1.
-    drop_last: bool = False  # Whether a partition's incomplete last micro-batch is dropped.
+    lanes: int  # Number of lanes, which is either `slots` or 1.
+    drop_last: bool = False  # Whether a lane's incomplete last micro-batch is dropped.
 
     def lane(self, slot: int) -> int:
-        """Return the index of the partition from which micro-batch `slot` is read."""
+        """Return the index of the lane from which micro-batch `slot` is read."""
         return slot if self.lanes > 1 else 0
 
-    def begin(self, step: int, slot: int) -> int:
-        """Return the offset in its partition at which a micro-batch of an epoch's step starts."""
-        batch_index = step if self.lanes > 1 else step * self.slots + slot
+    def start_offset(self, step_in_epoch: int, slot: int) -> int:
+        """Return the offset in its lane at which a micro-batch starts.
+
+        With 4 slots of 8 samples, slot 1 of step 2 starts at 2 * 8 = 16 if each slot has a lane,
+        and at (2 * 4 + 1) * 8 = 72 in a single lane.
+        """
+        batch_index = step_in_epoch if self.lanes > 1 else step_in_epoch * self.slots + slot
         return batch_index * self.size
 
-    def marked(self, lane: int, offset: int) -> bool:
-        """Return whether to save the state of a partition at this sample offset.
+    def should_snapshot(self, lane: int, offset: int) -> bool:
+        """Return whether to save the state of a lane at this sample offset.
 
-        The snapshots are staggered, so that different partitions save their state in different
-        steps.
+        The snapshots are staggered to spread their cost: lane 0 is saved in the steps 0, 16, 32 and
+        so on of an epoch, and lane 1 in the steps 15, 31 and 47.
         """
-        stride = self.begin(1, 0)
-        return offset % stride == 0 and (offset // stride + lane) % SNAPSHOT_INTERVAL == 0
+        samples_per_step = self.size if self.lanes > 1 else self.size * self.slots
+        step_in_epoch, remainder = divmod(offset, samples_per_step)
+        return remainder == 0 and (step_in_epoch + lane) % SNAPSHOT_INTERVAL == 0
 
-    def samples(self, begin: int, length: int | None) -> tuple[int, int]:
-        """Return the offsets `[first, end)` of the micro-batch at `begin` in a partition.
+    def sample_range(self, start: int, length: int | None) -> tuple[int, int]:
+        """Return the offsets `[first, end)` of the micro-batch at `start` in a lane.
 
-        `length` is the number of samples in the partition, if known. A single last sample is added
+        `length` is the number of samples in the lane, if known. A single last sample is added
         to the previous micro-batch, because batch normalization cannot train on it.
+        For example, 9 samples in micro-batches of 4 give `[0, 4)`, `[4, 9)` and an empty range.
         """
-        end = begin + self.size
+        end = start + self.size
         if length is None:
-            return begin, end
+            return start, end
         if self.drop_last:
             length -= length % self.size
         elif self.size > 1 and length % self.size == 1 and length > 1:
-            if begin == length - 1:
-                return begin, begin
-            if end == length - 1:
+            single_sample = length - 1
+            if start == single_sample:
+                return start, start
+            if end == single_sample:
                 end = length
-        return min(begin, length), min(end, length)
+        return min(start, length), min(end, length)
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class StreamPosition:
-    """The read position in a stream between two steps, which is the same on all workers."""
+class StreamPosition(msgspec.Struct, frozen=True):
+    """The read position in a stream between two steps, which is the same on all workers.
+
+    `field(name=...)` gives the name under which checkpoints store a field.
+    """
 
     epoch: int = 0
-    # The step at which the epoch started.
-    first: int = 0
-    # The latest saved state of each partition of a streaming dataset, as `(step within the epoch,
-    # state)`.
-    states: Mapping[int, tuple[int, bytes]] = dataclasses.field(default_factory=dict)
+    epoch_start_step: int = msgspec.field(default=0, name="first")
+    # The latest saved state of each lane, as `(step within the epoch, state)`.
+    states: Mapping[int, tuple[int, bytes]] = msgspec.field(default_factory=dict)
     # Whether the last epoch has ended.
-    over: bool = False
+    is_finished: bool = msgspec.field(default=False, name="over")
 
     def after(
         self, step: int, notes: Sequence[tuple[int, LaneNote]], layout: StreamLayout
     ) -> StreamPosition:
-        """Return the read position after a step, given the workers' reports."""
+        """Return the read position after a step of the run, given the reports for its slots."""
         if sum(note.ended for _, note in notes) == layout.slots:
             return StreamPosition(self.epoch + 1, step + 1, {}, all(note.last for _, note in notes))
         reported = {
-            layout.lane(slot): (step - self.first, note.state) for slot, note in notes if note.state
+            layout.lane(slot): (step - self.epoch_start_step, note.state)
+            for slot, note in notes
+            if note.state
         }
         if reported:
-            return dataclasses.replace(self, states={**self.states, **reported})
+            return msgspec.structs.replace(self, states={**self.states, **reported})
         return self
 
 
-def count(notes: Sequence[tuple[int, LaneNote]], layout: StreamLayout) -> int:
+def count_samples(notes: Sequence[tuple[int, LaneNote]], layout: StreamLayout) -> int:
     """Return the number of samples that a step has read, given the workers' reports."""
     return layout.slots * layout.size + sum(note.size - layout.size for _, note in notes)

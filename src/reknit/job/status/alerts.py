@@ -11,7 +11,7 @@ from reknit._utils import frozen
 from reknit._utils.formatting import format_names
 from reknit.events import Alert, AlertSilenced
 
-from .status import Key, Status
+from .status import AlertKey, Status
 
 Severity = Literal["info", "warning", "critical"]
 
@@ -566,7 +566,7 @@ def silence_of(status: Status, alert: str, subject: str) -> AlertSilenced | None
     scopes = {subject, ""}
     if worker is not None:
         scopes.add(worker.node)
-    keys: list[Key] = [(name, scope) for name in (alert, ALL) for scope in sorted(scopes)]
+    keys: list[AlertKey] = [(name, scope) for name in (alert, ALL) for scope in sorted(scopes)]
     matching = [status.silences[key] for key in keys if key in status.silences]
     return max(matching, key=lambda silence: silence.until, default=None)
 

@@ -165,7 +165,7 @@ def _world(status: Status) -> dict[str, Any]:
         "reason": "",
         "planned": False,
         "awaiting": "",
-        "size_limit": status.size_limit_reason,
+        "size_limit": status.restart.size_limit_reason,
         "retry_at": None,
         "restarts": 0,
     }
@@ -219,7 +219,7 @@ def _plan(status: Status) -> dict[str, Any]:
 
 def _resume(status: Status) -> dict[str, Any]:
     """Describe the first resume that differed and the verdict of `--test-resume`."""
-    checks = {"mismatch": status.resume_mismatch, "test": decisive_test(status)}
+    checks = {"mismatch": status.resumes.mismatch, "test": decisive_test(status)}
     fields = "verdict step generation detail compared_steps"
     resume: dict[str, Any] = {}
     for name, check in checks.items():
@@ -243,10 +243,10 @@ def _in_memory(status: Status) -> dict[str, Any]:
 
 
 def _failure(status: Status) -> dict[str, Any] | None:
-    if status.failure is None:
+    if status.restart.failure is None:
         return None
-    fields = _fields(status.failure, "worker rank error traceback")
-    if status.failure.unattributed:
+    fields = _fields(status.restart.failure, "worker rank error traceback")
+    if status.restart.failure.unattributed:
         return fields | {"worker": None, "rank": None}
     return fields
 
@@ -268,8 +268,8 @@ def _reason(status: Status) -> str:
         return f"the script keeps failing; the next attempt starts at {clock_time}"
     if status.world and status.world.awaiting and not status.ringless:
         return f"waiting for {status.world.awaiting}"
-    if status.stopping:
-        return status.stopping
+    if status.stop_reason:
+        return status.stop_reason
     return status.degraded_reason if status.state == "degraded" else ""
 
 
@@ -394,8 +394,8 @@ def _ring_progress(status: Status, now: float | None) -> dict[str, Any]:
         committed = max(committed, status.finished.step)
 
     progress: dict[str, Any] = {
-        "loss": finite_or_none(status.loss),
-        "loss_finite": status.non_finite_since is None,
+        "loss": finite_or_none(status.losses.latest),
+        "loss_finite": status.losses.non_finite_since is None,
     }
     if most_advanced is not None:
         committed = max(committed, most_advanced.committed)

@@ -32,14 +32,14 @@ def with_node(
             # The job resumes after all nodes had left, so earlier losses no longer apply.
             if status.interrupted:
                 status = frozen.replace(status, lost={}, partitioned=frozenset())
-            unhealthy = node.unhealthy if event.again else None
-            join_count = max(node.join_count, 1) if event.again else node.join_count + 1
+            unhealthy = node.unhealthy if event.is_reregistration else None
+            join_count = max(node.join_count, 1) if event.is_reregistration else node.join_count + 1
             node = frozen.replace(
                 node,
                 host=event.host,
                 labels=event.labels,
                 capacity=event.capacity,
-                liveness=event.liveness or None,
+                liveness_address=event.liveness_address or None,
                 up=True,
                 leave_reason="",
                 left_at=0.0,
@@ -51,13 +51,13 @@ def with_node(
                 join_count=join_count,
             )
             # A repeated announcement comes from the same agent, whose workers are still running.
-            if not event.again:
+            if not event.is_reregistration:
                 status = _mark_workers_dead(status, event.node, "its agent was restarted")
         case AgentLeft():
             live = _live_workers(status, event.node)
             if event.lost:
                 live = [worker for worker in live if _has_joined(status, worker)]
-            if lifecycle.is_stale_leave(event, node.join_seq, has_live_process=bool(live)):
+            if lifecycle.is_stale_leave(event, node.join_seq or None, has_live_process=bool(live)):
                 return status
             node = frozen.replace(
                 node,
@@ -77,7 +77,8 @@ def with_node(
 def with_dead_agent(status: Status, address: str, wall: float) -> Status:
     """Mark a node and its ranks as lost, because its agent's address has refused a connection."""
     node = next(
-        (node for node in status.nodes.values() if node.up and node.liveness == address), None
+        (node for node in status.nodes.values() if node.up and node.liveness_address == address),
+        None,
     )
     if node is None:
         return status
@@ -210,7 +211,7 @@ def nodes(
 
 def deferred_growth(status: Status) -> dict[str, Any] | None:
     """Return the `nodes` that wait for a restart, with the `reason` and the time `until`."""
-    deferred = status.deferred_growth
+    deferred = status.restart.deferred_growth
     if deferred is None or status.world is None or status.finished is not None:
         return None
     waiting = [name for name in deferred.nodes if name in status.nodes and status.nodes[name].up]

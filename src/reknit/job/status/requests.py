@@ -138,7 +138,7 @@ def restart(status: Status, request: HistoryRequest | None) -> JobRestartRequest
             f"reknit restart can be used only in restart mode, but job {job!r} runs in ring mode",
             hint=f"run `reknit stop --job {job}`, and then repeat its `reknit run` command",
         )
-    if status.stopping:
+    if status.stop_reason:
         raise UsageError(
             f"job {job!r} is stopping", hint="when it has stopped, resume it with `reknit run`"
         )

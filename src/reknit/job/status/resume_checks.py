@@ -35,17 +35,17 @@ def summarize_checks(status: Status, *, ended: bool, detail: bool = True) -> lis
         detail: Whether to include what differs.
     """
     checks = dict.fromkeys(
-        check for check in (status.resume_mismatch, *status.resume_tests) if check is not None
+        check for check in (status.resumes.mismatch, *status.resumes.tests) if check is not None
     )
     lines = [describe_check(check, detail=detail) for check in checks]
-    if status.resume_tests and status.resume_mismatch is None:
-        lines.append(_describe_untested(status.resume_tests))
+    if status.resumes.tests and status.resumes.mismatch is None:
+        lines.append(_describe_untested(status.resumes.tests))
         # A passed test must not appear to cover this resume.
-        if status.unverified_resume is not None:
-            lines.append(describe_check(status.unverified_resume, detail=False))
+        if status.resumes.unverified is not None:
+            lines.append(describe_check(status.resumes.unverified, detail=False))
     if ended and status.spec is not None:
         is_requested = status.spec.test_resume or status.spec.test_resume_at > 0
-        if is_requested and not status.resume_tests:
+        if is_requested and not status.resumes.tests:
             lines.append(_NOT_TESTED)
     return lines
 
@@ -53,7 +53,7 @@ def summarize_checks(status: Status, *, ended: bool, detail: bool = True) -> lis
 def decisive_test(status: Status) -> ResumeChecked | None:
     """Return the latest resume test that was not verified, or else the latest test."""
     return max(
-        status.resume_tests, key=lambda test: (test.verdict != "verified", test.step), default=None
+        status.resumes.tests, key=lambda test: (test.verdict != "verified", test.step), default=None
     )
 
 

@@ -16,7 +16,9 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections.abc import Mapping
+from typing import Any, Literal, NamedTuple
 
+from reknit._utils import frozen
 from reknit._utils.formatting import format_names
 from reknit.events import (
     Alert,
@@ -55,7 +57,19 @@ UNRESPONSIVE_SECONDS = 3.0  # A node is unresponsive after this many seconds wit
 MAX_MEMBERSHIP_RECORDS = 200
 MAX_LOSS_POINTS = 400  # When the loss curve exceeds this many points, every other point is dropped.
 
-Key = tuple[str, str]  # (alert, subject)
+AlertKey = tuple[str, str]  # (alert, subject)
+WorkerState = Literal[
+    "starting",
+    "ready",  # Registered, with nothing left to sync.
+    "syncing",  # Receiving the training state.
+    "active",
+    "spare",
+    "leaving",
+    "finished",
+    "lost",  # Evicted or unreachable.
+    "dead",  # Exited unexpectedly.
+    "refused",  # Not admitted to the job.
+]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -66,14 +80,11 @@ class WorkerStatus:
     incarnation: int
     node: str = ""
     pid: int = 0
-    # One of `starting`, `ready` (registered, with nothing left to sync), `syncing` (receiving the
-    # training state), `active`, `spare`, `leaving`, `finished`, `lost` (evicted), `dead` (exited)
-    # or `refused`.
-    state: str = "starting"
+    state: WorkerState = "starting"
     # A readable explanation of the state.
     note: str = ""
     # The kernel's process state while the process is stopped or blocked, otherwise empty.
-    stuck: str = ""
+    stuck_reason: str = ""
     # Whether the worker has the current training state.
     has_current_state: bool = False
     heartbeat: WorkerHeartbeat | None = None
@@ -101,7 +112,7 @@ class NodeStatus:
     # Whether the node was declared lost. Such a node can return without joining again.
     lost: bool = False
     # The address that accepts connections for as long as the node's agent exists.
-    liveness: str | None = None
+    liveness_address: str | None = None
     # Number of workers that the node's CPUs or accelerators can run.
     capacity: int = 0
     # Stream sequence of the node's latest `node.joined` event, or 0 if unknown.
@@ -162,7 +173,7 @@ class SavingStatus:
     # Whether a user has requested a checkpoint since the latest commit or failure.
     requested: bool = False
     # Reason for the latest failure. It is cleared by the next commit.
-    failed: str = ""
+    failure_reason: str = ""
     # ID of the latest failed checkpoint.
     failed_id: str = ""
     # Number of failed checkpoints since the latest commit.
@@ -211,6 +222,68 @@ class SavingStatus:
         return f"{problem}; the last good checkpoint is at step {step}: {path}"
 
 
+@dataclasses.dataclass(frozen=True)
+class RestartStatus:
+    """Why the attempts of a run in restart mode have ended, or do not use all nodes."""
+
+    # The root cause of the latest failed attempt.
+    failure: WorkerFailed | None = None
+    # The first generation that started ranks after `failure`, or None until one has.
+    recovery_generation: int | None = None
+    # The latest generation in which a rank has reported its last step.
+    last_step_generation: int | None = None
+    # Why the running attempt is smaller than its nodes would allow.
+    size_limit_reason: str | None = None
+    # The latest reason for which nodes had to wait.
+    deferred_growth: GrowthDeferred | None = None
+
+
+@dataclasses.dataclass(frozen=True)
+class ResumeVerdicts:
+    """The results of comparing the steps that were repeated after a resume with the originals."""
+
+    # The first comparison that found a difference. It affects all later steps.
+    mismatch: ResumeChecked | None = None
+    # The verdicts of `--test-resume` and `--test-resume-at`.
+    tests: tuple[ResumeChecked, ...] = ()
+    # The latest inconclusive comparison outside a test.
+    unverified: ResumeChecked | None = None
+
+    def after(self, event: ResumeChecked) -> ResumeVerdicts:
+        """Return the verdicts after a further comparison."""
+        verdicts = self
+        if event.verdict == "differs" and self.mismatch is None:
+            verdicts = frozen.replace(self, mismatch=event)
+        if event.test:
+            # A difference that is found after the repeated steps replaces the verdict of its test.
+            other_tests = (test for test in self.tests if test.step != event.step)
+            return frozen.replace(verdicts, tests=(*other_tests, event))
+        if event.verdict in {"verified", "differs"}:
+            return verdicts
+        return frozen.replace(verdicts, unverified=event)
+
+
+class LossPoint(NamedTuple):
+    """The loss of one step."""
+
+    step: int
+    loss: float
+
+
+@dataclasses.dataclass(frozen=True)
+class LossStatus:
+    """The losses of the committed steps."""
+
+    # The latest recorded loss, which may be NaN or Inf.
+    latest: float | None = None
+    # Up to `MAX_LOSS_POINTS` finite losses, oldest first.
+    curve: tuple[LossPoint, ...] = ()
+    # While the loss is not finite, the first such step.
+    non_finite_since: int | None = None
+    # Number of committed steps in the latest heartbeat with a finite loss.
+    finite_steps: int = 0
+
+
 @dataclasses.dataclass(frozen=True)  # With slots, `frozen.replace` would be slow.
 class Status:
     """The status of one job: its current run, workers, nodes, progress, checkpoints and alerts.
@@ -224,31 +297,20 @@ class Status:
     `completed_steps` for either mode.
     """
 
+    # --- The run ---
     job: str
     run: str = ""
     spec: JobSubmitted | None = None
     mode: Mode = "ring"
     # Whether old ledger records were omitted, so that sums over them are unknown.
     is_abridged: bool = False
-    # Restart mode: the root cause of the latest failed attempt.
-    failure: WorkerFailed | None = None
-    # Restart mode: the first generation that started ranks after `failure`.
-    restart_generation: int | None = None
-    # Restart mode: the latest generation in which a rank has reported its last step.
-    last_step_generation: int | None = None
-    history: History = dataclasses.field(default_factory=History)
-    # The first resume that differed. It affects all later steps.
-    resume_mismatch: ResumeChecked | None = None
-    # The verdicts of `--test-resume` and `--test-resume-at`.
-    resume_tests: tuple[ResumeChecked, ...] = ()
-    # The latest other resume that was neither verified nor different.
-    unverified_resume: ResumeChecked | None = None
-    size_limits: SizeLimits = dataclasses.field(default_factory=SizeLimits)
-    # Why the running attempt is smaller than its nodes would allow.
-    size_limit_reason: str | None = None
-    numerical_faults: NumericalFaults = dataclasses.field(default_factory=NumericalFaults)
     # Ring mode: the run configuration of the first worker that has registered.
     terms: Terms | None = None
+    # The reason for a requested stop, if any.
+    stop_reason: str = ""
+    finished: JobFinished | None = None
+
+    # --- Membership ---
     # The current membership.
     world: WorldChanged | None = None
     # Monotonic time of the latest membership change.
@@ -266,8 +328,14 @@ class Status:
     hosts: tuple[ListedHost, ...] = ()
     # The requested number of active workers.
     requested_workers: int = 0
-    # Restart mode: the latest reason for which nodes had to wait.
-    deferred_growth: GrowthDeferred | None = None
+    # The reason for the removal of each worker that was lost and has not been replaced.
+    lost: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    # The lost workers that are still running, but were evicted because of a network partition.
+    partitioned: frozenset[str] = frozenset()
+    size_limits: SizeLimits = dataclasses.field(default_factory=SizeLimits)
+    restart: RestartStatus = dataclasses.field(default_factory=RestartStatus)
+
+    # --- Progress ---
     # Ring mode: the latest assignment of micro-batches to workers.
     plan: ShardsPlanned | None = None
     # The state of leased work items.
@@ -280,37 +348,38 @@ class Status:
     heartbeat_progress: tuple[int, int] = (0, 0)
     # Monotonic time at which a committed step was last observed, or None.
     progressed_at: float | None = None
-    loss: float | None = None
-    # The progress of the whole job in restart mode. In ring mode, only the metrics are set.
-    reported: NodeProgress = dataclasses.field(default_factory=NodeProgress)
-    # Restart mode: the spikes for which a checkpoint is retained.
-    loss_spikes: tuple[LossSpike, ...] = ()
-    # Pairs of a step and its loss.
-    losses: tuple[tuple[int, float], ...] = ()
-    # How the numerics differ, for each worker that was admitted despite a difference.
-    inexact: Mapping[str, str] = dataclasses.field(default_factory=dict)
-    # While the loss is not finite, the first such step.
-    non_finite_since: int | None = None
-    # Number of committed steps in the latest heartbeat with a finite loss.
-    finite_loss_steps: int = 0
     # Micro-batches that were recomputed after failures.
     computed_again: int = 0
+    # The progress of the whole job in restart mode. In ring mode, only the metrics are set.
+    reported: NodeProgress = dataclasses.field(default_factory=NodeProgress)
+
+    # --- Numerics ---
+    losses: LossStatus = dataclasses.field(default_factory=LossStatus)
+    # Restart mode: the spikes for which a checkpoint is retained.
+    loss_spikes: tuple[LossSpike, ...] = ()
+    numerical_faults: NumericalFaults = dataclasses.field(default_factory=NumericalFaults)
+    # How the numerics differ, for each worker that was admitted despite a difference.
+    inexact: Mapping[str, str] = dataclasses.field(default_factory=dict)
+
+    # --- Checkpoints ---
     saving: SavingStatus = dataclasses.field(default_factory=SavingStatus)
-    # The reason for the removal of each worker that was lost and has not been replaced.
-    lost: Mapping[str, str] = dataclasses.field(default_factory=dict)
-    # The lost workers that are still running, but were evicted because of a network partition.
-    partitioned: frozenset[str] = frozenset()
-    # The reason for a requested stop, if any.
-    stopping: str = ""
-    finished: JobFinished | None = None
+    resumes: ResumeVerdicts = dataclasses.field(default_factory=ResumeVerdicts)
+    # The rollbacks and the skipped steps.
+    history: History = dataclasses.field(default_factory=History)
+
+    # --- Alerts, which outlast a run ---
     # The active alerts.
-    alerts: Mapping[Key, Alert] = dataclasses.field(default_factory=dict)
+    alerts: Mapping[AlertKey, Alert] = dataclasses.field(default_factory=dict)
     # The latest `Alert.number` of each alert, by which events of earlier incidents are ignored.
-    alert_numbers: Mapping[Key, int] = dataclasses.field(default_factory=dict)
+    alert_numbers: Mapping[AlertKey, int] = dataclasses.field(default_factory=dict)
     # Unix time at which each active alert was raised.
-    raised_at: Mapping[Key, float] = dataclasses.field(default_factory=dict)
+    raised_at: Mapping[AlertKey, float] = dataclasses.field(default_factory=dict)
     # The latest silence for each (alert or `all`, subject or "") pair, including expired silences.
-    silences: Mapping[Key, AlertSilenced] = dataclasses.field(default_factory=dict)
+    silences: Mapping[AlertKey, AlertSilenced] = dataclasses.field(default_factory=dict)
+
+    def with_restart(self, **changes: Any) -> Status:
+        """Return a copy with changes to the fields of `restart`."""
+        return frozen.replace(self, restart=frozen.replace(self.restart, **changes))
 
     @property
     def members(self) -> tuple[WorkerStatus, ...]:
@@ -420,7 +489,7 @@ class Status:
                 return "starting"
             if self.world.status != "running":
                 return "paused" if self.world.status == "paused" else "finishing"
-        if self.stopping:
+        if self.stop_reason:
             return "stopping"
         return "degraded" if self.degraded_reason else "running"
 
@@ -450,7 +519,7 @@ class Status:
         return ", ".join(problems)
 
 
-def sort_by_severity(alerts: Mapping[Key, Alert]) -> list[Alert]:
+def sort_by_severity(alerts: Mapping[AlertKey, Alert]) -> list[Alert]:
     """Return the alerts sorted by severity, with the most severe first."""
     severity_order = {"critical": 0, "warning": 1, "info": 2}
     return sorted(

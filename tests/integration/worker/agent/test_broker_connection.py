@@ -117,7 +117,7 @@ def test_agent_joins_again_when_its_run_is_opened_after_its_start(
         node.start()
         node.started()
         node.submit()
-        assert node.event(AgentJoined, 2).again
+        assert node.event(AgentJoined, 2).is_reregistration
 
 
 def test_agent_registers_its_processes_when_a_new_log_continues_its_run(
@@ -131,6 +131,6 @@ def test_agent_registers_its_processes_when_a_new_log_continues_its_run(
         with contextlib.suppress(LogReplaced):
             node.publish(JobStopRequested(reason="this concerns another run"))
         node.submit()
-        assert node.event(AgentJoined).again
+        assert node.event(AgentJoined).is_reregistration
         assert node.event(WorkerStarted) == first
         assert not node.events(AgentLeft)

@@ -76,7 +76,7 @@ def test_guard_publishes_agent_left_when_agent_is_killed(make_agent: Make, victi
         case "agent's group":
             os.killpg(agent.pid, signal.SIGKILL)
     left = agent.event(AgentLeft)
-    assert (left.node, left.arrival, left.swept) == ("w0", arrival(agent), True)
+    assert (left.node, left.lost_join_seq, left.is_from_subreaper) == ("w0", arrival(agent), True)
     assert str(agent.pid) in left.reason
     until(lambda: not any(map(alive, pids)), "all processes are gone")
     assert len(agent.events(AgentLeft)) == 1
@@ -112,7 +112,7 @@ def test_graceful_exit_does_not_trigger_last_will(make_agent: Make) -> None:
     assert agent.wait() == 0
     until(lambda: not any(map(alive, pids)), "all processes are gone")
     (left,) = agent.events(AgentLeft)
-    assert (left.arrival, left.swept) == (0, False)
+    assert (left.lost_join_seq, left.is_from_subreaper) == (0, False)
 
 
 @pytest.mark.slow
@@ -122,7 +122,7 @@ def test_replacement_guard_inherits_last_will(make_agent: Make) -> None:
     until(lambda: agent.output().count("runs") == 2, "the worker runs again")
     guard_of(agent)
     agent.signal(signal.SIGKILL)
-    assert agent.event(AgentLeft).swept
+    assert agent.event(AgentLeft).is_from_subreaper
 
 
 def test_last_will_is_not_exposed_to_workers(make_agent: Make) -> None:

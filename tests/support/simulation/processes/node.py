@@ -147,7 +147,7 @@ class Node:
             host=host,
             pid=self.index + 1,
             nproc=1,
-            gossip=f"{host}:{port}",
+            gossip_address=f"{host}:{port}",
         )
         self._link.post(event, f"joined/{self.name}/{self.boots}")
 

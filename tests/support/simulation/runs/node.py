@@ -14,7 +14,7 @@ import msgspec
 
 from reknit import events
 from reknit._utils.errors import UsageError
-from reknit.job.run import lifecycle, resume, terms
+from reknit.job.run import join_policy, lifecycle, resume, terms
 from reknit.job.run.exit_code import NodeEnd, exit_code
 from reknit.job.run.memory import remember
 from reknit.worker.agent.decision import actions, inputs
@@ -125,7 +125,7 @@ class Node:
             for node in history.nodes
             if node.log is log and node.active_run == run_state.run
         }
-        joining = lifecycle.JoiningNode(history.command, self.name, rendezvous=True)
+        joining = join_policy.JoiningNode(history.command, self.name, rendezvous=True)
         # The launcher that has requested a run replies within the time for which other launchers
         # wait.
         is_new = any(
@@ -133,10 +133,10 @@ class Node:
             for node in history.nodes
             if node.is_alive and node.log is log
         )
-        decision = lifecycle.decide_join(
+        decision = join_policy.decide_join(
             "job", run_state, joining, attending, has_launcher=bool(attending) or is_new
         )
-        if isinstance(decision, lifecycle.JoinDecision):
+        if isinstance(decision, join_policy.JoinDecision):
             self._join(log, decision.spec)
         elif self._preparing_for != (log.name, run_state.seq):
             self._preparing_for = log.name, run_state.seq
@@ -344,7 +344,12 @@ class Node:
 
     def _announce(self, log: Log, *, again: bool) -> int:
         joined = events.AgentJoined(
-            node=self.name, run=self.memory.spec.run, host=self.name, pid=1, nproc=1, again=again
+            node=self.name,
+            run=self.memory.spec.run,
+            host=self.name,
+            pid=1,
+            nproc=1,
+            is_reregistration=again,
         )
         return log.append(joined, self.history.now)
 

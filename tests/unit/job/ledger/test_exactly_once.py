@@ -470,7 +470,9 @@ def test_different_orders_for_one_epoch_conflict() -> None:
 
 
 def test_samples_skipped_by_drop_last_are_reported() -> None:
-    proof = verify_run(Terms(slots=4, micro_batch=3, samples=50, epochs=1, seed=7, left_out=2), 4)
+    proof = verify_run(
+        Terms(slots=4, micro_batch=3, samples=50, epochs=1, seed=7, dropped_samples=2), 4
+    )
     assert proof.ok, proof.text()
     assert (proof.samples, proof.epochs[0].once) == (48, True)
     assert (

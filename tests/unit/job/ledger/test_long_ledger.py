@@ -175,7 +175,15 @@ def test_sample_lookup_explains_missing_results() -> None:
             )
         )
     line = empty_history(
-        Terms(slots=4, micro_batch=3, samples=50, epochs=1, seed=7, order="in order", left_out=2)
+        Terms(
+            slots=4,
+            micro_batch=3,
+            samples=50,
+            epochs=1,
+            seed=7,
+            order="in order",
+            dropped_samples=2,
+        )
     )
     line.commit(record("r1", 0, 4, "a", 1), 9)
     assert [use.missing for use in find_uses(line, 49)] == ["skipped by drop_last"]

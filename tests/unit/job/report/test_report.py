@@ -315,7 +315,9 @@ def test_ring_mode_counts_the_steps_that_are_repeated_after_all_nodes_were_kille
     job.at(
         500,
         *(
-            AgentLeft(node=node, arrival=1, swept=True, reason="its launcher has exited")
+            AgentLeft(
+                node=node, lost_join_seq=1, is_from_subreaper=True, reason="its launcher has exited"
+            )
             for node in "ab"
         ),
     )

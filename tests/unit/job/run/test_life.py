@@ -11,16 +11,15 @@ import pytest
 
 from reknit._utils.errors import Unauthorized, UsageError
 from reknit.events import AgentJoined, AgentLeft, Event, JobFinished, JobScaled, JobSubmitted
-from reknit.job.run.lifecycle import (
+from reknit.job.run.join_policy import (
     ExitDecision,
     JoinDecision,
     JoiningNode,
     StartDecision,
     decide_join,
     first_difference,
-    run_state_of,
-    scheduler_run_id,
 )
+from reknit.job.run.lifecycle import run_state_of, scheduler_run_id
 
 
 @dataclasses.dataclass(frozen=True)
@@ -67,9 +66,18 @@ def decision(
 
 STARTED = (spec(), joined("a"), joined("b"))
 INTERRUPTED = (*STARTED, left("a"), left("b"))
-KILLED = (*STARTED, left("a", arrival=2, swept=True), left("b", arrival=3, swept=True))
+KILLED = (
+    *STARTED,
+    left("a", lost_join_seq=2, is_from_subreaper=True),
+    left("b", lost_join_seq=3, is_from_subreaper=True),
+)
 DONE = (*STARTED, finished("completed"), left("a", done=True), left("b", done=True))
-ONE_LOST = (*STARTED, left("b", arrival=3, swept=True), finished("completed"), left("a", done=True))
+ONE_LOST = (
+    *STARTED,
+    left("b", lost_join_seq=3, is_from_subreaper=True),
+    finished("completed"),
+    left("a", done=True),
+)
 ONE_DRAINED = (*STARTED, left("b"), finished("completed"), left("a", done=True))
 WITH_RUN_ID = (spec(), joined("a", "uid-1"), finished("completed"), left("a", done=True))
 FRESH = spec("r9", fresh=True)
@@ -231,7 +239,7 @@ def test_nodes_exclude_those_that_left() -> None:
     assert run_state_of(log(spec(), joined("a"), joined("b"), left("a"), joined("b"))).nodes == (
         "b",
     )
-    late = (spec(), joined("a"), joined("a"), left("a", joined=2), left("a", arrival=2))
+    late = (spec(), joined("a"), joined("a"), left("a", own_join_seq=2), left("a", lost_join_seq=2))
     assert run_state_of(log(*late)).nodes == ("a",), "the leave events refer to the previous agent"
 
 

@@ -109,7 +109,7 @@ def test_sampler_order_resumes_with_different_slots_only_at_epoch_boundary() -> 
 
 
 def test_sequential_order_with_drop_last() -> None:
-    schedule = SampleSchedule(11, 3, 2, 1, 0, order="in order", left_out=2)
+    schedule = SampleSchedule(11, 3, 2, 1, 0, order="in order", dropped_samples=2)
     slots = [
         schedule.slot_samples(step, slot).tolist()
         for step in range(schedule.steps)
@@ -117,4 +117,4 @@ def test_sequential_order_with_drop_last() -> None:
     ]
     assert slots == [[0, 1, 2], [3, 4, 5], [6, 7, 8], []]
     with pytest.raises(UsageError, match="drop_last drops all samples"):
-        SampleSchedule(2, 3, 2, 1, 0, left_out=2)
+        SampleSchedule(2, 3, 2, 1, 0, dropped_samples=2)

@@ -7,7 +7,12 @@ from __future__ import annotations
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from reknit.job.sampling.stream_position import LaneNote, StreamLayout, StreamPosition, count
+from reknit.job.sampling.stream_position import (
+    LaneNote,
+    StreamLayout,
+    StreamPosition,
+    count_samples,
+)
 
 
 def run(
@@ -19,22 +24,22 @@ def run(
         The (partition, offset) samples of each step, and the steps that end an epoch.
     """
     position, steps, ends = StreamPosition(), [], []
-    while not position.over:
+    while not position.is_finished:
         step = len(steps)
-        into, samples, notes = step - position.first, [], []
+        into, samples, notes = step - position.epoch_start_step, [], []
         for slot in range(cut.slots):
             lane, begin, following = (
                 cut.lane(slot),
-                cut.begin(into, slot),
-                cut.begin(into + 1, slot),
+                cut.start_offset(into, slot),
+                cut.start_offset(into + 1, slot),
             )
             read = following + max(2, cut.size if cut.drop_last else 0)
             length = lengths[lane] if lengths[lane] < read else None
-            first, end = cut.samples(begin, length)
-            left, right = cut.samples(following, length)
+            first, end = cut.sample_range(begin, length)
+            left, right = cut.sample_range(following, length)
             notes.append((slot, LaneNote(end - first, left == right, position.epoch + 1 >= epochs)))
             samples += [(lane, place) for place in range(first, end)]
-        assert count(notes, cut) == len(samples)
+        assert count_samples(notes, cut) == len(samples)
         steps.append(samples)
         before, position = position, position.after(step, notes, cut)
         if position.epoch > before.epoch:
@@ -80,7 +85,7 @@ def test_single_partition_is_shared_by_all_slots(
 
 def test_partition_states_are_saved_in_turn_and_reset_each_epoch() -> None:
     cut = StreamLayout(2, 4, 2)
-    assert [place for place in range(4, 200) if cut.marked(1, place)] == [60, 124, 188]
+    assert [place for place in range(4, 200) if cut.should_snapshot(1, place)] == [60, 124, 188]
     position = StreamPosition().after(15, [(1, LaneNote(4, state=b"s"))], cut)
     assert position.states == {1: (15, b"s")}
     assert position.after(

@@ -105,13 +105,17 @@ def test_syncing_worker_is_dead_when_its_node_is_lost() -> None:
     ]
     run += [world(1, member("a-0"), added=("a-0",)), registered("b-0", TERMS)]
     assert states(status_after(*run)) == {"a-0": "active", "b-0": "syncing"}
-    left = status_after(*run, AgentLeft(node="b", reason="killed", arrival=3, swept=True))
+    left = status_after(
+        *run, AgentLeft(node="b", reason="killed", lost_join_seq=3, is_from_subreaper=True)
+    )
     assert states(left) == {"a-0": "active", "b-0": "dead"}
     again = AgentJoined(node="b", run="r1", host="host-b", pid=2, nproc=1)
     assert states(status_after(*run, again)) == {"a-0": "active", "b-0": "dead"}, (
         "a new agent implies that the previous agent died"
     )
-    once_more = AgentJoined(node="b", run="r1", host="host-b", pid=1, nproc=1, again=True)
+    once_more = AgentJoined(
+        node="b", run="r1", host="host-b", pid=1, nproc=1, is_reregistration=True
+    )
     assert states(status_after(*run, once_more)) == {"a-0": "active", "b-0": "syncing"}, (
         "the same agent only reconnected"
     )
@@ -240,20 +244,20 @@ def test_late_events_about_previous_agent_are_ignored() -> None:
     initial = status_after(
         JobSubmitted(run="r1", script="t.py"), agent_joined("a"), agent_joined("a")
     )
-    for late in (AgentLeft(node="a", arrival=2), AgentLeft(node="a", joined=2)):
+    for late in (AgentLeft(node="a", lost_join_seq=2), AgentLeft(node="a", own_join_seq=2)):
         assert nodes(apply_event(initial, late, 4.0, 1004.0, 4))[0]["state"] == "up", late
     for end in (
-        AgentLeft(node="a", arrival=3, reason="lost"),
-        AgentLeft(node="a", joined=3),
+        AgentLeft(node="a", lost_join_seq=3, reason="lost"),
+        AgentLeft(node="a", own_join_seq=3),
         AgentLeft(node="a"),
     ):
         (a,) = nodes(apply_event(initial, end, 4.0, 1004.0, 4))
         assert (a["state"], a["gone_at"]) == ("gone", 1004.0)
-        assert a["seen"] == (1002.0 if end.arrival else 1004.0), (
+        assert a["seen"] == (1002.0 if end.lost_join_seq else 1004.0), (
             "an event from another publisher must not update the last-seen time"
         )
     working = apply_event(initial, started("a"), 4.0, 1004.0, 4)
-    end = AgentLeft(node="a", arrival=3)
+    end = AgentLeft(node="a", lost_join_seq=3)
     assert nodes(apply_event(working, end, 5.0, 1005.0, 5))[0]["state"] == "up", (
         "a running worker shows that the node is back"
     )
@@ -261,7 +265,7 @@ def test_late_events_about_previous_agent_are_ignored() -> None:
 
 def test_lost_node_with_starting_worker_is_gone_until_the_worker_registers() -> None:
     run = [JobSubmitted(run="r1", script="t.py"), agent_joined("a"), started("a")]
-    run += [AgentLeft(node="a", arrival=2, lost=True)]
+    run += [AgentLeft(node="a", lost_join_seq=2, lost=True)]
     lost = status_after(*run)
     assert (nodes(lost)[0]["state"], lost.workers["a-0"].state) == ("gone", "dead")
     registration = msgspec.structs.replace(registered("a-0", TERMS), node="a")

@@ -301,14 +301,14 @@ def test_restore_rolls_back_progress_and_ignores_stale_records() -> None:
     status = status_after(*start_events(), *(record(i) for i in range(10)))
     back = CheckpointRestored(run="r1", checkpoint="c", step=4, worker="c", generation=2)
     status = apply_event(status, back, 20.0)
-    assert (status.committed, [s for s, _ in status.losses]) == (4, [0, 1, 2, 3])
-    assert status.loss == status.losses[-1][1]
+    assert (status.committed, [s for s, _ in status.losses.curve]) == (4, [0, 1, 2, 3])
+    assert status.losses.latest == status.losses.curve[-1][1]
     assert (
         apply_event(
             status,
             CheckpointRestored(run="r1", checkpoint="", step=0, worker="c", generation=3),
             21.0,
-        ).loss
+        ).losses.latest
         is None
     )
     assert apply_event(status, record(10, generation=1), 21.0).committed == 4
@@ -325,8 +325,8 @@ def test_heartbeat_from_other_incarnation_is_ignored() -> None:
 
 def test_loss_curve_is_bounded() -> None:
     status = status_after(*start_events(), *(record(i, loss=1.0 / (i + 1)) for i in range(3000)))
-    assert MAX_LOSS_POINTS / 2 <= len(status.losses) <= MAX_LOSS_POINTS
-    assert status.losses[0] == (0, 1.0)
+    assert MAX_LOSS_POINTS / 2 <= len(status.losses.curve) <= MAX_LOSS_POINTS
+    assert status.losses.curve[0] == (0, 1.0)
 
 
 def test_report_is_valid_json_with_non_finite_loss() -> None:

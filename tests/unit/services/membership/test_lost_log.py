@@ -26,7 +26,7 @@ def lose_log(cluster: FakeCluster, survivors: Collection[str]) -> None:
     cluster.run(0.5)
     for event in events:
         if isinstance(event, AgentJoined) and event.node in survivors:
-            cluster.publish(msgspec.structs.replace(event, again=True))
+            cluster.publish(msgspec.structs.replace(event, is_reregistration=True))
         if isinstance(event, WorkerRegistered) and event.node in survivors:
             cluster.publish(event)
 

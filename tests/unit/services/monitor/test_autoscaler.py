@@ -78,7 +78,7 @@ def test_choose_returns_worker_count_that_meets_goal(
 ) -> None:
     wanted = parse(goal)
     assert wanted is not None
-    choice = choose(wanted.by(2e9), speed(), bounds, left, 2e9)
+    choice = choose(wanted.with_absolute_deadline(2e9), speed(), bounds, left, 2e9)
     assert (choice.workers if choice else None) == expected
     assert choice is None or choice.reason
 
@@ -110,7 +110,7 @@ def test_choice_is_within_bounds_and_stable(
     left: int,
 ) -> None:
     """Applying a recommendation does not immediately produce a different recommendation."""
-    goal = Goal(kind, share if kind == "efficiency" else 2e9 + share * 1e6)
+    goal = Goal(kind, efficiency=share, deadline_at=2e9 + share * 1e6)
     bounds = Bounds(min(now, slots), min(least, slots), min(max(most, least), slots), 4)
     known = StepTimeModel(slots, slot, {1: (rest, 0.0)})
     choice = choose(goal, known, bounds, left, 2e9)
@@ -127,10 +127,10 @@ def test_choice_is_within_bounds_and_stable(
         ("", None),
         ("off", None),
         ("act", Goal(act=True)),
-        ("efficiency>=0.9", Goal(value=0.9)),
-        ("act,efficiency=75%,max=6", Goal(value=0.75, act=True, most=6)),
-        ("deadline=90m,min=2", Goal("deadline", 5400.0, least=2)),
-        ("cost", Goal("cost", 0.0)),
+        ("efficiency>=0.9", Goal(efficiency=0.9)),
+        ("act,efficiency=75%,max=6", Goal(efficiency=0.75, act=True, max_workers=6)),
+        ("deadline=90m,min=2", Goal("deadline", deadline_after=5400.0, min_workers=2)),
+        ("cost", Goal("cost")),
     ],
 )
 def test_goal_round_trips_through_text(text: str, goal: Goal | None) -> None:
@@ -149,7 +149,7 @@ def test_invalid_goal_is_rejected(text: str) -> None:
 def test_absolute_deadline_is_independent_of_start_time() -> None:
     goal = parse("deadline=2026-12-24T08:00+00:00")
     assert goal is not None
-    assert goal.by(1.0) == goal
+    assert goal.with_absolute_deadline(1.0) == goal
     assert parse(text_of(goal)) == goal
 
 

@@ -242,7 +242,7 @@ def test_failed_health_check_raises_an_alert_with_the_output_until_the_node_is_r
     (alert,) = (alert for alert in job.events(Alert) if alert.alert == "node-quarantined")
     assert (alert.subject, alert.details) == ("b", "GPU 5 is lost")
     assert nodes(job.state.status)[-1]["state"] == "quarantined"
-    job.publish(NodeReady(node="b", run="r", members=(), checked=1))
+    job.publish(NodeReady(node="b", run="r", members=(), checked_generation=1))
     job.tick()
     assert [alert.state for alert in job.events(Alert) if alert.alert == "node-quarantined"] == [
         "raised",

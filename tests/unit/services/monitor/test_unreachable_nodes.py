@@ -17,7 +17,9 @@ def make_job() -> MonitoredJob:
     job = MonitoredJob(*(f"{node}-0" for node in NODES))
     for node in NODES:
         job.publish(
-            AgentJoined(node=node, run="r1", host="127.0.0.1", pid=1, nproc=1, gossip="127.0.0.1:1")
+            AgentJoined(
+                node=node, run="r1", host="127.0.0.1", pid=1, nproc=1, gossip_address="127.0.0.1:1"
+            )
         )
     job.advance(5)
     return job

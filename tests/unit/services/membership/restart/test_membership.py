@@ -83,7 +83,9 @@ def test_blocked_ranks_are_stopped_when_their_attempt_is_restored_to_an_empty_ev
     restored = Cluster("ab").attempts[-1]
     cluster = Cluster("", min_nodes=2, max_nodes=2)
     cluster.desk.publish(restored)
-    cluster.desk.publish(AgentJoined(node="b", run="r", host="b", pid=1, nproc=2, again=True))
+    cluster.desk.publish(
+        AgentJoined(node="b", run="r", host="b", pid=1, nproc=2, is_reregistration=True)
+    )
     cluster.alive.append("b")
     cluster.join("c")
     cluster.wait(5)

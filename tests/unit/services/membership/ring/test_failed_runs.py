@@ -295,7 +295,7 @@ def test_run_stays_open_when_all_agents_are_killed_or_preempted_after_a_failure(
     for name in ("a-0", "b-0"):
         cluster.kill(name)
         cluster.nodes[name[0]] = False
-        cluster.publish(AgentLeft(node=name[0], swept=swept))
+        cluster.publish(AgentLeft(node=name[0], is_from_subreaper=swept))
     cluster.run(2.0)
     assert cluster.end is None
 

@@ -368,7 +368,7 @@ def test_stale_agent_loss_does_not_affect_new_agent(agent_first: bool) -> None:
         cluster.node("b")
     cluster.register("b-0", incarnation=2)
     cluster.run(3.0)
-    cluster.publish(AgentLeft(node="b", arrival=arrival, lost=True))
+    cluster.publish(AgentLeft(node="b", lost_join_seq=arrival, lost=True))
     cluster.run(3.0)
     assert cluster.members == ["a-0", "b-0"]
     assert not cluster.services[0].view.log_state.nodes["b"].left

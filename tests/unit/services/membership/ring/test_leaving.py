@@ -158,12 +158,12 @@ def test_late_leave_of_previous_agent_is_ignored() -> None:
     cluster.node("b")
     cluster.register("b-0", 2)
     cluster.run(2.0)
-    cluster.publish(AgentLeft(node="b", joined=before))
+    cluster.publish(AgentLeft(node="b", own_join_seq=before))
     cluster.run(2.0)
     assert cluster.members == ["a-0", "b-0"]
     assert not cluster.services[0].view.log_state.nodes["b"].left
     now = cluster.services[0].view.log_state.nodes["b"].seq
-    cluster.publish(AgentLeft(node="b", joined=now))
+    cluster.publish(AgentLeft(node="b", own_join_seq=now))
     cluster.run(2.0)
     assert cluster.members == ["a-0"]
 
@@ -175,7 +175,12 @@ def test_subreaper_report_evicts_all_workers_of_node() -> None:
     )
     before = len(cluster.worlds)
     cluster.publish(
-        AgentLeft(node="b", reason="its agent (pid 7) ended", arrival=arrival - 1, swept=True)
+        AgentLeft(
+            node="b",
+            reason="its agent (pid 7) ended",
+            lost_join_seq=arrival - 1,
+            is_from_subreaper=True,
+        )
     )
     cluster.run(1.0)
     assert len(cluster.worlds) == before  # The report was about a previous agent.
@@ -183,7 +188,12 @@ def test_subreaper_report_evicts_all_workers_of_node() -> None:
         cluster.kill(name, silent=True)
     cluster.nodes["b"] = False
     cluster.publish(
-        AgentLeft(node="b", reason="its agent (pid 7) ended", arrival=arrival, swept=True)
+        AgentLeft(
+            node="b",
+            reason="its agent (pid 7) ended",
+            lost_join_seq=arrival,
+            is_from_subreaper=True,
+        )
     )
     assert cluster.until(lambda: cluster.members == ["a-0", "c-0"]) < SOON
     assert len(cluster.worlds) == before + 1

@@ -26,7 +26,7 @@ def test_status_distinguishes_dead_and_idle_nodes() -> None:
     for event in (
         JobSubmitted(run="r", script="train.py", mode="restart"),
         *(
-            AgentJoined(node=node, run="r", host=node, pid=1, nproc=2, liveness=f"{node}:1")
+            AgentJoined(node=node, run="r", host=node, pid=1, nproc=2, liveness_address=f"{node}:1")
             for node in "abc"
         ),
         *(

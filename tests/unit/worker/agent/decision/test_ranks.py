@@ -125,9 +125,9 @@ def test_signal_ends_the_wait_for_a_killed_rank() -> None:
 
 def checked_node() -> Node:
     node = idle_node(health=Health())
-    assert (len(node.all(CheckHealth)), node.last(NodeReady).checked) == (1, -1)
+    assert (len(node.all(CheckHealth)), node.last(NodeReady).checked_generation) == (1, -1)
     node.feed(HealthChecked(node.now))
-    assert node.last(NodeReady).checked == 0
+    assert node.last(NodeReady).checked_generation == 0
     return start(node)
 
 
@@ -142,10 +142,10 @@ def test_node_that_caused_a_failure_is_checked_after_its_ranks_have_gone(hangs: 
     node.fork()
     if not hangs:
         blame(node, "w0-0")
-    assert (len(node.all(CheckHealth)), node.last(NodeReady).checked) == (2, 0)
+    assert (len(node.all(CheckHealth)), node.last(NodeReady).checked_generation) == (2, 0)
     node.feed(HealthChecked(node.now))
     node.tick(2 * RETRY_SECONDS)
-    assert (len(node.all(CheckHealth)), node.last(NodeReady).checked) == (2, 1)
+    assert (len(node.all(CheckHealth)), node.last(NodeReady).checked_generation) == (2, 1)
 
 
 def test_node_is_not_checked_for_the_failure_of_another_node() -> None:
@@ -167,7 +167,7 @@ def test_unhealthy_node_is_not_announced_until_a_repeated_check_passes() -> None
     assert not node.did
     assert node.tick(1) == [CheckHealth()]
     node.feed(HealthChecked(node.now))
-    assert node.last(NodeReady).checked == 0
+    assert node.last(NodeReady).checked_generation == 0
 
 
 def test_suspended_rank_is_killed_after_the_unresponsive_timeout() -> None:

@@ -1,0 +1,94 @@
+"""Detects services that no longer reply to pings."""
+
+from __future__ import annotations
+
+import dataclasses
+import signal
+import time
+
+from reknit.bus.bus import Bus
+from reknit.bus.service_runner.service import PING
+
+from .job_reader import ping_all
+from .notify import Notify
+from .process_supervisor import ProcessSupervisor
+
+SERVICES = ("membership", "shards", "checkpoint", "monitor")
+
+# Consecutive pings without a reply after which a service is restarted, or reported if it is
+# external. A duration would also count the time for which the launcher itself was suspended.
+MAX_MISSED_PINGS = 10
+# Seconds between pings while a service is not replying.
+PING_INTERVAL = 1.0
+# Seconds between pings while all services have replied to the last one.
+HEALTHY_PING_INTERVAL = 3.0
+# Seconds that a service has to reply to a ping.
+_PING_TIMEOUT = 0.8
+
+
+@dataclasses.dataclass(slots=True)
+class _ServiceHealth:
+    """The ping history of a service, which counts as starting until its first reply."""
+
+    has_replied: bool = False
+    missed_pings: int = 0
+
+    @property
+    def is_healthy(self) -> bool:
+        return self.has_replied and self.missed_pings == 0
+
+    @property
+    def is_hung(self) -> bool:
+        return self.has_replied and self.missed_pings >= MAX_MISSED_PINGS
+
+
+async def ping_services(bus: Bus) -> set[str]:
+    """Ping all services once, and return the names of those that reply."""
+    return await ping_all(bus, {name: (name, PING) for name in SERVICES}, _PING_TIMEOUT)
+
+
+class ServiceMonitor:
+    """Kills a hung local service, so that its supervisor restarts it, or reports an external one.
+
+    Args:
+        supervisor: The supervisor of the services, or None if they are external.
+        notify: Prints a message.
+    """
+
+    def __init__(self, supervisor: ProcessSupervisor | None, notify: Notify) -> None:
+        self._supervisor = supervisor
+        self._notify = notify
+        self._services = {name: _ServiceHealth() for name in SERVICES}
+        self._pinged_at = time.monotonic()
+
+    async def poll(self, bus: Bus) -> None:
+        """Ping the services if that is due, and kill or report the unresponsive ones."""
+        are_healthy = all(service.is_healthy for service in self._services.values())
+        interval = HEALTHY_PING_INTERVAL if are_healthy else PING_INTERVAL
+        if time.monotonic() - self._pinged_at < interval or not bus.connected:
+            return
+
+        self._pinged_at = time.monotonic()
+        responding = await ping_services(bus)
+        for name, state in self._services.items():
+            if name in responding:
+                state.has_replied = True
+            # A ping that is missed while the broker is unreachable is not the service's fault.
+            if name in responding or not bus.connected:
+                state.missed_pings = 0
+            else:
+                state.missed_pings += 1
+                self._kill_or_report(name, state)
+
+    def _kill_or_report(self, name: str, state: _ServiceHealth) -> None:
+        if self._supervisor is None:
+            if state.missed_pings == MAX_MISSED_PINGS:
+                self._notify(
+                    f"the {name} service is not responding; check that `reknit up` or `reknit "
+                    f"service {name}` runs",
+                    warning=True,
+                )
+        elif state.is_hung and self._supervisor.pid(name):
+            self._notify(f"the {name} service is not responding; restarting it", warning=True)
+            state.has_replied = False
+            self._supervisor.signal(name, signal.SIGKILL)

@@ -1,0 +1,212 @@
+"""Updates a job's status with membership changes. All functions are pure.
+
+`worker_states` describes the states through which a worker passes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from reknit._utils import frozen
+from reknit.events import (
+    Member,
+    NodeReady,
+    WorkerStarted,
+    WorldChanged,
+)
+
+from .alerts import alerts_of
+from .nodes import (
+    with_health,
+)
+from .status import (
+    GONE,
+    MAX_MEMBERSHIP_RECORDS,
+    MembershipRecord,
+    Status,
+    WorkerState,
+    WorkerStatus,
+)
+from .worker_states import apply_worker_event
+
+
+def apply_ring_change(status: Status, world: WorldChanged, now: float, wall: float) -> Status:
+    """Apply a membership change in ring mode, and update the state of each worker."""
+    if world.run != status.run:
+        status = Status(status.job, run=world.run, nodes=status.nodes, **alerts_of(status))
+    if status.world is not None and world.generation <= status.world.generation:
+        return status
+    members = {member.worker for member in world.members}
+    if status.world:
+        before = {member.worker: member.incarnation for member in status.world.members}
+    else:
+        before = {}
+    workers = dict(status.workers)
+    lost = dict(status.lost)
+    for name in world.removed:
+        worker = workers.get(name)
+        if worker is None:
+            continue
+        if worker.incarnation > before.get(name, worker.incarnation):
+            # The removed incarnation has already been replaced by a newer one.
+            lost[name] = world.reason
+        elif worker.state not in ("leaving", "finished"):
+            lost[name] = world.reason
+            state: WorkerState = "dead" if worker.exit else "lost"
+            workers[name] = frozen.replace(
+                worker, state=state, note=world.reason, has_current_state=False
+            )
+    workers.update(_updated_members(workers, world, now))
+
+    running_since = status.running_since
+    if world.status == "running" and not status.has_running_world:
+        running_since = now
+    lost = {name: reason for name, reason in lost.items() if name not in members}
+    is_full = 0 < status.requested_workers <= len(members)
+    if is_full or world.status == "finished":
+        lost = {}
+    status = frozen.replace(
+        status,
+        world=world,
+        world_changed_at=now,
+        running_since=running_since,
+        workers=workers,
+        lost=lost,
+        partitioned=(status.partitioned | frozenset(world.partitioned)) & lost.keys(),
+        worlds=_extend_records(status, world, wall),
+    )
+    return _update_joining_workers(status)
+
+
+def _extend_records(
+    status: Status, world: WorldChanged, wall: float
+) -> tuple[MembershipRecord, ...]:
+    names = tuple(member.worker for member in world.members)
+    record = MembershipRecord(
+        world.generation,
+        world.status,
+        names,
+        world.reason,
+        world.added,
+        world.removed,
+        wall,
+        planned=world.planned,
+    )
+    return (*status.worlds, record)[-MAX_MEMBERSHIP_RECORDS:]
+
+
+def _updated_members(
+    workers: Mapping[str, WorkerStatus], world: WorldChanged, now: float
+) -> dict[str, WorkerStatus]:
+    """Return the status of each member, which is active, spare or syncing after a change.
+
+    If no worker has the training state yet, all start together and none needs to sync.
+    """
+    members = [
+        _status_of_member(workers.get(member.worker), member, now) for member in world.members
+    ]
+    any_has_state = any(worker.has_current_state for worker in members)
+    start_together = not any_has_state and world.status == "running"
+    updated = {}
+    for member, worker in zip(world.members, members, strict=True):
+        has_current_state = worker.has_current_state or start_together
+        state = worker.state
+        if state not in ("leaving", "finished"):
+            must_sync = any_has_state and not has_current_state
+            state = "syncing" if must_sync else member.role
+        note = "" if state in (member.role, "syncing") else worker.note
+        updated[member.worker] = worker
+        # Most members are unchanged, and copying all of them would be slow in a large job.
+        before = (worker.node, worker.pid, worker.state, worker.has_current_state, worker.note)
+        if before != (member.node, member.pid, state, has_current_state, note):
+            updated[member.worker] = frozen.replace(
+                worker,
+                node=member.node,
+                pid=member.pid,
+                state=state,
+                has_current_state=has_current_state,
+                note=note,
+            )
+    return updated
+
+
+def _status_of_member(worker: WorkerStatus | None, member: Member, now: float) -> WorkerStatus:
+    if worker is None or worker.incarnation != member.incarnation:
+        return WorkerStatus(member.worker, member.incarnation, since=now)
+    return worker
+
+
+def _update_joining_workers(status: Status) -> Status:
+    """Mark joining workers as `syncing` if the ring can provide the state, or else as `ready`."""
+    members = status.member_names
+    state: WorkerState = "syncing" if status.has_state_source else "ready"
+    workers = dict(status.workers)
+    for name, worker in status.workers.items():
+        is_joining = name not in members and worker.state in ("ready", "syncing")
+        if is_joining and not worker.has_current_state:
+            workers[name] = frozen.replace(worker, state=state)
+    return frozen.replace(status, workers=workers)
+
+
+def apply_node_ready(status: Status, event: NodeReady, now: float) -> Status:
+    """Add the idle processes of a node in restart mode. During an attempt, they are spares."""
+    state: WorkerState = "spare" if status.has_running_world else "ready"
+    status = _with_processes(status, event.members, now)
+    return _with_state(with_health(status, event), event.members, state)
+
+
+def _with_processes(status: Status, members: Iterable[Member], now: float) -> Status:
+    """Add the processes whose `worker.started` events an abridged replay has omitted."""
+    for member in members:
+        previous = status.workers.get(member.worker)
+        if previous is None or previous.incarnation < member.incarnation:
+            started = WorkerStarted(member.worker, member.incarnation, member.node, member.pid)
+            status = apply_worker_event(status, started, now)
+    return status
+
+
+def apply_attempt_change(status: Status, world: WorldChanged, now: float, wall: float) -> Status:
+    """Apply the start or the end of an attempt.
+
+    The workers of the nodes that the evidence names are lost. When an attempt starts, its ranks
+    become active, and all other ready processes become spares.
+    """
+    if status.world is not None and world.generation <= status.world.generation:
+        return status
+    lost_nodes = {evidence.about for evidence in world.evidence}
+    lost = [worker for worker in status.workers.values() if worker.node in lost_nodes]
+    status = _with_state(status, lost, "lost", note=world.reason)
+
+    if world.status == "running":
+        idle = [worker for worker in status.workers.values() if worker.state == "ready"]
+        status = _with_state(status, idle, "spare")
+        status = _with_state(status, world.members, "active", revive=True)
+        status = frozen.replace(status, running_since=now)
+        if status.restart.recovery_generation is None:
+            status = status.with_restart(recovery_generation=world.generation)
+
+    records = _extend_records(status, world, wall)
+    return frozen.replace(status, world=world, worlds=records, world_changed_at=now)
+
+
+def _with_state(
+    status: Status,
+    processes: Iterable[Member | WorkerStatus],
+    state: WorkerState,
+    *,
+    note: str = "",
+    revive: bool = False,
+) -> Status:
+    """Set the state and the note of those `processes` that are still running.
+
+    With `revive`, workers that were considered lost are also updated.
+    """
+    workers = dict(status.workers)
+    for process in processes:
+        worker = workers.get(process.worker)
+        if worker is None or worker.incarnation != process.incarnation:
+            continue
+        is_revived = revive and worker.exit is None
+        if worker.state not in GONE or is_revived:
+            workers[process.worker] = frozen.replace(worker, state=state, note=note)
+    return frozen.replace(status, workers=workers)
