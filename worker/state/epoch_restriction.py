@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
+import enum
 import socket
-from collections.abc import Callable
 
 from reknit.events import UsableSizes
 from reknit.worker.process import agent_channel, usable_sizes
@@ -21,6 +21,12 @@ _REASON = (
 )
 
 
+class _Phase(enum.Enum):
+    UNRESTRICTED = enum.auto()
+    RESTRICTED = enum.auto()
+    RESIZING = enum.auto()  # The ranks save and stop, so no coordination point follows.
+
+
 class EpochRestriction:
     """The restriction of a job to its current world size.
 
@@ -28,20 +34,23 @@ class EpochRestriction:
 
     While it is active, a resize is deferred. At the first coordination point with a transferable
     position, :meth:`advance` lifts the restriction, notifies the agent, and makes the ranks stop.
-
-    Attributes:
-        window: Returns when the open loops of this rank allow a resize.
-        is_active: Whether the world size is restricted.
-        is_resizing: Whether the ranks are stopping for a resize that was deferred.
     """
 
     def __init__(self, group: Group, agent: socket.socket, inbox: AgentInbox) -> None:
         self._group = group
         self._agent = agent
         self._inbox = inbox
-        self.window: Callable[[], ResizeWindow] = lambda: ResizeWindow.ALWAYS
-        self.is_active = False
-        self.is_resizing = False
+        self._phase = _Phase.UNRESTRICTED
+
+    @property
+    def is_active(self) -> bool:
+        """Whether the world size is restricted."""
+        return self._phase is _Phase.RESTRICTED
+
+    @property
+    def is_resizing(self) -> bool:
+        """Whether the ranks are stopping for a resize that was deferred."""
+        return self._phase is _Phase.RESIZING
 
     def require(self, world_size: int) -> None:
         """Restrict the job to one world size.
@@ -50,16 +59,17 @@ class EpochRestriction:
         """
         sizes = UsableSizes((world_size,), _REASON, temporary=True)
         usable_sizes.report(_SOURCE, sizes, world_size=self._group.size)
-        self.is_active = True
+        self._phase = _Phase.RESTRICTED
 
     def advance(self, measured: Measurements) -> Measurements:
         """Update the restriction at a coordination point.
 
-        If a deferred resize is possible there, request a stop.
+        If a deferred resize is possible there, request a stop. Rank 0 then blocks until its agent
+        has sent the stop request.
         """
         if self.is_active and allows_deferred_resize(measured):
             self._lift()
-            self.is_resizing = True
+            self._phase = _Phase.RESIZING
             if self._group.rank == 0:
                 agent_channel.send(self._agent, agent_channel.ResizeAllowed())
                 self._inbox.wait_for_stop()
@@ -77,4 +87,4 @@ class EpochRestriction:
 
     def _lift(self) -> None:
         usable_sizes.report(_SOURCE, None, world_size=self._group.size)
-        self.is_active = False
+        self._phase = _Phase.UNRESTRICTED

@@ -45,6 +45,10 @@ class FinalSave:
         self._counter = counter
         self.is_needed = False
 
+    def mark_needed(self) -> None:
+        """Record that a step has been completed since the latest final save."""
+        self.is_needed = True
+
     def start(self, measured: Measurements, *, checkpoint_step: int) -> None:
         """Keep the agent from starting a saver, and cancel a checkpoint that would take too long.
 

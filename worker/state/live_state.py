@@ -65,7 +65,11 @@ class LiveState:
         """Continue with the items of another training."""
         self._items = items
 
-    def read(self, locate: Locate) -> RankState:
+    def record_accumulation(self, *, on_any_rank: bool) -> None:
+        """Record at a coordination point whether gradients are still to be applied."""
+        self.is_accumulating = on_any_rank
+
+    def capture_and_validate(self, locate: Locate) -> RankState:
         """Return the state with its checksums. This is collective.
 
         If the state is suspect, the ranks roll back instead.
@@ -80,10 +84,11 @@ class LiveState:
     def copy(self, locate: Locate, *, on_all_ranks: bool) -> RankState:
         """Return a copy in host memory. This is collective only if ``on_all_ranks``."""
         self._steps.check_collectives()  # The copy would wait for a failed collective.
-        self._guard.read({})
+        self._guard.read(cached_checksums={})  # The state has not been captured yet.
         if not on_all_ranks:
-            # The loop may have been left within a step.
-            self._guard.judge_alone(self._steps.launched + 1)
+            # The loop may have been left within a step, which has not been counted.
+            unfinished_step = self._steps.launched + 1
+            self._guard.roll_back_if_locally_faulty(unfinished_step)
 
         if on_all_ranks or self._group.size == 1:
             live = self._capture(locate)

@@ -33,6 +33,10 @@ class Milestones:
         self._restored_step: int | None = None
         self._send("setup", step=0)
 
+    def set_reached(self, step: int) -> None:
+        """Correct the highest step that the run had completed before this attempt."""
+        self.reached = step
+
     def restored(self, step: int) -> None:
         """Report that training continues after a step. Only the first call has an effect."""
         if self._restored_step is None:

@@ -13,7 +13,6 @@ import secrets
 import socket
 from concurrent.futures import ThreadPoolExecutor, wait
 
-import msgspec
 import torch.distributed as dist
 
 from reknit._utils.errors import CheckpointError
@@ -31,8 +30,8 @@ from .restore_order import is_superseded
 from .save_requests import GroupSave
 from .saved import PartSource, first_intact, has_checksum, read_description
 from .snapshots.contents import WrittenPart
+from .snapshots.inherited import InheritedSnapshots
 from .snapshots.parts import Part, assign_writers, complete_snapshots
-from .snapshots.replicated import ReplicatedSnapshots
 from .snapshots.staging import pieces_of
 from .verification.checkpoint_record import gather_traces
 from .verification.verdict import Trace
@@ -46,7 +45,7 @@ _ATTEMPT_ID_BITS = 20
 def save_with_group(request: GroupSave, agent: socket.socket) -> None:
     """Join the other savers, and write this node's share of the checkpoint."""
     _init_process_group(request)
-    _save_latest_snapshot(
+    _save_snapshot(
         request.context, agent, request.attached, after_failure=request.group.after_failure
     )
 
@@ -73,14 +72,14 @@ def _init_process_group(request: GroupSave) -> None:
     )
 
 
-def _save_latest_snapshot(
+def _save_snapshot(
     context: AgentContext,
     agent: socket.socket,
     attached: agent_channel.Attached,
     *,
     after_failure: bool,
 ) -> None:
-    """Write the latest complete snapshot as a checkpoint, unless a checkpoint already has it.
+    """Write the preferred intact snapshot as a checkpoint, unless a checkpoint makes it needless.
 
     This is collective.
 
@@ -91,7 +90,7 @@ def _save_latest_snapshot(
     # Some agents may not have received a rollback yet.
     histories = group.all_gather(attached.history, History)
     attached = attached.with_history(max(histories, key=_rollback_generation))
-    memory = ReplicatedSnapshots(group, agent, attached, context)
+    memory = InheritedSnapshots(group, agent, attached, context)
     checkpoints = Checkpoints(
         group,
         agent,
@@ -112,32 +111,22 @@ def _save_latest_snapshot(
     if _is_already_saved(latest, checkpoints, group, attached, after_failure=after_failure):
         return
 
-    # The code after a loop may use the variables of its last iteration, so the next run must repeat
-    # that iteration.
-    headers.sort(key=lambda part: (not part.loop_ended, part.snapshot), reverse=True)
-    part, written = _read_first_intact(headers, memory, group, context.node)
-    traces = _gather_snapshot_traces(part, memory, group, context.node)
+    selected, written = _read_first_intact(_by_preference(headers), memory, group, context.node)
+    traces = _gather_snapshot_traces(selected, memory, group, context.node)
 
     attempt = group.broadcast(secrets.randbits(_ATTEMPT_ID_BITS), int, source=0)
     evaluation = None
-    if part.evaluation is not None:
-        evaluation = {metric_of(context.keep_best): part.evaluation}
+    if selected.evaluation is not None:
+        evaluation = {metric_of(context.keep_best): selected.evaluation}
     checkpoints.start(written, saver=attempt, after_failure=after_failure, evaluation=evaluation)
-    if not checkpoints.is_written_within(seconds=None):
+    if not checkpoints.wait_until_written(seconds=None):
         raise CheckpointError(f"{context.checkpoint_dir} is unresponsive")
-
-    is_unchanged = group.is_true_on_all(memory.is_unchanged(part.snapshot))
-    if is_superseded(latest, checkpoints.finder.find_latest_position()):
-        # The ranks have saved a later step in the meantime, and a resume uses the last commit.
+    if not _commit_unless_superseded(selected, latest, checkpoints, memory, group):
         return
-    if not is_unchanged:
-        raise CheckpointError(f"the ranks have overwritten the snapshot of step {part.step}")
-    if not checkpoints.finish():
-        raise CheckpointError(f"the checkpoint of step {part.step} was not written")
 
-    reached = memory.last_step_since(part.snapshot)
+    reached = memory.last_step_since(selected.snapshot)
     group.report(
-        f"saved the snapshot of step {part.step} as a checkpoint; training had reached step "
+        f"saved the snapshot of step {selected.step} as a checkpoint; training had reached step "
         f"{reached}"
     )
     if any(traces):
@@ -146,8 +135,34 @@ def _save_latest_snapshot(
     group.barrier()
 
 
+def _by_preference(headers: list[Part]) -> list[Part]:
+    """Return the snapshots from the latest to the earliest, but those after a loop's end last.
+
+    For example, a snapshot of step 90 precedes the one after a loop of 100 steps. The code after
+    the loop may use the variables of step 100, which the next run has only if it repeats that step.
+    """
+    return sorted(headers, key=lambda part: (not part.loop_ended, part.snapshot), reverse=True)
+
+
+def _commit_unless_superseded(
+    selected: Part, latest: Part, checkpoints: Checkpoints, memory: InheritedSnapshots, group: Group
+) -> bool:
+    """Commit the written files, or return False if the ranks have saved a later step meanwhile.
+
+    This is collective.
+    """
+    is_unchanged = group.is_true_on_all(memory.is_unchanged(selected.snapshot))
+    if is_superseded(latest, checkpoints.finder.find_latest_position()):
+        return False  # A resume uses the last commit, so this one would undo the ranks' progress.
+    if not is_unchanged:
+        raise CheckpointError(f"the ranks have overwritten the snapshot of step {selected.step}")
+    if not checkpoints.finish():
+        raise CheckpointError(f"the checkpoint of step {selected.step} was not written")
+    return True
+
+
 def _gather_snapshot_traces(
-    part: Part, memory: ReplicatedSnapshots, group: Group, node: str
+    part: Part, memory: InheritedSnapshots, group: Group, node: str
 ) -> list[Trace]:
     """Collect the digests of the steps that followed a snapshot, to verify a later resume."""
     copies = complete_snapshots(memory.copies)[part.snapshot]
@@ -168,23 +183,24 @@ def _is_already_saved(
     after_failure: bool,
 ) -> bool:
     """Return whether a checkpoint makes it unnecessary to save a snapshot. This is collective."""
+    position = latest.generation, latest.step
+    committed = checkpoints.finder.find_latest_position()
+    if is_superseded(latest, committed):
+        return True
     # A checkpoint of the same step suffices, unless the next run must repeat that step.
     repeats_last_step = latest.loop_ended and after_failure
-    outdated = latest
-    if not repeats_last_step:
-        outdated = msgspec.structs.replace(latest, step=latest.step - 1)
-    if is_superseded(outdated, checkpoints.finder.find_latest_position()):
+    if committed == position and not repeats_last_step:
         return True
 
-    # The listing may be stale, and the previous snapshot must not be committed on top of the job's
-    # result.
+    # The ranks may have committed the final step, although a stale listing does not show it yet.
+    # `_by_preference` would select an earlier step, which would then become the job's last commit.
     is_result = latest.loop_ended and not after_failure
-    is_announced = attached.latest_checkpoint == (latest.generation, latest.step)
+    is_announced = attached.latest_checkpoint == position
     return group.is_true_on_any(is_result and is_announced)
 
 
 def _read_first_intact(
-    headers: list[Part], memory: ReplicatedSnapshots, group: Group, node: str
+    headers: list[Part], memory: InheritedSnapshots, group: Group, node: str
 ) -> tuple[Part, list[WrittenPart]]:
     """Return a header of the first intact snapshot, and the parts of it that this node writes."""
     for part in headers:

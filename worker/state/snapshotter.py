@@ -90,7 +90,7 @@ class RankSnapshotter:
         # The costs of another state do not apply, and an unknown cost causes a snapshot after the
         # first step.
         self._durations.clear()
-        self._memory.replication_seconds = 0.0
+        self._memory.reset_replication_seconds()
 
     def start_at(self, step: int) -> None:
         """Count the steps until the next snapshot and checkpoint from ``step``."""

@@ -94,13 +94,13 @@ class TrainingStarter:
 
     def _resume_from_snapshot(self, saved: SavedState, copies: list[PartCopy]) -> None:
         part = copies[0].part
-        self.memory.latest = part.snapshot
+        self.memory.mark_resumed(part.snapshot)
         self.steps.counter.store_snapshot(saved.step)
         self._resume(saved)
         self.snapshotter.continue_checkpoint_schedule()
 
         reached = self.memory.last_step_since(part.snapshot)
-        self.milestones.reached = max(self.milestones.reached, reached)
+        self.milestones.set_reached(max(self.milestones.reached, reached))
         repeated = format_count(self.milestones.reached - saved.step, "completed step")
         self.group.report(f"resuming after step {saved.step} from memory, repeating {repeated}")
 
@@ -115,6 +115,6 @@ class TrainingStarter:
     def _start_at(self, step: int) -> None:
         self.steps.start_at(step)
         self.snapshotter.start_at(step)
-        self.step_recorder.snapshot_step = step
-        self.guard.good_step = step
-        self.optimizer_steps.update_step = step
+        self.step_recorder.on_snapshot(step)
+        self.guard.on_snapshot(step)
+        self.optimizer_steps.start_at(step)

@@ -113,6 +113,10 @@ class Trainings:
                 f"rank {self._group.rank} failed to copy it: {type(error).__name__}: {error}"
             )
 
+    def record_final_checkpoint(self, directory: str) -> None:
+        """Record which checkpoint holds the final state of the current training."""
+        self.final_checkpoint = directory
+
     def take_held(self) -> RankState | None:
         """Return the final state that still needs a checkpoint, if all ranks have it.
 

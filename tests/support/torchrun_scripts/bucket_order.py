@@ -144,6 +144,8 @@ def build(case, calls):
 
 
 def restart(case, calls, models, orders, *, restore):
+    if restore:
+        orders.rebuild_buckets()
     buckets = orders.read() if restore else {}
     saved = copy.deepcopy(
         [(model.state_dict(), module_extras.read(model, gradients=True)) for model in models.values()]
@@ -190,7 +192,9 @@ for name, case in CASES.items():
 # A script that has changed its bucket size keeps the new one.
 models, orders = build(Case(warmup=1), [])
 _, changed = build(Case({"bucket_cap_mb": 25}), [])
+orders.rebuild_buckets()
 changed.restore(orders.read())
+changed.rebuild_buckets()
 assert changed.read()["model0"][1] == ""
 
 # A static graph that stays halfway delays only one snapshot, and a resume from it warns.

@@ -9,7 +9,6 @@ from __future__ import annotations
 import itertools
 import os
 import socket
-import threading
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -31,6 +30,7 @@ from reknit.worker.state.verification.checkpoint_record import CheckpointRecord
 
 from .committer import Committer
 from .finder import CheckpointFinder
+from .job_result import ResultOutcome, ResultTracker
 from .pending import PendingCheckpoint, Share, Stage
 from .writer import MAX_THREADS
 
@@ -99,13 +99,10 @@ class Checkpoints:
         self._last_concluded: PendingCheckpoint | None = None
         # The checkpoint that was started last, even if it has ended.
         self._last_started: PendingCheckpoint | None = None
-        # The checkpoint after a loop, until the script trains again.
-        self._result_checkpoint: PendingCheckpoint | None = None
+        self._result = ResultTracker(agent, rank=group.rank, directory=context.checkpoint_dir)
         # The checkpoints at the ends of trainings. Later checkpoints require them, so they are
         # never cancelled.
         self._final_checkpoints: dict[PendingCheckpoint, SnapshotId] = {}
-        # Orders the messages about the result, which the committer's threads also send.
-        self._result_lock = threading.Lock()
         # When the latest checkpoint was started or concluded.
         self._queue_advanced_at = time.monotonic()
         # Whether a wait has timed out, so that training does not wait for that operation again.
@@ -262,10 +259,11 @@ class Checkpoints:
             del self._queue[pending]
             self._committer.cancel(pending)
 
-    def is_written_within(self, seconds: float | None) -> bool:
+    def wait_until_written(self, seconds: float | None) -> bool:
         """Wait for the pending files, and return whether all ranks have written them in time.
 
-        With ``None``, the wait lasts until the storage has made no progress for a long time.
+        This is collective. With ``None``, the wait lasts until the storage has made no progress
+        for a long time.
         """
 
         def is_written() -> bool:
@@ -312,8 +310,8 @@ class Checkpoints:
     def conclude_oldest(self) -> None:
         """Remove the oldest checkpoint from the queue, once no rank :meth:`is_writing`.
 
-        A commit does not wait for this call, but rank 0 learns from it that a missing report will
-        never arrive.
+        This is collective. A commit does not wait for this call, but rank 0 learns from it that a
+        missing report will never arrive.
         """
         previous = self._last_concluded
         pending = next(iter(self._queue))
@@ -323,8 +321,8 @@ class Checkpoints:
         self._committer.progress_at = self._queue_advanced_at
         self._has_stalled = False
 
-        # Only rank 0 knows whether a commit has failed. The service would keep the files until
-        # another one succeeds.
+        # Only rank 0 knows whether the previous commit has failed. The ranks then delete its files,
+        # which the checkpoint service would remove only after a later checkpoint is committed.
         is_uncommitted = previous is not None and previous.has_ended_uncommitted
         is_abandoned = self._group.rank == 0 and is_uncommitted
         has_failed, discards_previous = self._group.maximum(
@@ -344,7 +342,10 @@ class Checkpoints:
             self._committer.cancel(pending)
 
     def wait(self, policy: Wait) -> bool:
-        """Wait until all checkpoints have ended, and return False if that takes too long."""
+        """Wait until all checkpoints have ended, and return False if that takes too long.
+
+        This is collective.
+        """
         while self._last_started is not None:
             progress = self._reduce_progress(policy)
             if progress.is_writing:
@@ -388,31 +389,37 @@ class Checkpoints:
         self.wait(Wait.THROUGH_OUTAGE)
         return self._group.is_true_on_any(self._last_started.is_committed)
 
-    def finish_result(self) -> bool:
-        """Wait for the latest checkpoint, which is the job's result unless training continues.
-
-        If the checkpoint stalls or fails, the ranks return to the script and keep trying in the
-        background. Returns False in that case.
-        """
+    def finish_result(self) -> ResultOutcome:
+        """Wait for the latest checkpoint, which is the job's result unless training continues."""
         result = next(reversed(self._queue))
-        self._result_checkpoint = result
+        self._result.track(result)
         self._final_checkpoints[result] = self._queue[result]
         self.wait(Wait.UNTIL_STALLED)
-        if self._group.is_true_on_any(result.is_committed) or self._is_unshared(result):
-            del self._final_checkpoints[result]
-            if result not in self._queue:
-                self._committer.cancel(result)
-            self.continue_training()
-            return True
+        if self._group.is_true_on_any(result.is_committed):
+            self._release_result(result)
+            return ResultOutcome.COMMITTED
+        if self._detect_unshared_directory(result):
+            self._release_result(result)
+            return ResultOutcome.UNSHARED_DIRECTORY
+
         self._warn(
             "the checkpoint at the end of the loop is not saved yet, so saving continues in the "
             "background"
         )
-        self._report_result(result.error)
-        return False
+        self._result.report(result.error)
+        return ResultOutcome.RETRYING
 
-    def _is_unshared(self, result: PendingCheckpoint) -> bool:
-        """Return whether only an unshared directory prevents the commit, so retries are futile."""
+    def _release_result(self, result: PendingCheckpoint) -> None:
+        del self._final_checkpoints[result]
+        if result not in self._queue:
+            self._committer.cancel(result)
+        self._result.clear()
+
+    def _detect_unshared_directory(self, result: PendingCheckpoint) -> bool:
+        """Return whether only an unshared directory prevents the commit, so retries are futile.
+
+        This is collective, and may wait for the storage.
+        """
         spans_nodes = self._group.size > int(os.environ["LOCAL_WORLD_SIZE"])
         has_saved_before = (
             self._committer.parent is not None or self._announced_position is not None
@@ -430,9 +437,7 @@ class Checkpoints:
 
         This is not collective.
         """
-        if self._result_checkpoint is not None:
-            self._result_checkpoint = None
-            self._report_result()
+        self._result.clear()
 
     def wait_before_exit(self, exit_code: int) -> None:
         """Give the commits and retries a bounded time to finish after the script has ended.
@@ -442,11 +447,11 @@ class Checkpoints:
         committer = self._committer
 
         def has_ended() -> bool:
-            awaited = (self._last_concluded, self._result_checkpoint)
+            awaited = (self._last_concluded, self._result.checkpoint)
             return all(pending.has_ended for pending in awaited if pending is not None)
 
         committer.progress_at = time.monotonic()
-        if exit_code == 0 and self._result_checkpoint is not None and not has_ended():
+        if exit_code == 0 and self._result.checkpoint is not None and not has_ended():
             timeout = committer.seconds_until_outage()
             self._group.report(
                 f"waiting for the final checkpoint, for up to {timeout:.0f} s without progress"
@@ -474,21 +479,5 @@ class Checkpoints:
             self._printed_warnings.clear()
         with suppress(OSError):  # A lost agent does not change the outcome.
             agent_channel.send(self._agent, agent_channel.CheckpointEnded(event))
-            if self._result_checkpoint is not None:
-                self._report_result(cause)
-
-    def _report_result(self, cause: str | None = None) -> None:
-        """Report to the agent of rank 0 whether an unsaved result keeps the job from completing."""
-        if self._group.rank != 0:
-            return
-        with self._result_lock:
-            result = self._result_checkpoint
-            error = None
-            if result is not None and not result.is_committed:
-                if not cause:
-                    cause = "the storage is unresponsive"
-                error = (
-                    f"the final checkpoint (step {result.step}) was not saved to "
-                    f"{self._context.checkpoint_dir}: {cause}"
-                )
-            agent_channel.send(self._agent, agent_channel.ResultChanged(error))
+            if self._result.checkpoint is not None:
+                self._result.report(cause)

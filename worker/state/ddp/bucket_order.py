@@ -11,6 +11,7 @@ hook is called.
 
 from __future__ import annotations
 
+import enum
 import weakref
 from collections.abc import Callable, Iterator, Mapping
 
@@ -23,10 +24,32 @@ from reknit.worker.state.declared.items import Items
 
 from . import bucket_views
 
-# The saved orders of a model that has not rebuilt its buckets. A static graph is halfway after the
-# first of the two backward passes that it needs, and a new instance cannot return to that point.
-_INITIAL = ""
-_HALFWAY = "halfway"
+
+class _NoOrder(enum.Enum):
+    """The state of a model that has not rebuilt its buckets. Checkpoints store the values."""
+
+    INITIAL = ""
+    # A static graph has run the first of the two backward passes that it needs. A new instance
+    # cannot return to that point.
+    HALFWAY = "halfway"
+
+
+_Order = str | _NoOrder
+"""A model's final order as ``torch_internals.bucket_order`` returns it, or why it has none."""
+
+SavedBuckets = tuple[str, str]
+"""A model's bucket configuration and its encoded order, as a checkpoint stores them."""
+
+
+def _encode(order: _Order) -> str:
+    return order.value if isinstance(order, _NoOrder) else order
+
+
+def _decode(stored: str) -> _Order:
+    try:
+        return _NoOrder(stored)
+    except ValueError:
+        return stored
 
 
 def ddp_models(items: Items) -> dict[str, DistributedDataParallel]:
@@ -46,7 +69,9 @@ def ddp_models(items: Items) -> dict[str, DistributedDataParallel]:
 
 
 class BucketOrders:
-    """The bucket orders of the DDP models in a ``State``. All methods are collective.
+    """The bucket orders of the DDP models in a ``State``.
+
+    :meth:`rebuild_buckets`, :meth:`rebuild_or_postpone` and :meth:`restore` are collective.
 
     Args:
         items: The objects that were passed to ``State``. Models are looked up on each call, so they
@@ -64,30 +89,43 @@ class BucketOrders:
         self._is_available = True
 
     def use(self, items: Items) -> None:
-        """Continue with the items of another training. This is not collective."""
+        """Continue with the items of another training."""
         self._items = items
 
-    def postpones_snapshot(self) -> bool:
-        """Return whether a snapshot should wait one step for a static graph.
+    def rebuild_buckets(self) -> None:
+        """Rebuild the buckets that DDP would rebuild in its next forward pass.
 
-        It waits only once for each model.
+        DDP does not reveal an order before it has used it, so this should precede :meth:`read`.
         """
-        halfway = [model for model, order in self._orders().values() if order == _HALFWAY]
+        try:
+            for model in self._models().values():
+                if model not in self._final:
+                    bucket_views.rebuild(model)
+        except (AttributeError, KeyError) as error:
+            self._disable(error)
+
+    def rebuild_or_postpone(self) -> bool:
+        """Rebuild the buckets, and return whether a snapshot should wait for a static graph.
+
+        Each model can postpone a snapshot only once, which this call records.
+        """
+        orders = self._orders()
+        if any(isinstance(order, _NoOrder) for _, order in orders.values()):
+            self.rebuild_buckets()
+            orders = self._orders()
+        halfway = [model for model, order in orders.values() if order is _NoOrder.HALFWAY]
         postpones = any(model not in self._awaited for model in halfway)
         self._awaited.update(halfway)
         return postpones
 
-    def read(self, *, rebuild: bool = True) -> dict[str, tuple[str, str]]:
-        """Return the configuration and the bucket order of each model, by path.
-
-        Only a rebuild is collective.
-        """
+    def read(self) -> dict[str, SavedBuckets]:
+        """Return the configuration and the bucket order of each model, by path."""
         return {
-            path: (torch_internals.bucket_configuration(model), order)
-            for path, (model, order) in self._orders(rebuild=rebuild).items()
+            path: (torch_internals.bucket_configuration(model), _encode(order))
+            for path, (model, order) in self._orders().items()
         }
 
-    def restore(self, saved: Mapping[str, tuple[str, str]], *, early: bool = False) -> None:
+    def restore(self, saved: Mapping[str, SavedBuckets], *, early: bool = False) -> None:
         """Give each model its saved buckets, unless the script now configures it differently.
 
         Args:
@@ -96,18 +134,19 @@ class BucketOrders:
                 their gradients in their buckets, so that the saved gradients need no additional
                 memory.
         """
-        for path, (model, order) in self._orders(rebuild=False).items():
+        for path, (model, order) in self._orders().items():
             if early and not model.gradient_as_bucket_view:
                 continue
             if path not in saved:
                 continue
-            configuration, wanted = saved[path]
-            if wanted in (_INITIAL, order):
+            configuration, stored_order = saved[path]
+            wanted = _decode(stored_order)
+            if wanted in (_NoOrder.INITIAL, order):
                 continue
             if configuration != torch_internals.bucket_configuration(model):
                 continue
 
-            if wanted != _HALFWAY and bucket_views.set_order(model, wanted):
+            if isinstance(wanted, str) and bucket_views.set_order(model, wanted):
                 self._final[model] = wanted
             elif not early:
                 self._report(
@@ -115,33 +154,31 @@ class BucketOrders:
                     "differ"
                 )
 
-    def _orders(self, *, rebuild: bool = True) -> dict[str, tuple[DistributedDataParallel, str]]:
+    def _models(self) -> dict[str, DistributedDataParallel]:
+        return ddp_models(self._items) if self._is_available else {}
+
+    def _disable(self, error: Exception) -> None:
+        """Stop handling bucket orders, because this version of torch lacks the private API."""
+        self._is_available = False
+        self._report(
+            f"warning: {BUCKET_ORDER.name} failed ({error!r}), so {BUCKET_ORDER.without_it}"
+        )
+
+    def _orders(self) -> dict[str, tuple[DistributedDataParallel, _Order]]:
         """Return each model and its order by path, or nothing if torch lacks the private API."""
-        if not self._is_available:
-            return {}
         try:
-            return {
-                path: (model, self._order(model, rebuild=rebuild))
-                for path, model in ddp_models(self._items).items()
-            }
+            return {path: (model, self._order(model)) for path, model in self._models().items()}
         except (AttributeError, KeyError) as error:
-            self._is_available = False
-            self._report(
-                f"warning: {BUCKET_ORDER.name} failed ({error!r}), so {BUCKET_ORDER.without_it}"
-            )
+            self._disable(error)
             return {}
 
-    def _order(self, model: DistributedDataParallel, *, rebuild: bool) -> str:
-        """Return a model's final order, or ``_INITIAL`` or ``_HALFWAY`` if it has none yet."""
+    def _order(self, model: DistributedDataParallel) -> _Order:
         if model in self._final:
             return self._final[model]
-
-        if rebuild:
-            # DDP does not reveal the order before it has used it. Its next forward pass would also
-            # rebuild the buckets.
-            bucket_views.rebuild(model)
         order = torch_internals.bucket_order(model)
         if order:
             self._final[model] = order
             return order
-        return _HALFWAY if torch_internals.has_traced_static_graph(model) else _INITIAL
+        if torch_internals.has_traced_static_graph(model):
+            return _NoOrder.HALFWAY
+        return _NoOrder.INITIAL

@@ -184,7 +184,7 @@ class _ItemEncoder:
 
     def _encode_plain_value(self, name: str, value: Any) -> list[Any]:
         self._in_plain_container = not isinstance(value, torch.Tensor)
-        is_declared = name in self._items.declared and self._items.declared[name] is value
+        is_declared = name in self._items.originals and self._items.originals[name] is value
         if not is_declared:
             return ["value", self._encode(value, name)]
 

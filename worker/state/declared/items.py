@@ -14,14 +14,12 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, Dataset, Sampler
 
-from reknit._compat import torch_internals
 from reknit._utils.errors import StateError, UsageError
 from reknit._utils.optional_classes import class_if_imported
 from reknit.worker.state.adapters import accelerate_items, deepspeed_items
-from reknit.worker.state.group import report
 from reknit.worker.state.tensors.dtensors import is_dtensor
 
-from . import hyperparameters, optimizers
+from . import framework_checks, hyperparameters, optimizers
 from .held_modules import HeldModules
 
 _GENERATOR_TYPES = (torch.Generator, random.Random, np.random.Generator, np.random.RandomState)
@@ -91,31 +89,43 @@ def _zero_redundancy_accessors(optimizer: Any) -> Accessors:
 class Items:
     """The objects that were passed to ``reknit.State``, by name.
 
-    ``values`` has the current items, which the script may replace. ``declared`` has the original
-    ones, because the script may still refer to them, so they must be restored in place.
+    ``values`` has the current items, which the script may replace. ``originals`` has those that
+    were passed to the constructor. The script may still refer to them, so they are restored in
+    place.
     """
 
     def __init__(self, values: dict[str, Any]) -> None:
         self.values = values
         # The names that were passed to the constructor.
         self.declared_names = tuple(values)
-        self._declared = dict(values)
+        self._kept_originals = dict(values)
         # Weak references let the script free the device memory of an object by replacing it.
-        self._replaced: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
+        self._replaced_originals: weakref.WeakValueDictionary[str, Any] = (
+            weakref.WeakValueDictionary()
+        )
         self._container_tensor_refs = {
-            name: [weakref.ref(tensor) for tensor in _contained_tensors(item)]
+            name: [weakref.ref(tensor) for tensor in _tensors_in_container(item)]
             for name, item in values.items()
         }
         # The objects that were passed to the constructor, even if the script has replaced them,
         # while they exist.
-        self.declared: Mapping[str, Any] = collections.ChainMap(self._declared, self._replaced)
-        self._can_inspect_fsdp = True
-        # Whether only plain values may be assigned, because ring mode has started to train.
-        self.has_fixed_objects = False
+        self.originals: Mapping[str, Any] = collections.ChainMap(
+            self._kept_originals, self._replaced_originals
+        )
+        self._accumulation = framework_checks.AccumulationDetector()
+        self._is_frozen = False
         # The hyperparameters that each optimizer had before its training started.
         self.hyperparameters: dict[str, hyperparameters.Hyperparameters] = {}
         for name, item in values.items():
             self._record_hyperparameters(name, item)
+
+    def freeze(self) -> None:
+        """Let :meth:`assign` accept only plain values, because ring mode has started to train."""
+        self._is_frozen = True
+
+    def unfreeze(self) -> None:
+        """Let :meth:`assign` accept objects again."""
+        self._is_frozen = False
 
     def assign(self, name: str, value: Any, *, in_loop: bool) -> None:
         """Replace an item, or add a new one.
@@ -125,7 +135,7 @@ class Items:
                 after a restart.
         """
         current = self.values.get(name)
-        if self.has_fixed_objects and _changes_object(current, value):
+        if self._is_frozen and _changes_object(current, value):
             raise UsageError(
                 f"state.{name} cannot be assigned after ring.steps was called, because a worker "
                 "that joins later would not have that object",
@@ -155,10 +165,10 @@ class Items:
 
     def replace(self, name: str, value: Any) -> None:
         """Set an item without the checks of :meth:`assign`."""
-        original = self._declared.get(name)
+        original = self._kept_originals.get(name)
         holds_tensors = isinstance(original, torch.Tensor | nn.Module | torch.optim.Optimizer)
         if holds_tensors and original is not value:
-            self._replaced[name] = self._declared.pop(name)
+            self._replaced_originals[name] = self._kept_originals.pop(name)
         self.values[name] = value
 
     def contained_tensors(self, names: Iterable[str]) -> dict[int, torch.Tensor]:
@@ -172,20 +182,8 @@ class Items:
         return {index: tensor for index, tensor in enumerate(tensors) if tensor is not None}
 
     def reject_fsdp1(self) -> None:
-        """Raise ``UsageError`` if an item uses FSDP1.
-
-        Its ``state_dict()`` gathers the whole model on every rank.
-        """
-        for name, item in self.values.items():
-            if _uses_fsdp1(item):
-                raise UsageError(
-                    f"State does not support FSDP1 (FullyShardedDataParallel), which {name} uses",
-                    hint=(
-                        "shard the model with FSDP2 (torch.distributed.fsdp.fully_shard, or "
-                        "fsdp_version=2 in Accelerate); to keep FSDP1, remove State and let the "
-                        "script load its own checkpoints"
-                    ),
-                )
+        """Raise ``UsageError`` if an item uses FSDP1."""
+        framework_checks.reject_fsdp1(self.values)
 
     def stand_in(self, item: Any) -> Any:
         """Return the object whose state is saved for an item.
@@ -222,39 +220,13 @@ class Items:
         candidates = [item for item in stand_ins if not isinstance(item, nn.Module)]
         return not any(map(has_state_dict, candidates))
 
-    def lacks_accelerator(self) -> bool:
-        """Return whether a prepared optimizer is declared without its ``Accelerator``."""
-        if self.declares_accelerator():
-            return False
-        return any(map(accelerate_items.is_prepared_optimizer, self.values.values()))
-
-    def declares_accelerator(self) -> bool:
-        """Return whether the ``State`` has an ``Accelerator``."""
-        return any(map(accelerate_items.is_accelerator, self.values.values()))
-
     def has_unreduced_gradients(self) -> bool:
         """Return whether Accelerate, DeepSpeed or FSDP2 is in the middle of an accumulation.
 
         A snapshot would omit these gradients, or a resize would miscount them.
         """
-        accelerators = filter(accelerate_items.is_accelerator, self.values.values())
-        if any(not accelerator.sync_gradients for accelerator in accelerators):
-            return True
-        if any(engine.is_accumulating() for engine in self.engines()):
-            return True
-        if not self._can_inspect_fsdp:
-            return False
-
-        try:
-            return any(map(torch_internals.has_unreduced_gradients, self.modules().values()))
-        except AttributeError as error:
-            self._can_inspect_fsdp = False
-            report(
-                "warning: State cannot detect an unfinished accumulation of FSDP2 in this "
-                f"version of torch ({error}); if you use set_requires_gradient_sync(False), make "
-                "each step a complete accumulation"
-            )
-            return False
+        modules = self.modules().values()
+        return self._accumulation.has_unreduced_gradients(self.values.values(), modules)
 
     def generator_states(self) -> dict[str, Any]:
         """Return the states of the random generators in the ``State``, by name."""
@@ -292,13 +264,13 @@ class Items:
     def tensors(self) -> Iterator[torch.Tensor]:
         """Yield the parameters, the buffers, and the tensors in plain values."""
         yield from self.parameters()
-        for item in (*self.values.values(), *self.declared.values()):
+        for item in (*self.values.values(), *self.originals.values()):
             if isinstance(item, nn.Module):
                 yield from item.buffers()
             else:
-                yield from _contained_tensors([item])
+                yield from _tensors_in(item, depth=1)
 
-    def accelerator(self) -> torch.device | None:
+    def device(self) -> torch.device | None:
         """Return the accelerator of the parameters, or else the CUDA device in use, if any."""
         for parameter in self.parameters():
             if parameter.device.type not in ("cpu", "meta"):
@@ -338,23 +310,6 @@ def _changes_object(current: object, new: object) -> bool:
     return needs_object(new) or needs_object(current)
 
 
-def _uses_fsdp1(item: Any) -> bool:
-    if accelerate_items.is_accelerator(item):
-        plugin = getattr(item.state, "fsdp_plugin", None)
-        return getattr(plugin, "fsdp_version", None) == 1
-
-    parts: list[object] = []
-    if isinstance(item, nn.Module):
-        parts = [*item.modules(), *item.parameters()]
-    elif isinstance(item, torch.optim.Optimizer):
-        parts = list(optimizers.parameters_of(item))
-    kinds = (
-        class_if_imported("torch.distributed.fsdp", "FullyShardedDataParallel"),
-        class_if_imported("torch.distributed.fsdp", "FlatParameter"),
-    )
-    return any(isinstance(part, kinds) for part in parts)
-
-
 def nested_tensors(value: Any, path: str, depth: int = 0) -> Iterator[tuple[str, torch.Tensor]]:
     """Yield the path and the value of each tensor in nested containers, such as a batch."""
     if isinstance(value, torch.Tensor):
@@ -365,11 +320,15 @@ def nested_tensors(value: Any, path: str, depth: int = 0) -> Iterator[tuple[str,
             yield from nested_tensors(element, f"{path}.{key}", depth + 1)
 
 
-def _contained_tensors(item: Any, depth: int = 0) -> Iterator[torch.Tensor]:
-    """Yield the tensors inside nested containers, but not an item that is itself a tensor."""
-    if depth and isinstance(item, torch.Tensor):
-        yield item
-    elif isinstance(item, list | tuple | dict | collections.deque) and depth < _MAX_NESTING:
-        elements = item.values() if isinstance(item, dict) else item
+def _tensors_in_container(item: Any) -> Iterable[torch.Tensor]:
+    """Return the tensors inside nested containers, but not an item that is itself a tensor."""
+    return () if isinstance(item, torch.Tensor) else _tensors_in(item, depth=0)
+
+
+def _tensors_in(value: Any, *, depth: int) -> Iterator[torch.Tensor]:
+    if isinstance(value, torch.Tensor):
+        yield value
+    elif isinstance(value, list | tuple | dict | collections.deque) and depth < _MAX_NESTING:
+        elements = value.values() if isinstance(value, dict) else value
         for element in elements:
-            yield from _contained_tensors(element, depth + 1)
+            yield from _tensors_in(element, depth=depth + 1)

@@ -36,7 +36,7 @@ class _StepHook:
 
     was_called = False
     # The first gradient after the latest step that was not compiled.
-    gradient: _GradientVersion | None = None
+    gradient_after_optimizer_step: _GradientVersion | None = None
 
     def __init__(self) -> None:
         # torch.compile may run the hook itself eagerly, and would still compile the functions that
@@ -46,7 +46,7 @@ class _StepHook:
     def __call__(self, optimizer: Optimizer, *_: object) -> None:
         self.was_called = True
         if not torch.compiler.is_compiling():
-            self.gradient = self._read_gradient(optimizer)
+            self.gradient_after_optimizer_step = self._read_gradient(optimizer)
 
 
 class _GradientVersion(NamedTuple):
@@ -61,7 +61,8 @@ class _Observed:
     """What is known about the latest step of one optimizer."""
 
     hook: _StepHook
-    applied: _GradientVersion | None  # A gradient that remained after the latest optimizer step.
+    # The first gradient at the end of the iteration in which the optimizer last stepped.
+    gradient_at_iteration_end: _GradientVersion | None
     update_step: int | None = None  # The step of the loop in which that optimizer step ran.
 
 
@@ -72,6 +73,7 @@ class OptimizerSteps:
 
     A hook flags each optimizer step, and :meth:`observe` assigns it to a step of the loop. A
     gradient that remains afterward counts as applied until its storage or its version changes.
+    The queries reflect the latest call of :meth:`observe`, which must precede them.
     """
 
     def __init__(self) -> None:
@@ -93,29 +95,39 @@ class OptimizerSteps:
         """Search the declared objects for optimizers again, because the script may have more."""
         self._held = None
 
+    def start_at(self, step: int) -> None:
+        """Count the steps until the next optimizer step from a training's initial step."""
+        self.update_step = step
+
     def observe(self, items: Items, step: int) -> None:
-        """Record the optimizer steps since the previous call.
+        """Add hooks to new optimizers, and record the optimizer steps since the previous call.
 
         ``step`` is the number of completed steps.
         """
-        for optimizer, observed in self._optimizers(items):
-            if not observed.hook.was_called:
+        for optimizer in self._find_optimizers(items):
+            observed = self._register(optimizer)
+            if observed is None or not observed.hook.was_called:
                 continue
             observed.hook.was_called = False
             if observed.update_step is not None:
                 self.longest_interval = max(self.longest_interval, step - observed.update_step)
             observed.update_step = step
-            observed.applied = _first_gradient(optimizer)
+            observed.gradient_at_iteration_end = _first_gradient(optimizer)
             self.update_step = step
             self._has_observed_step = True
 
     def restored(self, items: Items, *, inside_accumulation: bool) -> None:
         """Record whether the gradients that a resume has just restored are still to be applied."""
         self.search_again()
-        for optimizer, observed in self._optimizers(items):
+        for optimizer in self._find_optimizers(items):
+            observed = self._register(optimizer)
+            if observed is None:
+                continue
             observed.hook.was_called = False
             observed.update_step = None
-            observed.applied = None if inside_accumulation else _first_gradient(optimizer)
+            observed.gradient_at_iteration_end = (
+                None if inside_accumulation else _first_gradient(optimizer)
+            )
 
     def is_first_accumulation(self, items: Items, step: int) -> bool:
         """Return whether this process has accumulated gradients before its first optimizer step."""
@@ -123,12 +135,12 @@ class OptimizerSteps:
 
     def is_accumulating(self, items: Items, step: int) -> bool:
         """Return whether a gradient has not been applied by any optimizer after ``step`` steps."""
-        self.observe(items, step)
         applied: set[int] = set()
         pending: set[int] = set()
-        for optimizer, observed in self._optimizers(items):
+        for optimizer, observed in self._registered(items):
             gradient_ids = map(id, _gradients(optimizer))
-            if _is_unchanged(optimizer, since=observed.applied) or observed.update_step == step:
+            is_left_over = _is_unchanged(optimizer, since=observed.gradient_at_iteration_end)
+            if is_left_over or observed.update_step == step:
                 applied.update(gradient_ids)
             else:
                 pending.update(gradient_ids)
@@ -138,18 +150,18 @@ class OptimizerSteps:
         """Return the gradients that all of their optimizers have applied and that are unchanged."""
         applied: dict[int, torch.Tensor] = {}
         pending: dict[int, torch.Tensor] = {}
-        for optimizer, observed in self._optimizers(items):
+        for optimizer, observed in self._registered(items):
             gradients = {id(gradient): gradient for gradient in _gradients(optimizer)}
-            # A backward pass may follow the optimizer step within one iteration, so only the hook
-            # can show this.
-            if _is_unchanged(optimizer, since=observed.hook.gradient):
+            # In a GAN, the generator's backward pass changes the discriminator's gradients after
+            # its optimizer step. The gradients at the end of that iteration were never applied.
+            if _is_unchanged(optimizer, since=observed.hook.gradient_after_optimizer_step):
                 applied |= gradients
             else:
                 pending |= gradients
         return [gradient for key, gradient in applied.items() if key not in pending]
 
-    def _optimizers(self, items: Items) -> Iterator[tuple[Optimizer, _Observed]]:
-        """Yield the declared optimizers, and start to observe the new ones."""
+    def _find_optimizers(self, items: Items) -> list[Optimizer]:
+        """Return the optimizers that are items, or that other items hold."""
         declared = [
             item
             for item in items.values.values()
@@ -158,25 +170,35 @@ class OptimizerSteps:
         if self._held is None:
             self._held = [weakref.ref(item) for item in _held_optimizers(items)]
         held = [reference() for reference in self._held]
+        unwrapped = map(unwrap_optimizer, (*declared, *held))
+        return [optimizer for optimizer in unwrapped if optimizer is not None]
 
-        for optimizer in map(unwrap_optimizer, (*declared, *held)):
-            if optimizer is None:
-                continue
+    def _register(self, optimizer: Optimizer) -> _Observed | None:
+        """Add the hook to a new optimizer, and return its record, or None if it cannot have one."""
+        try:
+            if optimizer not in self._observed:
+                hook = _StepHook()
+                optimizer.register_step_post_hook(hook)
+                self._observed[optimizer] = _Observed(hook, _first_gradient(optimizer))
+        except (AttributeError, TypeError):
+            # A wrapper may be unhashable, or may not have called `Optimizer.__init__`.
+            return None
+        return self._observed[optimizer]
+
+    def _registered(self, items: Items) -> Iterator[tuple[Optimizer, _Observed]]:
+        """Yield the current optimizers that have a hook."""
+        for optimizer in self._find_optimizers(items):
             try:
-                if optimizer not in self._observed:
-                    hook = _StepHook()
-                    optimizer.register_step_post_hook(hook)
-                    self._observed[optimizer] = _Observed(hook, _first_gradient(optimizer))
-            except (AttributeError, TypeError):
-                # A wrapper may be unhashable, or may not have called `Optimizer.__init__`.
+                observed = self._observed[optimizer]
+            except (AttributeError, KeyError, TypeError):
                 continue
-            yield optimizer, self._observed[optimizer]
+            yield optimizer, observed
 
 
 def _held_optimizers(items: Items) -> list[Optimizer]:
     """Return the optimizers in the attributes of the items, without calling a property."""
     if items.engines():
-        return []  # An engine shows its accumulation itself.
+        return []  # For a DeepSpeed engine, `EngineState.is_accumulating` provides the answer.
     optimizers: dict[int, Optimizer] = {}
     level = [
         item for item in items.values.values() if has_state_dict(item) and not is_data_source(item)

@@ -16,17 +16,17 @@ from typing import Any
 import torch
 
 from reknit._utils.errors import StateError
-from reknit._utils.formatting import format_names
 from reknit.checkpoint.formats.non_tensor_codec import decode
 from reknit.worker.state.adapters import _torchdata_compat, accelerate_items, deepspeed_items
 from reknit.worker.state.group import report
-from reknit.worker.state.tensors import module_extras
 from reknit.worker.state.tensors.load_history import LoadHistory
 
 from . import optimizers
+from .encoded_item import EncodedItem, ItemKind
 from .held_modules import HeldModules
 from .items import Items, accessors, is_data_source
 from .live_tensors import LiveTensors, is_transient
+from .module_restorer import ModuleRestorer, has_standard_load
 from .optional_wrapper import with_saved_names
 from .tensor_reader import (
     RestoreSource,
@@ -37,7 +37,6 @@ from .tensor_reader import (
 
 _LOAD_ERRORS = (ValueError, RuntimeError, LookupError, TypeError, AssertionError)
 """The exceptions with which ``load_state_dict()`` rejects a mismatched state."""
-_MAX_LISTED_KEYS = 5
 
 
 class Restorer:
@@ -45,7 +44,7 @@ class Restorer:
 
     :meth:`restore` frees the optimizers' state, and then loads the modules, the objects with
     tensors, the plain values, the gradients, the remaining objects and the generators.
-    ``capture._ItemEncoder`` describes the kinds of items. A *target* is a live tensor into which a
+    A *coded* value has indices in place of its tensors. A *target* is a live tensor into which a
     saved tensor is read directly.
 
     Args:
@@ -66,19 +65,13 @@ class Restorer:
     ) -> None:
         self._history = LoadHistory() if history is None else history
         self._reader = TensorReader(items, saved, self._history)
-        # Whether a load hook has overwritten a target, so that the modules must be loaded again.
-        self._hook_changed_weights = False
         self._unchecked_names = unchecked
         self._items = items
         self._saved = saved
-        # Each item is encoded as its kind and its state. A module's extras or a parameter's
-        # gradient may follow. Tensors are replaced by indices into `_stored_tensors`.
-        self._encoded_items = saved.description.items
         self._stored_tensors = saved.description.tensors
         self._live_tensors = LiveTensors(items, saved, self._reader)
         # The cleared gradients that are views of DDP's buckets and can be refilled, by parameter.
         self._bucket_views: dict[torch.Tensor, torch.Tensor] = {}
-        self._ignore_errors = False
 
     def restore(
         self,
@@ -105,90 +98,65 @@ class Restorer:
         Raises:
             StateError: If an item does not exist, or rejects its state. The message names the item.
         """
-        self._ignore_errors = ignore_errors
-        modules = self._of_kind(names, "module")
         objects = self._of_kind(names, "object", "unstarted loader")
-        with_tensors = [name for name in objects if tensor_indices(self._coded_state(name))]
-        self._reader.may_repeat = not is_final
+        with_tensors = [name for name in objects if tensor_indices(self._encoded(name).state)]
+        without_tensors = [name for name in objects if name not in with_tensors]
+        loading = functools.partial(_loading, ignore_errors=ignore_errors)
+        self._reader.start_restore(is_final=is_final)
 
-        freed = self._free_optimizers(objects)
-        extras: dict[str, Any] = {}
-        for name in modules:
-            with self._loading(name):
-                extras[name] = self._load_module(name)
+        freed = self._free_optimizers(objects, ignore_errors=ignore_errors)
+        modules: dict[str, ModuleRestorer] = {}
+        for name in self._of_kind(names, "module"):
+            with loading(name):
+                modules[name] = self._load_module(name)
         # Hooks may run collectives, so either all ranks load their modules again, or none does.
-        if is_final and not is_true_on_all(not self._hook_changed_weights):
-            self._reload_modules(extras)
+        are_weights_intact = not any(module.hook_changed_weights for module in modules.values())
+        if is_final and not is_true_on_all(are_weights_intact):
+            for name, module in modules.items():
+                with loading(name):
+                    module.reload()
 
         if self._needs_device_memory(set(with_tensors) - freed):
-            self._reader.released_tensors.clear()
-        self._reader.reusable_indices = self._live_tensors.unshared_indices(
-            self._reader.released_tensors
-        )
-        self._load_all(with_tensors)
-        self._load_all(self._of_kind(names, "value", "declared value"))
+            self._reader.drop_offers()
+        self._reader.allow_reuse(self._live_tensors.unshared_indices)
+        plain_values = self._of_kind(names, "value", "declared value")
+        self._load_all(with_tensors + plain_values, ignore_errors=ignore_errors)
 
-        for name, saved_extras in extras.items():
-            with self._loading(name):
-                if "grad" in saved_extras:
-                    self._load_gradients(name, saved_extras)
-        self._load_all([name for name in objects if name not in with_tensors])
-        self.restore_generators(names)
+        for name, module in modules.items():
+            with loading(name):
+                module.load_gradients()
+        generators = self._of_kind(names, "generator")
+        self._load_all(without_tensors + generators, ignore_errors=ignore_errors)
 
-        self._reader.released_tensors.clear()
+        self._reader.drop_offers()
         self._history.names.update(names)
 
     def restore_generators(self, names: Collection[str]) -> None:
         """Load those of the named items that are random number generators."""
-        self._load_all(self._of_kind(names, "generator"))
+        self._load_all(self._of_kind(names, "generator"), ignore_errors=False)
 
     def decode(self, coded: Any) -> Any:
         """Deserialize a saved value. Tensors that were shared within that value remain shared."""
         return decode(coded, functools.cache(self._reader.read))
 
-    def _kind(self, name: str) -> str:
-        kind: str = self._encoded_items[name][0]
-        return kind
+    def decode_item(self, name: str) -> Any:
+        """Return the saved state of an item, without loading it into the ``State``."""
+        return self.decode(self._encoded(name).state)
 
-    def _coded_state(self, name: str) -> Any:
-        return self._encoded_items[name][1]
+    def _encoded(self, name: str) -> EncodedItem:
+        return EncodedItem.parse(self._saved.description.items[name])
 
-    def _of_kind(self, names: Collection[str], *kinds: str) -> list[str]:
-        return sorted(name for name in names if self._kind(name) in kinds)
+    def _of_kind(self, names: Collection[str], *kinds: ItemKind) -> list[str]:
+        return sorted(name for name in names if self._encoded(name).kind in kinds)
 
-    @contextmanager
-    def _loading(self, name: str) -> Iterator[None]:
-        """Convert the errors of loading an item to ``StateError``, unless errors are ignored."""
-        try:
-            yield
-        except StateError:
-            if not self._ignore_errors:
-                raise
-        except _LOAD_ERRORS as error:
-            if self._ignore_errors:
-                return
-            if is_transient(error):
-                raise
-            raise StateError(
-                f"failed to restore {name}: {type(error).__name__}: {error}",
-                hint=(
-                    "create the object as in the run that saved it, or start a new run with "
-                    "--resume never"
-                ),
-            ) from error
-        finally:
-            self._reader.item_tensors.clear()
-
-    def _free_optimizers(self, names: Collection[str]) -> set[str]:
+    def _free_optimizers(self, names: Collection[str], *, ignore_errors: bool) -> set[str]:
         """Take the state from the optimizers that can load without it, and return their names."""
         freed = set()
         for name in names:
-            with self._loading(name):
+            with _loading(name, ignore_errors=ignore_errors):
                 item = accelerate_items.unwrap_optimizer(self._object(name))
                 if optimizers.can_free_state(item):
-                    self._reader.released_tensors |= self._loaded_earlier(
-                        name, accessors(item).read
-                    )
+                    self._reader.offer_released(self._loaded_earlier(name, accessors(item).read))
                     optimizers.free_state(item)
                     freed.add(name)
         return freed
@@ -201,13 +169,13 @@ class Restorer:
         """
         if name not in self._history.names:
             return {}
-        return self._reader.match(self._coded_state(name), self._live_tensors.by_path(read))
+        return self._reader.match(self._encoded(name).state, self._live_tensors.by_path(read))
 
     def _needs_device_memory(self, names: Collection[str]) -> bool:
         """Return whether copying some objects needs more device memory than the largest tensor."""
         indices: set[int] = set()
         for name in names:
-            indices.update(self._accelerator_indices(self._coded_state(name)).values())
+            indices.update(self._accelerator_indices(self._encoded(name).state).values())
         needed = sum(self._stored_tensors[index].size for index in indices)
         largest = max((stored.size for stored in self._stored_tensors), default=0)
         return needed > largest
@@ -221,142 +189,55 @@ class Restorer:
             )
         item = self._items.stand_in(item)
         if self._saved.resized:
-            return with_saved_names(item, self._encoded_items[name])
+            return with_saved_names(item, self._saved.description.items[name])
         return item
 
-    def _load_module(self, name: str) -> dict[str, Any]:
-        """Load a module except for its gradients, and return the extras that contain them."""
+    def _load_module(self, name: str) -> ModuleRestorer:
+        """Load a module except for its gradients, which the returned object can load."""
         module = self._object(name)
-        coded_state = self._coded_state(name)
-        targets = {}
-        if self._is_loaded_in_place(name, module):
-            targets = self._live_tensors.module_targets(coded_state, module)
-        else:
-            self._reader.item_tensors = self._loaded_earlier(name, module.state_dict)
-        read = self._reader.weight_reader(coded_state, targets)
-        extras = self._load_buffers(name, module, read)
-
-        if targets:
-            self._load_in_place(module, decode(coded_state, read), targets)
-        else:
-            _load_weights(module, decode(coded_state, self._reader.weight_reader(coded_state, {})))
-        module_extras.load_flags(module, extras)
-        del extras["buffers"]
-        return extras
-
-    def _load_buffers(
-        self, name: str, module: torch.nn.Module, read: Callable[[int], torch.Tensor]
-    ) -> dict[str, Any]:
-        """Release a module's gradients, load its buffers, and return its extras.
-
-        The gradients in the extras are placeholders, which :meth:`_load_gradients` fills.
-        """
-        _, _, coded_extras = self._encoded_items[name]
-        gradients = _gradient_indices(coded_extras)
-        saved_devices: dict[int, torch.device] = {}
-
-        def read_extra(index: int) -> torch.Tensor:
-            if index in gradients and index not in self._reader.container_tensors:
-                return self._reader.allocate(index, torch.device("meta"))
-            tensor = read(index)
-            saved_devices[id(tensor)] = self._reader.device(index)
-            return tensor
-
-        def to_saved_device(tensor: torch.Tensor) -> torch.Tensor:
-            return tensor.to(saved_devices.get(id(tensor), tensor.device))
-
-        extras: dict[str, Any] = decode(coded_extras, read_extra)
-        if "grad" in extras:
-            if name in self._history.names:
-                self._reader.released_tensors |= self._reader.match(
-                    coded_extras, _gradients(module)
-                )
-            self._bucket_views |= module_extras.clear_gradients(module)
-
-        # A non-persistent buffer may depend on the rank or on the world size.
-        module_extras.load_buffers(
-            module, extras, transient=not self._saved.resized, to_saved_device=to_saved_device
+        in_place = name not in self._unchecked_names and has_standard_load(module)
+        restorer = ModuleRestorer(
+            module,
+            self._encoded(name),
+            self._reader,
+            in_place=in_place,
+            bucket_views=self._bucket_views,
         )
-        return extras
+        earlier = {} if in_place else self._loaded_earlier(name, module.state_dict)
+        with self._reader.offering(earlier):
+            restorer.load(self._live_tensors, was_restored=name in self._history.names)
+        return restorer
 
-    def _is_loaded_in_place(self, name: str, module: torch.nn.Module) -> bool:
-        return name not in self._unchecked_names and _has_standard_load(module)
-
-    def _load_in_place(
-        self, module: torch.nn.Module, state: Any, targets: Mapping[int, torch.Tensor]
-    ) -> None:
-        """Load a state that contains a module's own tensors, and undo the changes of its hooks.
-
-        A hook may overwrite a tensor, and rely on ``load_state_dict()`` to copy the saved values
-        into it afterward.
-        """
-        weights = {self._stored_tensors[index]: tensor for index, tensor in targets.items()}
-        self._history.record(weights)
-        _load_weights(module, state)
-        for entry in weights.keys() - self._history.intact(weights):
-            self._hook_changed_weights = True
-            self._saved.read_into(entry, weights[entry])
-
-    def _reload_modules(self, extras: Mapping[str, Any]) -> None:
-        """Load the modules again, from a copy.
-
-        One hook may have derived values from weights that another hook had changed.
-        """
-        for name, saved_extras in extras.items():
-            with self._loading(name):
-                module = self._object(name)
-                coded = self._coded_state(name)
-                if self._is_loaded_in_place(name, module):
-                    _load_weights(module, decode(coded, self._reader.weight_reader(coded, {})))
-                    module_extras.load_flags(module, saved_extras)
-
-    def _load_gradients(self, name: str, extras: dict[str, Any]) -> None:
-        _, _, coded_extras = self._encoded_items[name]
-        indices = tensor_indices(coded_extras)
-        reused = {
-            parameter: self._reader.reuse(indices[f".grad.{parameter}"])
-            for parameter in extras["grad"]
-        }
-        extras["grad"] |= {
-            parameter: gradient for parameter, gradient in reused.items() if gradient is not None
-        }
-
-        def fill(parameter: str, target: torch.Tensor) -> None:
-            if target is not reused[parameter]:
-                self._reader.fill(indices[f".grad.{parameter}"], target)
-
-        module_extras.load_gradients(self._object(name), extras, self._bucket_views, fill)
-
-    def _load_all(self, names: Collection[str]) -> None:
+    def _load_all(self, names: Collection[str], *, ignore_errors: bool) -> None:
         for name in names:
-            with self._loading(name):
+            with _loading(name, ignore_errors=ignore_errors):
                 self._load(name)
 
     def _load(self, name: str) -> None:
-        kind = self._kind(name)
-        value = self._coded_state(name)
-        if kind == "unstarted loader":
-            _torchdata_compat.set_pending_state(self._object(name), self.decode(value))
-        elif kind in ("object", "generator"):
-            self._load_object(name, value)
+        encoded = self._encoded(name)
+        if encoded.kind == "unstarted loader":
+            _torchdata_compat.set_pending_state(self._object(name), self.decode(encoded.state))
+        elif encoded.kind in ("object", "generator"):
+            self._load_object(name, encoded.state)
         else:
-            self._load_plain_value(name)
+            earlier = {}
+            if tensor_indices(encoded.state) and not self._accelerator_indices(encoded.state):
+                earlier = self._loaded_earlier(name, lambda: self._items.values[name])
+            with self._reader.offering(earlier):
+                self._load_plain_value(name, encoded)
 
-    def _load_plain_value(self, name: str) -> None:
+    def _load_plain_value(self, name: str, encoded: EncodedItem) -> None:
         """Load a value in place if it was the object passed to ``State``, or else replace it."""
-        kind, value, *gradient = self._encoded_items[name]
+        value = encoded.state
         is_on_accelerator = bool(self._accelerator_indices(value))
-        if tensor_indices(value) and not is_on_accelerator:
-            self._reader.item_tensors = self._loaded_earlier(name, lambda: self._items.values[name])
-
         # Device memory is freed before the saved tensors are allocated.
-        if kind != "declared value" or name not in self._items.declared:
+        if encoded.kind != "declared value" or name not in self._items.originals:
             if is_on_accelerator:
                 self._items.replace(name, None)
             self._items.replace(name, self.decode(value))
             return
 
-        declared = self._items.declared[name]
+        declared = self._items.originals[name]
         if is_on_accelerator and isinstance(declared, dict | list | collections.deque):
             declared.clear()
         if isinstance(declared, torch.Tensor):
@@ -364,24 +245,25 @@ class Restorer:
         else:
             saved = self.decode(value)
         self._items.replace(name, update_in_place(declared, saved))
-        if gradient:
+        if encoded.has_extras:
             declared.grad = None
-            declared.grad = self.decode(gradient[0])
+            declared.grad = self.decode(encoded.extras)
 
     def _may_reuse_tensors(self, name: str, item: object) -> bool:
         """Return whether to search an object for tensors that an earlier restore has loaded."""
         if isinstance(item, HeldModules) or optimizers.can_free_state(item):
             return False  # Their tensors are overwritten in place, or have been released.
         # Only objects that the restore check also reads are safe to read.
-        kind = self._kind(name)
+        kind = self._encoded(name).kind
         return kind == "object" and name not in self._unchecked_names and not is_data_source(item)
 
     def _load_object(self, name: str, coded: Any) -> None:
         item = accelerate_items.unwrap_optimizer(self._object(name))
+        earlier = {}
         if self._may_reuse_tensors(name, item):
-            self._reader.item_tensors = self._loaded_earlier(name, accessors(item).read)
-        state = self._decode_for(name, item, coded)
-        self._reader.item_tensors.clear()
+            earlier = self._loaded_earlier(name, accessors(item).read)
+        with self._reader.offering(earlier):
+            state = self._decode_for(name, item, coded)
         if isinstance(item, torch.optim.Optimizer):
             optimizers.load(
                 item, accessors(item).load, state, moved=self._live_tensors.moved_parameters(item)
@@ -415,8 +297,7 @@ class Restorer:
             return self._decode_into(coded, targets)
         if name in self._history.names:
             # Free the tensors that were kept from the earlier restore, and try again.
-            self._reader.item_tensors.clear()
-            self._reader.released_tensors.clear()
+            self._reader.drop_offers()
             with suppress(torch.OutOfMemoryError):
                 return self._decode_into(coded, targets)
 
@@ -443,46 +324,23 @@ class Restorer:
         }
 
 
-def _has_standard_load(module: torch.nn.Module) -> bool:
-    return type(module).load_state_dict is torch.nn.Module.load_state_dict
-
-
-def _gradients(module: torch.nn.Module) -> dict[str, torch.Tensor]:
-    """Return the gradients of a module by their paths in its extras."""
-    return {
-        f".grad.{name}": parameter.grad
-        for name, parameter in module.named_parameters()
-        if parameter.grad is not None
-    }
-
-
-def _gradient_indices(coded_extras: Any) -> set[int]:
-    """Return the indices of the tensors in a module's extras that are used only as gradients."""
-    indices = tensor_indices(coded_extras)
-    other_uses = {index for path, index in indices.items() if not path.startswith(".grad.")}
-    return set(indices.values()) - other_uses
-
-
-def _load_weights(module: torch.nn.Module, state: dict[str, Any]) -> None:
-    """Load a module strictly, except for keys that it saves but cannot load.
-
-    A quantized layer has such keys.
-    """
-    if not _has_standard_load(module):
-        module.load_state_dict(state)
-        return
-
-    missing, unexpected = module.load_state_dict(state, strict=False)
-    if unexpected:
-        unexpected = sorted(set(unexpected) - module.state_dict().keys())
-    problems = []
-    if missing:
-        problems.append(f"Missing key(s) in state_dict: {_quoted(missing)}")
-    if unexpected:
-        problems.append(f"Unexpected key(s) in state_dict: {_quoted(unexpected)}")
-    if problems:
-        raise RuntimeError("; ".join(problems))
-
-
-def _quoted(keys: list[str]) -> str:
-    return format_names([f'"{key}"' for key in keys], _MAX_LISTED_KEYS)
+@contextmanager
+def _loading(name: str, *, ignore_errors: bool) -> Iterator[None]:
+    """Convert the errors of loading an item to ``StateError``, unless errors are ignored."""
+    try:
+        yield
+    except StateError:
+        if not ignore_errors:
+            raise
+    except _LOAD_ERRORS as error:
+        if ignore_errors:
+            return
+        if is_transient(error):
+            raise
+        raise StateError(
+            f"failed to restore {name}: {type(error).__name__}: {error}",
+            hint=(
+                "create the object as in the run that saved it, or start a new run with "
+                "--resume never"
+            ),
+        ) from error

@@ -1,10 +1,15 @@
-"""Reads saved tensors, and avoids allocating or reading a tensor twice during one resume."""
+"""Reads saved tensors, and avoids allocating or reading a tensor twice during one resume.
+
+A *coded* value is a saved value in which each tensor is replaced by its index in the description.
+An *engine* is a DeepSpeed engine, which loads its weights much as a module does.
+"""
 
 from __future__ import annotations
 
 import collections
 import functools
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any, Protocol
 
 import numpy as np
@@ -38,10 +43,9 @@ class RestoreSource(Protocol):
 class TensorReader:
     """Reads the tensors of a saved state, which are identified by their indices in its description.
 
-    A resume can restore an item more than once. Before it loads an item, the ``Restorer`` offers
-    the results of the earlier restore in ``item_tensors`` and ``released_tensors``. Reading an
-    index consumes its offer, which replaces the read if it is *intact*, that is, still has its
-    checksum.
+    A resume can restore an item more than once. The caller can then *offer* the tensors of the
+    earlier restore, with :meth:`offering` or :meth:`offer_released`. Reading an index consumes its
+    offer, which replaces the read if it is *intact*, that is, still has its checksum.
 
     Args:
         items: The items of the ``State``, which determine the devices and the sharding.
@@ -50,17 +54,12 @@ class TensorReader:
 
     Attributes:
         container_tensors: The tensors of declared containers, which are always restored in place.
-        item_tensors: The tensors of the item that is being loaded, which may still be intact.
-        released_tensors: The optimizer state and the gradients that were taken from their owners,
-            which may still be intact.
-        reusable_indices: The indices of the released tensors that share no memory.
-        may_repeat: Whether another restore follows, for which the checksums must be recorded.
     """
 
     def __init__(self, items: Items, saved: RestoreSource, history: LoadHistory) -> None:
         self._items = items
-        self._saved = saved
-        self._history = history
+        self.saved = saved
+        self.history = history
         self._stored_tensors = saved.description.tensors
         self._accelerator = items.accelerator()
         self._templates: dict[str, Any] = {}
@@ -71,10 +70,36 @@ class TensorReader:
             for index, entry in enumerate(self._stored_tensors)
             if entry.declared_index in contained
         }
-        self.item_tensors: dict[int, torch.Tensor] = {}
-        self.released_tensors: dict[int, torch.Tensor] = {}
-        self.reusable_indices: set[int] = set()
-        self.may_repeat = False
+        self._item_tensors: dict[int, torch.Tensor] = {}
+        self._released_tensors: dict[int, torch.Tensor] = {}
+        self._reusable_indices: set[int] = set()
+        self._records_checksums = False
+
+    def start_restore(self, *, is_final: bool) -> None:
+        """Start a restore. Unless it is final, record checksums, which the next one compares."""
+        self._records_checksums = not is_final
+
+    @contextmanager
+    def offering(self, tensors: dict[int, torch.Tensor]) -> Iterator[None]:
+        """Offer an item's current tensors while it loads. The reader empties ``tensors``."""
+        self._item_tensors = tensors
+        try:
+            yield
+        finally:
+            tensors.clear()
+
+    def offer_released(self, tensors: Mapping[int, torch.Tensor]) -> None:
+        """Offer optimizer state or gradients that are being taken from their owners."""
+        self._released_tensors.update(tensors)
+
+    def allow_reuse(self, select: Callable[[dict[int, torch.Tensor]], set[int]]) -> None:
+        """Let :meth:`reuse` return the released tensors whose indices ``select`` returns."""
+        self._reusable_indices = select(self._released_tensors)
+
+    def drop_offers(self) -> None:
+        """Drop the references to all offered tensors, so that their memory can be freed."""
+        self._item_tensors.clear()
+        self._released_tensors.clear()
 
     def read(
         self, index: int, *, on_device: bool = True, target: torch.Tensor | None = None
@@ -98,7 +123,7 @@ class TensorReader:
         """Return a reader for a module or an engine, which copies weights to the device itself.
 
         It may keep the tensors of ``set_extra_state()`` and of an engine's extras, so those are
-        moved first.
+        read onto their saved device. All others are read into ``targets`` or onto the host.
         """
         kept = kept_indices(coded)
 
@@ -129,23 +154,34 @@ class TensorReader:
 
         A changed one is freed.
         """
-        tensor = self.released_tensors.get(index)
-        if tensor is None or index not in self.reusable_indices or not self.can_hold(tensor, index):
+        tensor = self._released_tensors.get(index)
+        if (
+            tensor is None
+            or index not in self._reusable_indices
+            or not self.can_hold(tensor, index)
+        ):
             return None
-        del self.released_tensors[index]
-        return tensor if self._history.intact({self._stored_tensors[index]: tensor}) else None
+        del self._released_tensors[index]
+        return tensor if self.history.intact({self._stored_tensors[index]: tensor}) else None
 
     def fill(self, index: int, target: torch.Tensor) -> None:
         """Give a tensor the saved values.
 
         They are read only if the result of an earlier restore is not intact.
         """
+        self._fill(index, target, earlier=self._take_offer(index))
+
+    def _take_offer(self, index: int) -> torch.Tensor | None:
+        """Remove both kinds of offers for an index, and return the item's own tensor if any."""
+        released = self._released_tensors.pop(index, None)
+        return self._item_tensors.pop(index, released)
+
+    def _fill(self, index: int, target: torch.Tensor, *, earlier: torch.Tensor | None) -> None:
         entry = self._stored_tensors[index]
-        earlier = self.item_tensors.pop(index, self.released_tensors.pop(index, None))
-        if earlier is None or not self._history.intact({entry: earlier}):
-            self._saved.read_into(entry, target)
-            if self.may_repeat:
-                self._history.record({entry: target})
+        if earlier is None or not self.history.intact({entry: earlier}):
+            self.saved.read_into(entry, target)
+            if self._records_checksums:
+                self.history.record({entry: target})
         elif earlier is not target:
             dtensors.local(target).detach().copy_(dtensors.local(earlier).detach())
 
@@ -169,8 +205,8 @@ class TensorReader:
 
     def _overwrite(self, index: int, target: torch.Tensor) -> None:
         if self._has_layout(target, index):
-            self.item_tensors[index] = target
-            self.fill(index, target)
+            self._take_offer(index)  # It is not needed, because the target itself may be intact.
+            self._fill(index, target, earlier=target)
         else:
             update_in_place(target, self._read_new(index, HOST))
 

@@ -3,6 +3,10 @@
 The order depends on the *variables* of the loop's pipeline: its generators, counters and index
 lists (see ``pipeline.py``). A resume returns them to the start of the saved epoch, and compares the
 skipped items with a digest of the consumed ones. See docs/design/data-order.md.
+
+A *site* is the place of an inner loop in the script, which keeps the variables between its epochs
+(see the example in ``loop_site.py``). ``Histories`` has the first value of each variable. After a
+restart, the saved variables of a site are *unclaimed* until a loop starts with matching ones.
 """
 
 from __future__ import annotations
@@ -10,19 +14,20 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from typing import TYPE_CHECKING, Any, Literal, TypedDict
+from typing import TYPE_CHECKING, Any, TypedDict
 
 from reknit._compat import torch_internals
 from reknit._compat.torch_features import LOADER_ITERATOR
 from reknit._utils.errors import StateError
-from reknit.worker.state.declared import random_state
+from reknit.worker.state.declared import framework_checks, random_state
 from reknit.worker.state.verification.step_digests import of_value
 from reknit.worker.state.verification.verdict import Condition
 
 from . import accelerate_loaders, pipeline_state, skipping
+from .loop_site import DatasetLengths, Site, SiteState
 from .order_digest import OrderDigest, Outcome, SavedOrder
-from .pipeline import Pipeline, VariableKind
-from .pipeline_state import Histories, SavedVariable, VariableHistory, VariableReading
+from .pipeline import Pipeline, without_type
+from .pipeline_state import Histories, SavedVariable, VariableReading
 
 if TYPE_CHECKING:
     from reknit.worker.state.coordinator import Coordinator
@@ -30,9 +35,6 @@ if TYPE_CHECKING:
 
 # Further inner loops of one iteration keep no state between their epochs.
 _MAX_SITES = 16
-# The amounts by which an epoch counter grows in one loop. It can be 2, because a loader that starts
-# worker processes calls `iter()` on its sampler twice.
-_EPOCH_INCREMENTS = (1, 2)
 
 _DREW_WHILE_SKIPPING = (
     "loading its consumed batches again drew from a global or declared generator, so their order "
@@ -59,49 +61,16 @@ _ONLY_WHILE_IN_USE = (
 )
 
 
-class SiteState(TypedDict):
-    """What the earlier loops at a :class:`_Site` have left behind."""
-
-    # The variables that the latest loop has changed, unless a loop is running.
-    at_end: list[SavedVariable]
-    # What the next loop finds in each variable, by its first path: the value that the previous loop
-    # left ("kept"), the initial value ("reset"), or any other value ("changed").
-    between_loops: dict[str, Literal["kept", "reset", "changed"]]
-    lengths: dict[str, int | None]
-    # Whether each complete loop has yielded as many items as `len()` announced.
-    is_length_exact: bool | None
-
-
 class SavedLoop(TypedDict):
     """The saved state of a :class:`DataOrder`."""
 
     variables: list[SavedVariable]
     order: SavedOrder
     # The lengths of the datasets at the start of the loop and at the snapshot, as they may grow.
-    lengths: list[dict[str, int | None]]
+    lengths: list[DatasetLengths]
     # The paths of wrapped loaders whose persistent workers an earlier loop had started.
     running_loaders: list[str]
     sites: dict[int, SiteState]
-
-
-@dataclasses.dataclass(slots=True)
-class _Site:
-    """The first, second or a later inner loop in each iteration of an enclosing loop.
-
-    A site outlives its loops, so a snapshot can include a pipeline that is currently idle.
-    """
-
-    state: SiteState = dataclasses.field(
-        default_factory=lambda: SiteState(
-            at_end=[], between_loops={}, lengths={}, is_length_exact=None
-        )
-    )
-    # No loop has started from its beginning here since the restart.
-    follows_restart: bool = False
-    # The histories of the latest loop's variables, or `None` until this process runs a loop here.
-    histories: set[VariableHistory] | None = None
-    # The variables that `_restore_kept` has set. The next loop verifies that decision.
-    restored_paths: set[str] = dataclasses.field(default_factory=set)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -149,8 +118,8 @@ class DataOrder:
         self._pipeline = Pipeline(iterable)
         self._dataset_lengths = self._pipeline.dataset_lengths()
         # The sites of the loops inside this one, by ordinal. `_site` is that of this loop.
-        self._sites: dict[int, _Site] = {}
-        self._site = _Site()
+        self._sites: dict[int, Site] = {}
+        self._site = Site()
         if enclosing is not None and ordinal < _MAX_SITES:
             self._site = enclosing._sites.setdefault(ordinal, self._site)  # noqa: SLF001
         self._start_readings: list[VariableReading] = []
@@ -179,11 +148,11 @@ class DataOrder:
         After a restart, restore what the previous epoch had left in the pipeline.
         """
         site = self._site
-        self._must_be_complete = site.follows_restart and bool(site.state["is_length_exact"])
-        site.follows_restart = False
+        self._must_be_complete = site.start_epoch()
         previous = self._context.histories.match(self._pipeline, site.state["at_end"])
-        if site.histories is not None:
-            self._observe_changes(previous)
+        if site.has_run:
+            for path in site.observe_changes(previous):
+                self._report_wrong_restore(path)
         elif previous and site.state["lengths"] == self._dataset_lengths:
             self._restore_kept(previous)
         elif self._pipeline.has_dataset:
@@ -195,13 +164,9 @@ class DataOrder:
 
         This may draw from the global generators.
         """
-        self._sites = {
-            ordinal: _Site(state, follows_restart=True) for ordinal, state in saved["sites"].items()
-        }
-        for state in saved["sites"].values():
-            for variable in state["at_end"]:
-                if state["between_loops"][variable["paths"][0]] == "kept":
-                    self._context.histories.unclaimed.append(variable)
+        self._sites = {ordinal: Site(state) for ordinal, state in saved["sites"].items()}
+        for site in self._sites.values():
+            self._context.histories.add_unclaimed(site.kept_variables())
 
         pairs = self._context.histories.match(self._pipeline, saved["variables"])
         restorable = [
@@ -292,7 +257,7 @@ class DataOrder:
         """
         if total is None or count == total or self.has_other_dataset:
             return
-        self._site.state["is_length_exact"] = False
+        self._site.record_length(is_exact=False)
         if self._must_be_complete and count < total:
             self._must_be_complete = False
             self._context.coordinator.report_difference(
@@ -303,28 +268,11 @@ class DataOrder:
 
     def end(self, count: int, total: int | None) -> None:
         """Record what the loop has left in the pipeline after ``count`` items."""
-        state = self._site.state
-        if count == total and state["is_length_exact"] is None:
-            state["is_length_exact"] = True
-
-        at_start = {reading.variable: reading.digest for reading in self._start_readings}
-        for reading in self._context.histories.read(at_start):
-            # An integer is its own digest. For other kinds, this only shows whether they changed.
-            increment = reading.digest - at_start[reading.variable]
-            if not increment:
-                continue
-
-            state["at_end"].append(reading.save())
-            path = reading.variable.paths[0]
-            # Until the next epoch shows otherwise, only a position within the epoch is assumed to
-            # start again.
-            counts_epochs = increment in _EPOCH_INCREMENTS and increment < count
-            if reading.variable.kind is VariableKind.INTEGER and not counts_epochs:
-                state["between_loops"].setdefault(path, "reset")
-            else:
-                state["between_loops"].setdefault(path, "kept")
-                if count > 0:
-                    reading.history.changes_in_loop = True
+        if count == total:
+            self._site.record_length(is_exact=True)
+        at_start = {reading.variable: reading for reading in self._start_readings}
+        for reading in self._context.histories.observe(at_start):
+            self._site.record_end(at_start[reading.variable], reading, count)
 
     def state_dict(self, consumed: int, *, ended: bool) -> SavedLoop:
         """Return the state after ``consumed`` items.
@@ -332,7 +280,7 @@ class DataOrder:
         A loop that has ``ended`` is not iterated again by a resume.
         """
         if ended:
-            readings = self._context.histories.read(self._pipeline.variables)
+            readings = self._context.histories.observe(self._pipeline.variables)
             running_loaders = self._find_running_loaders()
         else:
             readings = self._start_readings
@@ -365,11 +313,9 @@ class DataOrder:
         for current, saved in previous:
             if not current.is_untouched(saved):
                 continue
-            path = saved["paths"][0]
-            between_loops = self._site.state["between_loops"][path]
+            between_loops = self._site.between_loops(saved)
             if between_loops == "kept":
-                pipeline_state.restore(current, saved)
-                self._site.restored_paths.add(path)
+                self._site.restore(current, saved)
             elif between_loops == "changed":
                 self._context.warn(self._iterable, _ONLY_WHILE_IN_USE)
 
@@ -378,58 +324,45 @@ class DataOrder:
 
         A restart cannot distinguish such a pipeline from a new one.
         """
-        histories = self._context.histories
-        pairs = histories.match(self._pipeline, histories.unclaimed)
+        pairs = self._context.histories.match_unclaimed(self._pipeline)
         is_initial = any(current.digest == saved["initial"] for current, saved in pairs)
         # Each call of a Trainer prepares a new loader, and a declared Accelerator restores the
         # loaders of a script.
         if is_initial and not accelerate_loaders.is_prepared(self._iterable):
             self._context.warn(self._iterable, _USED_EARLIER)
 
-    def _observe_changes(self, previous: list[tuple[VariableReading, SavedVariable]]) -> None:
-        """Record what has happened to the values with which the previous loop ended."""
-        site = self._site
-        for current, saved in previous:
-            path = saved["paths"][0]
-            if current.digest == pipeline_state.digest(saved["value"]):
-                site.state["between_loops"][path] = "kept"
-                continue
-            site.state["between_loops"][path] = "reset" if current.is_initial else "changed"
-            if path in site.restored_paths:
-                self._context.coordinator.report_difference(
-                    f"State restored {self._name}{path.rpartition(':')[0]} as the previous epoch "
-                    "had left it, but the script changes that value between epochs, so one epoch "
-                    "may have had another data order"
-                )
-        site.restored_paths.clear()
+    def _report_wrong_restore(self, path: str) -> None:
+        self._context.coordinator.report_difference(
+            f"State restored {self._name}{without_type(path)} as the previous epoch "
+            "had left it, but the script changes that value between epochs, so one epoch "
+            "may have had another data order"
+        )
 
     def _record_start(self) -> None:
         """Read the variables that a resume returns to, and warn if another loop shares them."""
         context = self._context
         site = self._site
-        self._start_readings = context.histories.read(self._pipeline.variables)
+        self._start_readings = context.histories.observe(self._pipeline.variables)
         context.histories.claim(self._start_readings)
         self._running_loaders = self._find_running_loaders()
 
         if self._shares_unsaved_variables():
-            if site.histories is None:
-                context.coordinator.group.report_once(_SHARED_LOADER)
-            else:
+            if site.has_run:
                 context.warn(self._iterable, _ONLY_WHILE_IN_USE)
-
-        site.histories = {reading.history for reading in self._start_readings}
-        site.state["at_end"] = []
-        site.state["lengths"] = self._dataset_lengths
+            else:
+                context.coordinator.group.report_once(_SHARED_LOADER)
+        site.record_start(self._start_readings, self._dataset_lengths)
 
     def _shares_unsaved_variables(self) -> bool:
         """Return whether a loop at another site has changed a variable that no item saves."""
         context = self._context
-        if accelerate_loaders.is_prepared(self._iterable) and context.items.declares_accelerator():
+        if accelerate_loaders.is_prepared(self._iterable) and framework_checks.declares_accelerator(
+            context.items.values
+        ):
             return False
 
-        own_histories = self._site.histories
         for reading in self._start_readings:
-            if own_histories is not None and reading.history in own_histories:
+            if self._site.has_used(reading):
                 continue
             if reading.history.changes_in_loop and not context.is_declared(reading.variable.owner):
                 return True
@@ -447,9 +380,7 @@ def _has_running_workers(loader: Any) -> bool:
     return torch_internals.persistent_iterator(loader) is not None
 
 
-def _changed_length(
-    saved: list[dict[str, int | None]], current: dict[str, int | None]
-) -> tuple[int, int] | None:
+def _changed_length(saved: list[DatasetLengths], current: DatasetLengths) -> tuple[int, int] | None:
     """Return the saved and the current length of the first dataset whose length has changed."""
     for path, now in current.items():
         recorded = [lengths.get(path) for lengths in saved]

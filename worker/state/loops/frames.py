@@ -17,11 +17,21 @@ from .resizability import Resizable
 from .wrapped_loaders import WrappedLoader
 
 Moment = tuple[bytes, dict[str, Any]]
-"""The encoded global RNG state and ``Items.small_values()`` at one point of the script."""
+"""The encoded global RNG state and ``Items.small_values()`` at one point of the script.
+
+It is a plain tuple, because checkpoints store it.
+"""
 
 
 class Frame(msgspec.Struct, kw_only=True):
-    """The saved position of one ``state.loop()`` call."""
+    """The saved position of one ``state.loop()`` call. Checkpoints store the field names.
+
+    Only an outermost loop is saved after its end. It is in one of three states:
+
+    * Running: neither ``ended`` nor ``was_left`` is set.
+    * Finished: only ``ended`` is set. A resume continues if the script has a longer sequence.
+    * Left early, as by ``break``: both are set. A resume yields no further item.
+    """
 
     # The number of loops that started before this one in the same iteration of the enclosing loop.
     ordinal: int
@@ -31,10 +41,11 @@ class Frame(msgspec.Struct, kw_only=True):
     fingerprint: int
     # The number of iterations that have started.
     started: int = 0
-    # The global batch size. See `is_redistributable`.
+    # The global batch size, or 0 if the loop is not redistributable.
     samples_per_step: int = 0
     # Samples of this epoch that were used at other world sizes.
     samples_before: int = 0
+    # The state was saved after the loop.
     ended: bool = False
     # The script has ended the loop early, so its remaining items must not be used.
     was_left: bool = False
@@ -83,6 +94,25 @@ class Frame(msgspec.Struct, kw_only=True):
             self.started -= 1
             self.encloses_loops = True
 
+    def count_in_samples(self, saved: Frame, *, resized: bool) -> None:
+        """After :meth:`continue_from`, convert the iterations to samples if the batches differ.
+
+        For example, 10 iterations at a saved global batch size of 32 become ``samples_before=320``
+        and ``started=0``. The loop then counts the batches of the rest of the epoch.
+        """
+        self.samples_before = saved.samples_before
+        if resized or self.samples_per_step != saved.samples_per_step:
+            self.samples_before += self.started * saved.samples_per_step
+            self.started = 0
+
+    def count_in_batches(self) -> None:
+        """Convert ``samples_before`` to whole batches of the current size.
+
+        At a global batch size of 48, 320 samples become ``started=6``, so 32 samples are repeated.
+        """
+        self.started = self.samples_before // self.samples_per_step
+        self.samples_before = 0
+
 
 class LoopPosition(msgspec.Struct, frozen=True):
     """The saved position of all open loops, outermost first, with the global RNG state."""
@@ -105,6 +135,7 @@ class OpenLoop:
     resizable: Resizable = False
     # The `state_dict()` of a resizable iterable, if a framework fetches ahead.
     before_fetch: Any = None
+    # Whether the iterator has raised `StopIteration`. Unlike `frame.ended`, this is not saved.
     is_exhausted: bool = False
     iterator: Iterator[Any] = dataclasses.field(default_factory=lambda: iter(()))
     # The loader inside the iterable, if it can be redistributed.
@@ -117,8 +148,18 @@ class OpenLoop:
     loader_iterator: LoaderIterator | None = None
     # Before the body of the current iteration.
     iteration_start: Moment | None = None
-    # The moment at which each inner loop of the current iteration ended.
+    # The moment at which each inner loop of the current iteration ended, or `None` if it has not.
     inner_loop_ends: list[Moment | None] = dataclasses.field(default_factory=list)
+
+    @property
+    def has_global_position(self) -> bool:
+        """Whether the script has declared the iterable's ``state_dict()`` valid at any size."""
+        return self.resizable is True
+
+    @property
+    def accepts_estimate(self) -> bool:
+        """Whether the script accepts that a resize repeats or omits samples."""
+        return self.resizable == "approximate"
 
     @property
     def total(self) -> int | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
@@ -17,7 +18,7 @@ from reknit.worker.state.saved import SavedState
 from . import accelerate_loaders, skipping
 from .accelerate_loaders import AccelerateIterator, PrefetchState
 from .frames import Frame, OpenLoop
-from .loader_iterator import LoaderState, fresh_state
+from .loader_iterator import LoaderIterator, LoaderState, fresh_state, is_first_epoch
 from .position_transfer import PositionTransfer
 from .resume import LoopResume
 from .worker_loaders import WorkerLoaders
@@ -98,6 +99,8 @@ class LoopIterators:
     def resume(self, loop: OpenLoop, depth: int, resume: LoopResume) -> object:
         """Give a loop an iterator that continues at the saved position.
 
+        This is collective.
+
         Returns:
             The source of the items. If the epoch was redistributed, it is a shorter loader.
         """
@@ -109,7 +112,7 @@ class LoopIterators:
 
         comparing: AbstractContextManager[None] = nullcontext()
         if is_innermost and not target.ended:
-            comparing = _check_data(loop, resume)
+            comparing = _check_data_on_all_ranks(loop, resume)
 
         source = accelerate_loaders.source(loop.iterable)
         if loop.frame.is_redistributable and target.is_redistributable:
@@ -117,7 +120,9 @@ class LoopIterators:
         elif saved.resized:
             self._transfer.convert(loop, target, saved)
         if target.ended and not isinstance(source, Sequence):
-            return source  # The loop keeps its empty iterator. Only a sequence can be extended.
+            # A finished loop keeps its empty iterator. A sequence is opened again, because the user
+            # may have extended the run, for example from `range(10)` to `range(20)`.
+            return source
 
         position = None
         if is_innermost:
@@ -156,10 +161,7 @@ class LoopIterators:
     def _redistribute(self, loop: OpenLoop, source: Any, target: Frame, saved: SavedState) -> Any:
         """Convert the position to the current global batch size, and return the loader to use."""
         frame = loop.frame
-        frame.samples_before = target.samples_before
-        if saved.resized or frame.samples_per_step != target.samples_per_step:
-            frame.samples_before += frame.started * target.samples_per_step
-            frame.started = 0
+        frame.count_in_samples(target, resized=saved.resized)
         if not frame.samples_before:
             return source
 
@@ -167,8 +169,7 @@ class LoopIterators:
             self._transfer.check_wrapper(loop, saved)
         # A stream has no indices to divide, so it skips whole batches of the new size.
         if not skipping.is_indexed(source):
-            frame.started = frame.samples_before // frame.samples_per_step
-            frame.samples_before = 0
+            frame.count_in_batches()
             return source
         if accelerate_loaders.is_prepared(loop.iterable):
             return accelerate_loaders.rest_of_epoch(source, frame.samples_before)
@@ -187,7 +188,7 @@ class LoopIterators:
         def open_source(skipped: int) -> Iterator[Any]:
             with self._coordinator.sigterm.protecting_workers(base):
                 if is_dispatched:
-                    return loop.order.digest.items(iter(base))
+                    return loop.order.digest.observe_items(iter(base))
                 state = saved if skipped else _SavedIterator()
                 return self._open_source(loop, base, state, skipped)
 
@@ -204,41 +205,63 @@ class LoopIterators:
     ) -> Iterator[Any]:
         """Return an iterator over ``iterable`` that has advanced past ``count`` items.
 
-        The first applicable method is used: the iterable's own ``load_state_dict()``, the saved
-        states of a loader's workers, advancing only the sampler or sequence, or loading and
-        discarding the items.
+        The strategies are tried from the cheapest to the most expensive one. If the iterable is a
+        loader whose workers can be saved, this also sets ``loop.loader_iterator``.
         """
         if saved.position is not None:
-            iterable.load_state_dict(saved.position)
+            return _open_at_own_position(iterable, saved.position)
+        if loop.replay:
+            return self._open_by_loading(loop, iterable, count)
+
+        loop.loader_iterator = self.worker_loaders.start_epoch(
+            iterable, saved.workers, loop.order.digest.observe_indices
+        )
+        if loop.loader_iterator is not None and saved.workers is not None:
+            return self._open_with_restored_workers(loop.loader_iterator, iterable, count)
+        if skipping.skips_without_loading(iterable):
+            return self._open_without_loading(loop, iterable, count)
+        return self._open_by_loading(loop, iterable, count)
+
+    def _open_with_restored_workers(
+        self, batches: LoaderIterator, loader: object, count: int
+    ) -> Iterator[Any]:
+        """Load only the few batches that followed the saved states of the workers."""
+        skipping.advance(batches, count - batches.position)
+        if batches.sampler_differs:
+            self._warn(loader, _SAMPLER_DIFFERS)
+        return batches
+
+    def _open_without_loading(self, loop: OpenLoop, iterable: Any, count: int) -> Iterator[Any]:
+        """Advance only the sampler or the sequence."""
+        digest = loop.order.digest
+        observe = (
+            digest.observe_indices if isinstance(iterable, DataLoader) else digest.observe_items
+        )
+        before_first_item = functools.partial(self._restore_first_item_rng, loop)
+        return skipping.start_at(iterable, count, before_first_item, observe)
+
+    def _open_by_loading(self, loop: OpenLoop, iterable: Any, count: int) -> Iterator[Any]:
+        """Load and discard the consumed items."""
+        if not count and skipping.saves_position(loop.iterable):
+            # A later resume calls `load_state_dict()` instead of loading these items again, so
+            # their digests would never be compared.
             return iter(iterable)
 
-        digest = loop.order.digest
-        if not loop.replay:
-            loop.loader_iterator = self.worker_loaders.start_epoch(
-                iterable, saved.workers, digest.indices
-            )
-        if loop.loader_iterator is not None and saved.workers is not None:
-            skipping.advance(loop.loader_iterator, count - loop.loader_iterator.position)
-            if loop.loader_iterator.sampler_differs:
-                self._warn(iterable, _SAMPLER_DIFFERS)
-            return loop.loader_iterator
-
-        def before_first_item() -> None:
-            if loop.frame.at_first_item is not None:
-                self._restore_random(loop.frame.at_first_item)
-
-        if not loop.replay and skipping.skips_without_loading(iterable):
-            observe = digest.indices if isinstance(iterable, DataLoader) else digest.items
-            return skipping.start_at(iterable, count, before_first_item, observe)
-        if not count and skipping.saves_position(loop.iterable):
-            return iter(iterable)  # A resume skips nothing that it could compare.
-
-        iterator = (
-            digest.items(iter(iterable)) if loop.loader_iterator is None else loop.loader_iterator
-        )
-        before_first_item()
+        iterator: Iterator[Any] | None = loop.loader_iterator
+        if iterator is None:
+            iterator = loop.order.digest.observe_items(iter(iterable))
+        self._restore_first_item_rng(loop)
         skipping.discard(iterator, count, self._group.report)
         return iterator
+
+    def _restore_first_item_rng(self, loop: OpenLoop) -> None:
+        if loop.frame.at_first_item is not None:
+            self._restore_random(loop.frame.at_first_item)
+
+
+def _open_at_own_position(iterable: Any, position: Any) -> Iterator[Any]:
+    iterable.load_state_dict(position)
+    return iter(iterable)
 
 
 def _is_replayed_in_this_process(iterable: object) -> bool:
@@ -247,8 +270,11 @@ def _is_replayed_in_this_process(iterable: object) -> bool:
     return not skipping.saves_position(iterable)
 
 
-def _check_data(loop: OpenLoop, resume: LoopResume) -> AbstractContextManager[None]:
-    """Check the innermost loop's datasets, and return a context that compares the skipped items."""
+def _check_data_on_all_ranks(loop: OpenLoop, resume: LoopResume) -> AbstractContextManager[None]:
+    """Check the innermost loop's datasets, and return a context that compares the skipped items.
+
+    This is collective.
+    """
     saved = resume.saved
     target = resume.frames[-1]
     order = resume.values["orders"][-1]
@@ -270,6 +296,7 @@ def _has_other_batches(loop: OpenLoop, target: Frame, saved: SavedState) -> bool
 def _saved_prefetching(loop: OpenLoop, depth: int, resume: LoopResume) -> PrefetchState | None:
     state: PrefetchState | None = resume.values["prefetching"][depth]
     if state is not None and _has_other_samples(loop, resume.saved):
+        # The prefetched batch is now a different one, so no RNG state is restored for it.
         return PrefetchState(epoch=state["epoch"], before_fetch=b"", exhausted=False)
     return state
 
@@ -289,6 +316,6 @@ def _saved_workers(loop: OpenLoop, depth: int, resume: LoopResume) -> LoaderStat
 
 def _matches_workers(state: LoaderState, loader: DataLoader[Any]) -> bool:
     # Only persistent workers can have been seeded in an earlier epoch.
-    if state["seed_source"] and not loader.persistent_workers:
+    if not is_first_epoch(state) and not loader.persistent_workers:
         return False
     return len(state["workers"]) == loader.num_workers

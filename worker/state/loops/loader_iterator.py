@@ -38,7 +38,16 @@ class LoaderState(TypedDict):
     # What the sampler has yielded since then, including the prefetched batches.
     indices: list[_PackedIndex]
     # If an earlier epoch started the workers, the state of the generator that seeded them.
+    # Otherwise, a checkpoint stores `_SEEDED_IN_THIS_EPOCH`.
     seed_source: bytes
+
+
+_SEEDED_IN_THIS_EPOCH = b""
+
+
+def is_first_epoch(state: LoaderState) -> bool:
+    """Return whether the workers were started in the saved epoch."""
+    return state["seed_source"] == _SEEDED_IN_THIS_EPOCH
 
 
 class LoaderIterator:
@@ -71,7 +80,7 @@ class LoaderIterator:
         self._worker_states = list(saved["workers"])
         self._states_before_round = list(saved["workers"])
         self._seed_source = saved["seed_source"]
-        self._is_first_epoch = not saved["seed_source"]
+        self._is_first_epoch = is_first_epoch(saved)
 
         generator = loader.generator or torch.default_generator
         self._sampler = _RecordingSampler(skipping.index_sampler(loader), generator)
@@ -90,6 +99,7 @@ class LoaderIterator:
         )
         self._batches: Iterator[Any] = iter(self._loader)
         if self._is_first_epoch:
+            assert self._sampler.seed_source is not None
             self._seed_source = self._sampler.seed_source
 
     @property
@@ -111,13 +121,17 @@ class LoaderIterator:
         return len(self._sampler.inner)  # type: ignore[arg-type]
 
     def __next__(self) -> Any:
-        """Return the next batch."""
+        """Return the next batch.
+
+        A batch that raises is not counted. That is safe, because the error ends the loop, and the
+        next epoch counts from zero again.
+        """
         batch, worker, generators = next(self._batches)
         starts_round = self.position - self._round_start == self._num_workers
         if starts_round:
             self._round_start = self.position
             self._states_before_round = list(self._worker_states)
-            del self._sampler.round_indices[: self._num_workers]
+            self._sampler.forget_oldest(self._num_workers)
         self._worker_states[worker] = generators
         self.position += 1
         return batch
@@ -138,14 +152,21 @@ class LoaderIterator:
         Loading them advances the generators of the workers.
         """
         self._sampler.close()
-        prefetched = self._round_start + len(self._sampler.round_indices) - self.position
+        # If the round started at batch 8 and has 6 indices, the loader has requested 14 batches.
+        # At position 10, 4 of them are still outstanding.
+        requested = self._round_start + len(self._sampler.round_indices)
+        prefetched = requested - self.position
         for _ in range(prefetched):
             with suppress(Exception):  # A DataLoader also discards the errors of these batches.
                 next(self)
-        del self._sampler.round_indices[self.position - self._round_start :]
+        self._sampler.keep_oldest(self.position - self._round_start)
 
     def state_dict(self) -> LoaderState:
-        """Return a state from which the latest batch, or the one after it, can be loaded."""
+        """Return the state at the start of the round that contains the latest batch.
+
+        An innermost loop resumes after that batch. An enclosing loop repeats its iteration, so it
+        must be able to load that batch again, even if it was the last one of its round.
+        """
         indices = []
         for index in self._sampler.round_indices:
             packed = _pack(index)
@@ -153,7 +174,7 @@ class LoaderIterator:
                 break
             indices.append(packed)
 
-        seed_source = b"" if self._is_first_epoch else self._seed_source
+        seed_source = _SEEDED_IN_THIS_EPOCH if self._is_first_epoch else self._seed_source
         return LoaderState(
             start=self._round_start,
             workers=self._states_before_round,
@@ -175,6 +196,8 @@ class LoaderIterator:
         before = generator.get_state()
         generator.set_state(random_state.from_bytes(self._seed_source))
         try:
+            # The sampler must not be open yet. It then yields nothing, so the workers start
+            # without loading a batch, and the loader keeps them for its next iterator.
             iter(self._loader)
         finally:
             generator.set_state(before)
@@ -184,7 +207,10 @@ def fresh_state(loader: DataLoader[Any], index: int) -> LoaderState:
     """Return a state from which newly seeded workers can load the batch ``index``."""
     count = loader.num_workers
     return LoaderState(
-        start=index - index % count, workers=[b""] * count, indices=[], seed_source=b""
+        start=index - index % count,
+        workers=[b""] * count,
+        indices=[],
+        seed_source=_SEEDED_IN_THIS_EPOCH,
     )
 
 
@@ -203,8 +229,8 @@ class _RecordingSampler:
         self._generator = generator
         # The indices of each batch since the start of the current round, including prefetched ones.
         self.round_indices: list[Any] = []
-        # The generator state from which the loader drew its workers' seed. Empty before that.
-        self.seed_source = b""
+        # The generator state from which the loader drew its workers' seed, once it has done so.
+        self.seed_source: bytes | None = None
         self.differs = False
         self._is_open = False
         self._iterator: Iterator[Any] = iter(())
@@ -222,11 +248,19 @@ class _RecordingSampler:
     def close(self) -> None:
         self._is_open = False
 
+    def forget_oldest(self, count: int) -> None:
+        """Drop the indices of the ``count`` batches of a completed round."""
+        del self.round_indices[:count]
+
+    def keep_oldest(self, count: int) -> None:
+        """Keep the indices of only ``count`` batches, so that none appears to be outstanding."""
+        del self.round_indices[count:]
+
     def __iter__(self) -> Self:
         if self._is_open:
             self._iterator = self._observe(iter(self.inner))
             # The loader draws the seed of its workers after the first call.
-            if not self.seed_source:
+            if self.seed_source is None:
                 self.seed_source = random_state.to_bytes(self._generator.get_state())
         return self
 

@@ -18,7 +18,7 @@ from reknit._utils import msgpack_codec
 from reknit._utils.errors import StateError, UsageError
 from reknit.worker.state.changes import ScriptChanges
 from reknit.worker.state.coordinator import Coordinator
-from reknit.worker.state.declared import random_state
+from reknit.worker.state.declared import framework_checks, random_state
 from reknit.worker.state.declared.items import Items
 from reknit.worker.state.declared.random_state import RandomState
 from reknit.worker.state.options import Options
@@ -28,10 +28,12 @@ from . import accelerate_loaders, skipping, workload, wrapped_loaders
 from .data_order import DataOrder, OrderContext
 from .frames import Frame, LoopPosition, Moment, OpenLoop
 from .iterators import END, LoopIterators
+from .loop_stack import LoopStack
 from .pipeline_state import Histories
 from .position_transfer import PositionTransfer
 from .resizability import Resizable, is_stateful_stream
 from .resume import LoopResume
+from .saved_values import LoopValues
 from .skipped_steps import Iterations, SkippedSteps
 from .wrapped_loaders import WrappedLoader
 
@@ -77,14 +79,14 @@ class Loops:
     """
 
     def __init__(self, coordinator: Coordinator) -> None:
-        self._coordinator = coordinator
+        self.coordinator = coordinator
         self._items = Items({})
         self._options = Options()
         self._device: torch.device | None = None
         # `None` once the saved position is reached.
         self._resume: LoopResume | None = None
-        # The running loops, outermost first. `PositionTransfer` shares this list.
-        self._open_loops: list[OpenLoop] = []
+        self._stack = LoopStack()
+        self._open_loops = self._stack.loops
         # Whether a loop has raised an exception since the latest iteration started.
         self._has_raised = False
         self._histories = Histories()
@@ -93,14 +95,11 @@ class Loops:
             coordinator, self._position_transfer, self._warn, self._restore_random
         )
 
-        self.group = coordinator.group
-        self.report = coordinator.group.report
-        self.report_difference = coordinator.report_difference
-        self.prepare_trainer = coordinator.prepare_trainer
-        self.batch_planner = coordinator.batch_planner
-        self.guard = coordinator.guard
-        self.milestones = coordinator.milestones
-        self._changes = ScriptChanges(coordinator.group.rank, self.report, coordinator.note_change)
+        coordinator.set_resize_window(self._position_transfer.resize_window)
+        self._group = coordinator.group
+        self._guard = coordinator.guard
+        self._changes = ScriptChanges(self._group.rank, self._group.report, coordinator.note_change)
+        self.skipped_steps = SkippedSteps(coordinator)
 
     def is_looping_over(self, items: Items) -> bool:
         """Return whether a loop of the ``State`` with these items is running."""
@@ -109,7 +108,7 @@ class Loops:
     @property
     def is_skipped(self) -> bool:
         """Whether the saved run is in a later training, so that this one only restores its end."""
-        return self._coordinator.trainings.is_skipped
+        return self.coordinator.trainings.is_skipped
 
     def start_training(self, items: Items, options: Options) -> None:
         """Look for the saved state of the next training, before its outermost loop starts.
@@ -126,7 +125,7 @@ class Loops:
                 ),
             )
 
-        coordinator = self._coordinator
+        coordinator = self.coordinator
         self._items = items
         self._options = options
         self._device = items.accelerator()
@@ -140,11 +139,11 @@ class Loops:
 
     def _warn_about_missing_items(self) -> None:
         if self._items.lacks_optimizer():
-            self.report(
+            self._group.report(
                 "warning: State has a trainable model but no optimizer, whose state would be lost"
             )
-        if self._items.lacks_accelerator():
-            self.report(
+        if framework_checks.lacks_accelerator(self._items.values):
+            self._group.report(
                 "warning: State has an optimizer of Accelerate but not the Accelerator, so the "
                 "accumulation counter, the gradient scaler and the epochs of the loaders would "
                 "be lost; add accelerator=accelerator"
@@ -155,7 +154,7 @@ class Loops:
         self._items = Items({})
         self._options = Options()
         self._resume = None
-        self._coordinator.end_training()
+        self.coordinator.end_training()
 
     def run(
         self, iterable: Iterable[Any], *, replay: bool = False, resizable: Resizable = False
@@ -163,14 +162,13 @@ class Loops:
         """Iterate over ``iterable``, from the saved position if there is one."""
         depth = len(self._open_loops)
         is_outermost = depth == 0
-        siblings = self._sibling_ends(depth)
-        ordinal = len(siblings)
+        ordinal = self._stack.next_ordinal
         if ordinal > 0:
-            self.group.report_once(_CONSECUTIVE_INNER_LOOPS)
+            self._group.report_once(_CONSECUTIVE_INNER_LOOPS)
         # An inner loop that had finished before the snapshot yields nothing.
         if self._resume is not None and ordinal < self._resume.frames[depth].ordinal:
-            siblings.append(self._resume.skip_finished_loop(depth, ordinal))
-            self._coordinator.note_caveat(_REPEATED_WITH_LATER_WEIGHTS)
+            self._stack.add_sibling(end=self._resume.skip_finished_loop(depth, ordinal))
+            self.coordinator.note_caveat(_REPEATED_WITH_LATER_WEIGHTS)
             return
 
         wrapped = wrapped_loaders.find(iterable)
@@ -206,29 +204,34 @@ class Loops:
         """
         depth = len(self._open_loops)
         is_outermost = depth == 0
-        siblings = self._sibling_ends(depth)
-        context = OrderContext(self._items, self._coordinator, self._warn, self._histories)
+        ordinal = self._stack.next_ordinal
+        context = OrderContext(self._items, self.coordinator, self._warn, self._histories)
         enclosing_order = None if is_outermost else self._open_loops[-1].order
-        order = DataOrder(context, iterable, enclosing_order, ordinal=len(siblings))
-        frame = self._create_frame(iterable, order, depth, ordinal=len(siblings))
+        order = DataOrder(context, iterable, enclosing_order, ordinal)
+        if self._resume is None:
+            order.start()
+        else:
+            self._resume.enter_loop(order, depth)
+        frame = self._create_frame(iterable, ordinal)
         loop = OpenLoop(iterable, frame, order, replay=replay, resizable=resizable)
 
-        if not is_outermost:
-            self._open_loops[-1].frame.encloses_loops = True
         if wrapped is not None:
             loop.wrapped = wrapped
             loop.frame.samples_per_step = wrapped.samples_per_step
-        if self.guard.replay is not None:
+        if self._guard.replay is not None:
             order.digest.keep_indices()
 
-        siblings.append(None)  # `leave` records the moment at which this loop ends.
-        self._open_loops.append(loop)
+        self._stack.push(loop)
         try:
             if is_outermost:
-                self._coordinator.set_looping(looping=True)
+                self.coordinator.set_looping(looping=True)
             self._iterators.check_iterable(loop)
-            with self._coordinator.sigterm.protecting_workers(iterable), order.protecting_workers():
-                self._create_iterator(loop, depth)
+            with self.coordinator.sigterm.protecting_workers(iterable), order.protecting_workers():
+                if self._resume is None:
+                    self._iterators.start(loop)
+                    loop.frame.length = skipping.length(iterable)
+                else:
+                    self._reenter(loop, depth, self._resume)
             if wrapped is not None:
                 loop.frame.length = wrapped.length  # `enumerate` has no length.
         except BaseException:
@@ -255,13 +258,13 @@ class Loops:
         if self._resume is not None:
             self._resume.enter_iteration(loop, depth=self._open_loops.index(loop))
         else:
-            self._coordinator.restored()
+            self.coordinator.restored()
 
         loop.iteration_start = self._capture_moment() if encloses_loops else None
         loop.inner_loop_ends = []
-        self._coordinator.iteration_starts(item)
-        if self.guard.replay is not None:
-            self.guard.record_batch(item, loop.order.digest.samples(loop.frame.started))
+        self.coordinator.iteration_starts(item)
+        if self._guard.replay is not None:
+            self._guard.record_batch(item, loop.order.digest.samples(loop.frame.started))
         return item
 
     def mark_iteration(self, loop: OpenLoop) -> None:
@@ -278,16 +281,16 @@ class Loops:
         See :meth:`Coordinator.step_completed`.
         """
         self._changes.step_completed(self._items)
-        if self.milestones.workload is None and self._open_loops:
+        if self.coordinator.milestones.workload is None and self._open_loops:
             positions = [(loop.iterable, loop.remaining) for loop in self._open_loops]
-            self.milestones.workload = workload.of_loops(positions, self.group.size)
+            self.coordinator.milestones.workload = workload.of_loops(positions, self._group.size)
 
         if len(self._open_loops) > 1:
             earlier_epochs = self._open_loops[-2].frame.started - 1
         else:
             # Without an enclosing `state.loop()`, each epoch is a further outermost loop.
-            earlier_epochs = len(self._coordinator.trainings.earlier)
-        self._coordinator.step_completed(
+            earlier_epochs = len(self.coordinator.trainings.earlier)
+        self.coordinator.step_completed(
             self._capture_position,
             irregular=irregular,
             resumable=resumable and self._can_save(),
@@ -305,9 +308,9 @@ class Loops:
                     "--resume never"
                 ),
             )
-        self._coordinator.keep_best.discard()
+        self.coordinator.keep_best.discard()
         if self._resume is None:
-            self.guard.step_starts()
+            self._guard.step_starts()
 
     def save_end(self, loop: OpenLoop, *, resumable: bool) -> None:
         """Write a checkpoint after an outermost loop has ended.
@@ -315,7 +318,7 @@ class Loops:
         See :meth:`Coordinator.loop_ended`.
         """
         loop.frame.ended = True
-        self._coordinator.loop_ended(self._capture_position, resumable=resumable)
+        self.coordinator.loop_ended(self._capture_position, resumable=resumable)
 
     def hold_end(self, loop: OpenLoop, *, on_all_ranks: bool) -> None:
         """Copy the state with which an outermost loop is left.
@@ -323,16 +326,16 @@ class Loops:
         See :meth:`Coordinator.hold_final_state`.
         """
         if self._resume is None and loop in self._open_loops:
-            del self._open_loops[1:]
+            self._stack.drop_abandoned(depth=0)
             loop.frame.ended = True
             loop.frame.was_left = True
-            self._coordinator.hold_final_state(
+            self.coordinator.hold_final_state(
                 lambda: self._capture_position(collective=False), on_all_ranks=on_all_ranks
             )
 
     def finish_saving(self) -> None:
         """Wait for the latest snapshot to be replicated, and commit a pending checkpoint."""
-        self._coordinator.finish_saving()
+        self.coordinator.finish_saving()
 
     def leave(self, loop: OpenLoop) -> None:
         """Close a loop, and the loops inside it."""
@@ -345,13 +348,13 @@ class Loops:
             # If a device error is ending the loop, reading the device's generator raises that error
             # again.
             with suppress(torch.AcceleratorError):
-                self._sibling_ends(depth)[loop.frame.ordinal] = self._capture_moment()
+                self._stack.record_end(depth, self._capture_moment())
                 loop.order.end(loop.frame.started, loop.total)
 
         self._position_transfer.loop_left(loop)
-        del self._open_loops[depth:]
+        self._stack.pop(depth)
         if is_outermost:
-            self._coordinator.set_looping(looping=False)
+            self.coordinator.set_looping(looping=False)
 
     def restore_before_loops(self, names: Collection[str]) -> bool:
         """Restore the named items before the first loop, and return whether the run resumes."""
@@ -374,27 +377,17 @@ class Loops:
             return True
         return target.is_redistributable and accelerate_loaders.samples_per_step(iterable) > 0
 
-    def _can_reenter_enclosing_loops(self) -> bool:
-        """Return whether a resume could reenter the current iterations of the enclosing loops."""
-        return all(outer.iteration_start is not None for outer in self._open_loops[:-1])
-
     def _can_resume_before_first_item(self, loop: OpenLoop) -> bool:
-        return not is_stateful_stream(loop.iterable) and self._can_reenter_enclosing_loops()
+        return not is_stateful_stream(loop.iterable) and self._stack.can_reenter_enclosing_loops()
 
     def _can_save(self) -> bool:
-        return self._can_reenter_enclosing_loops() and self._position_transfer.can_save(
-            self._open_loops[-1]
-        )
-
-    def _sibling_ends(self, depth: int) -> list[Moment | None]:
-        """Return the end of each loop that has started at a depth in the enclosing iteration."""
-        if depth == 0:
-            return []
-        return self._open_loops[depth - 1].inner_loop_ends
+        if not self._stack.can_reenter_enclosing_loops():
+            return False
+        return self._position_transfer.can_save(self._open_loops[-1])
 
     def _iterate(self, loop: OpenLoop, depth: int) -> Iterator[Any]:
         """Yield the items, and report each iteration as a step unless it had an inner loop."""
-        iterations = self._report_loop_start(loop)
+        iterations = self._coordinate_loop_start(loop)
         is_irregular = True
         steps_in_a_row = 0
         while True:
@@ -416,15 +409,14 @@ class Loops:
                     "consecutive",
                     hint="wrap only one of them, or combine them in one dataset",
                 )
-            # An inner loop is still listed if the script holds its unfinished iterator.
-            del self._open_loops[depth + 1 :]
+            self._stack.drop_abandoned(depth)
             # The saved iteration has ended without reaching the saved loop, which is an error.
             if self._resume is not None:
                 break
 
             if loop.inner_loop_ends:
-                resumable = not loop.is_last_iteration and self._can_reenter_enclosing_loops()
-                self._coordinator.outer_iteration_completed(
+                resumable = not loop.is_last_iteration and self._stack.can_reenter_enclosing_loops()
+                self.coordinator.outer_iteration_completed(
                     self._capture_position, resumable=resumable
                 )
                 steps_in_a_row = 0
@@ -445,9 +437,12 @@ class Loops:
                 ),
             )
 
-    def _report_loop_start(self, loop: OpenLoop) -> Iterations:
-        """Let the coordinator save or resize before a loop, and return the loop's record."""
-        coordinator = self._coordinator
+    def _coordinate_loop_start(self, loop: OpenLoop) -> Iterations:
+        """Return a loop's record, after the ranks have saved or stopped for a resize if it is due.
+
+        This is collective.
+        """
+        coordinator = self.coordinator
         if self._resume is None:
             coordinator.batches.loop_starts(
                 coordinator.step, is_inside_epoch=loop.frame.is_inside_epoch
@@ -473,8 +468,8 @@ class Loops:
         self.skipped_steps.warn_if_missed()
         frame = loop.frame
         samples = frame.samples_per_step if frame.is_redistributable else None
-        self._coordinator.batches.iteration_completed(
-            self._coordinator.step + 1,
+        self.coordinator.batches.iteration_completed(
+            self.coordinator.step + 1,
             samples,
             is_last=loop.is_last_iteration,
             is_skipped=skips_step,
@@ -486,11 +481,7 @@ class Loops:
         resumable = not is_last_to_run or loop.total == 1
         self.complete_step(irregular=is_irregular or skips_step, resumable=resumable)
 
-    def _create_frame(self, iterable: Any, order: DataOrder, depth: int, ordinal: int) -> Frame:
-        if self._resume is None:
-            order.start()
-        else:
-            self._resume.enter_loop(order, depth)
+    def _create_frame(self, iterable: Any, ordinal: int) -> Frame:
         return Frame(
             ordinal=ordinal,
             at_start=random_state.capture(self._device),
@@ -499,14 +490,8 @@ class Loops:
             samples_per_step=accelerate_loaders.samples_per_step(iterable),
         )
 
-    def _create_iterator(self, loop: OpenLoop, depth: int) -> None:
-        """Set the iterator and the length of a loop. The innermost saved loop ends the resume."""
-        resume = self._resume
-        if resume is None:
-            self._iterators.start(loop)
-            loop.frame.length = skipping.length(loop.iterable)
-            return
-
+    def _reenter(self, loop: OpenLoop, depth: int, resume: LoopResume) -> None:
+        """Move a loop to its saved position. The innermost one also restores the whole state."""
         source = self._iterators.resume(loop, depth, resume)
         if resume.is_innermost(depth):
             self._finish_resume(resume)
@@ -517,12 +502,12 @@ class Loops:
         loop.frame.length = skipping.length(source)
 
     def _start_resume(self, saved: SavedState) -> None:
-        resume = LoopResume(saved, self._items, self._coordinator, self._options, self._device)
+        resume = LoopResume(saved, self._items, self.coordinator, self._options, self._device)
         self._resume = resume
         if not self.is_skipped:
             self._changes.compare_sources(resume.values.get("script"))
             self.skipped_steps.resume(resume.values.get("skips"))
-            self._coordinator.batches.resume(saved, resume.values.get("batches", {}))
+            self.coordinator.batches.resume(saved, resume.values.get("batches", {}))
         resume.prepare_generators()
         self._iterators.restore_idle_workers(resume)
 
@@ -542,9 +527,11 @@ class Loops:
                 self._changes.optimizers_restored(self._items, resume.values.get("script"))
 
         if saved.resized:
-            self.report(f"the world size changed from {saved.world_size} to {self.group.size}")
+            self._group.report(
+                f"the world size changed from {saved.world_size} to {self._group.size}"
+            )
         if on_resize is not None:
-            on_resize(saved.world_size, self.group.size)
+            on_resize(saved.world_size, self._group.size)
 
     def _restore_random(self, state: RandomState) -> None:
         if self._resume is not None:
@@ -554,13 +541,13 @@ class Loops:
         generators = msgspec.msgpack.encode(random_state.capture(self._device))
         return generators, self._items.small_values()
 
-    def _capture_position(self, *, collective: bool = True) -> tuple[bytes, Any]:
+    def _capture_position(self, *, collective: bool = True) -> tuple[bytes, LoopValues]:
         """Return the encoded position of the open loops, and the ``values`` of a later resume."""
         frames = [loop.frame for loop in self._open_loops]
         generators = random_state.capture(self._device)
         position = LoopPosition(frames, generators, torch_internals.has_rng_tracker())
         active = [loop.active_loader_iterator for loop in self._open_loops]
-        values = {
+        values: LoopValues = {
             "loaders": [_state_of(batches) for batches in active],
             "prefetching": [_state_of(loop.accelerate_iterator) for loop in self._open_loops],
             "orders": [
@@ -569,17 +556,23 @@ class Loops:
             ],
             "idle_loaders": self._iterators.worker_loaders.idle_states(active),
             "iterations": [loop.iteration_start for loop in self._open_loops[:-1]],
-            "siblings": [self._sibling_ends(depth) for depth in range(len(self._open_loops))],
+            "siblings": self._stack.sibling_ends(),
             "script": self._changes.record(self._items),
-            "batches": self._coordinator.batches.state_dict(),
+            "batches": self.coordinator.batches.state_dict(),
             "skips": self.skipped_steps.state_dict(),
-            "buckets": self._coordinator.bucket_orders.read(rebuild=collective),
+            "buckets": self._save_bucket_orders(collective=collective),
             **self._position_transfer.save(self._items.values, collective=collective),
         }
         return msgpack_codec.encode(position), values
 
+    def _save_bucket_orders(self, *, collective: bool) -> dict[str, tuple[str, str]]:
+        orders = self.coordinator.bucket_orders
+        if collective:
+            orders.rebuild_buckets()
+        return orders.read()
+
     def _warn(self, iterable: object, reason: str) -> None:
-        self.group.report_once(
+        self._group.report_once(
             f"warning: a loop over a {type(iterable).__name__} may not resume exactly: {reason}"
         )
 

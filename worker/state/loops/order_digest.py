@@ -22,7 +22,8 @@ _MAX_FIELDS = 16
 _MAX_NESTING = 4
 _MAX_PREFETCHED = 4096
 _MAX_KEPT_BATCHES = 256
-# The only field of a mark that was computed from the indices of a sampler.
+# The only field of a mark that was computed from the indices of a sampler. Checkpoints store this
+# name. It cannot be confused with the path of an item, because the two kinds are never compared.
 _INDICES_FIELD = ""
 
 # The digest of each field of an item, by the item's position. Positions count from 1.
@@ -49,9 +50,9 @@ class Outcome(enum.Enum):
 class OrderDigest:
     """Observes either all indices of a sampler or a few items of another iterator, for one epoch.
 
-    Call either :meth:`indices` or :meth:`items`. Indices are cheap, so all of them enter a running
-    hash. Items are hashed only at a few positions. A digest at a position is a *mark*. A resume
-    calls :meth:`expect`, skips the consumed items, and then calls :meth:`conclude`.
+    Call either :meth:`observe_indices` or :meth:`observe_items`. A digest at a position is a
+    *mark*. A resume calls :meth:`expect`, skips the consumed items, and then calls
+    :meth:`conclude`.
 
     Args:
         generators: Returns the states of the generators from which a training step can draw too. A
@@ -62,38 +63,146 @@ class OrderDigest:
     """
 
     def __init__(self, generators: Callable[[], object], *, only_first_item: bool) -> None:
-        self._generators = generators
-        self._only_first_item = only_first_item
+        self._verifier = _Verifier(generators)
+        self._indices = _IndexRecorder(self._verifier)
+        self._items = _ItemRecorder(self._verifier, only_first_item=only_first_item)
         self._has_indices = False
-        self._position = 0
-        self._next_sample = 1
-        self._marks: Marks = {}
-        self._hasher = xxhash.xxh3_64()
-        self._encoder = msgspec.msgpack.Encoder(enc_hook=_to_plain, order="deterministic")
-        # The running hash after each recent batch, because the sampler is ahead of training.
-        self._recent_hashes: collections.deque[int] = collections.deque(maxlen=_MAX_PREFETCHED)
-        self._expected: SavedOrder | None = None
-        # During a resume, the states of the generators after the first item.
-        self._after_first_item: object = None
-        # During a resume, the marks that were computed while those states were unchanged.
-        self._comparable: Marks = {}
         self._has_ended = False
-        # This queue discards everything until `keep_indices` replaces it.
-        self._recent_indices: collections.deque[Any] = collections.deque(maxlen=0)
+
+    @property
+    def _recorder(self) -> _IndexRecorder | _ItemRecorder:
+        return self._indices if self._has_indices else self._items
 
     def keep_indices(self) -> None:
         """Enable :meth:`samples`, before the first index is observed."""
-        self._recent_indices = collections.deque(maxlen=_MAX_KEPT_BATCHES)
+        self._indices.keep_indices()
 
     def samples(self, position: int) -> list[int]:
         """Return the dataset indices of a recent item.
 
         The list is empty if the indices are unknown or are not integers.
         """
-        prefetched = self._position - position
-        if not 0 <= prefetched < len(self._recent_indices):
+        return self._indices.samples(position)
+
+    def expect(self, saved: SavedOrder) -> None:
+        """Prepare :meth:`conclude`, before the consumed items are skipped."""
+        self._verifier.start(saved)
+
+    def observe_indices(self, iterator: Iterator[Any]) -> Iterator[Any]:
+        """Return an iterator that yields and records the indices of a sampler."""
+        self._has_indices = True
+        return _Observed(iterator, self._indices.add, self._end)
+
+    def observe_items(self, iterator: Iterator[Any]) -> Iterator[Any]:
+        """Return an iterator that yields and records items whose indices are not visible."""
+        return _Observed(iterator, self._items.add, self._end)
+
+    def state_dict(self, consumed: int) -> SavedOrder:
+        """Return the digests of the first ``consumed`` items.
+
+        A loader may have prefetched further ones.
+        """
+        return SavedOrder(has_indices=self._has_indices, marks=self._recorder.marks(consumed))
+
+    def conclude(self, consumed: int) -> Outcome:
+        """Compare the ``consumed`` items that have just been skipped with the expected ones."""
+        ended_early = self._has_ended and self._recorder.position < consumed
+        return self._verifier.conclude(has_indices=self._has_indices, ended_early=ended_early)
+
+    def has_drawn_since_first_item(self) -> bool:
+        """Return whether replaying items has advanced the generators after the first item."""
+        return not self._has_indices and self._verifier.has_drawn_since_first_item()
+
+    def _end(self) -> None:
+        self._has_ended = True
+
+
+class _Verifier:
+    """Collects the marks of the items that a resume skips, and compares them with the saved ones."""
+
+    def __init__(self, read_rng_states: Callable[[], object]) -> None:
+        self._read_rng_states = read_rng_states
+        # This is `None` except between `start` and `conclude`.
+        self.expected: SavedOrder | None = None
+        self._rng_states_after_first_item: object = None
+        # The marks that were computed while those states were unchanged.
+        self._comparable: Marks = {}
+
+    def start(self, expected: SavedOrder) -> None:
+        self.expected = expected
+
+    def add(self, position: int, fields: dict[str, int]) -> None:
+        if self.expected is None:
+            return
+        rng_states = self._read_rng_states()
+        if position == 1:
+            self._rng_states_after_first_item = rng_states
+        if rng_states == self._rng_states_after_first_item:
+            self._comparable[position] = fields
+
+    def conclude(self, *, has_indices: bool, ended_early: bool) -> Outcome:
+        expected = self.expected
+        self.expected = None
+        if expected is None or expected["has_indices"] != has_indices:
+            return Outcome.UNKNOWN
+        if ended_early:
+            return Outcome.DIFFERENT
+        return compare(expected["marks"], self._comparable)
+
+    def has_drawn_since_first_item(self) -> bool:
+        earlier = self._rng_states_after_first_item
+        return earlier is not None and self._read_rng_states() != earlier
+
+
+class _IndexRecorder:
+    """Adds all indices of a sampler to a running hash, which is cheap."""
+
+    def __init__(self, verifier: _Verifier) -> None:
+        self._verifier = verifier
+        self.position = 0
+        self._hasher = xxhash.xxh3_64()
+        self._encoder = msgspec.msgpack.Encoder(enc_hook=_to_plain, order="deterministic")
+        self._first_hash: int | None = None
+        # The running hash after each recent batch, because the sampler is ahead of training.
+        self._recent_hashes: collections.deque[int] = collections.deque(maxlen=_MAX_PREFETCHED)
+        self._recent_indices: collections.deque[Any] | None = None
+
+    def keep_indices(self) -> None:
+        self._recent_indices = collections.deque(maxlen=_MAX_KEPT_BATCHES)
+
+    def add(self, indices: Any) -> None:
+        self.position += 1
+        # An index can be any object.
+        with suppress(TypeError, ValueError, OverflowError, RecursionError):
+            self._hasher.update(self._encoder.encode(indices))
+        running_hash = self._hasher.intdigest()
+        self._recent_hashes.append(running_hash)
+        if self._recent_indices is not None:
+            self._recent_indices.append(indices)
+
+        is_first = self.position == 1
+        if is_first:
+            self._first_hash = running_hash
+        expected = self._verifier.expected
+        if expected is not None and (is_first or self.position in expected["marks"]):
+            self._verifier.add(self.position, {_INDICES_FIELD: running_hash})
+
+    def marks(self, consumed: int) -> Marks:
+        """Return the marks of the first and the last consumed batch."""
+        marks: Marks = {}
+        if self._first_hash is not None and consumed > 0:
+            marks[1] = {_INDICES_FIELD: self._first_hash}
+        last_hash = self._entry_at(consumed, self._recent_hashes)
+        if last_hash is not None:
+            marks[consumed] = {_INDICES_FIELD: last_hash}
+        return marks
+
+    def samples(self, position: int) -> list[int]:
+        if self._recent_indices is None:
             return []
-        indices = self._recent_indices[-1 - prefetched]
+        indices = self._entry_at(position, self._recent_indices)
+        if indices is None:
+            return []
         with suppress(TypeError, ValueError, OverflowError, RecursionError, msgspec.DecodeError):
             plain: list[int] | int = msgspec.msgpack.decode(
                 self._encoder.encode(indices), type=list[int] | int
@@ -101,85 +210,51 @@ class OrderDigest:
             return plain if isinstance(plain, list) else [plain]
         return []
 
-    def expect(self, saved: SavedOrder) -> None:
-        """Prepare :meth:`conclude`, before the consumed items are skipped."""
-        self._expected = saved
+    def _entry_at(self, position: int, recent: collections.deque[Any]) -> Any:
+        """Return the entry of the batch at ``position``, or ``None`` if it is not a recent one.
 
-    def indices(self, iterator: Iterator[Any]) -> Iterator[Any]:
-        """Return an iterator that yields and observes the indices of a sampler."""
-        self._has_indices = True
-        return _Observed(iterator, self._add_indices, self._end)
-
-    def items(self, iterator: Iterator[Any]) -> Iterator[Any]:
-        """Return an iterator that yields and observes items whose indices are not visible."""
-        return _Observed(iterator, self._add_item, self._end)
-
-    def state_dict(self, consumed: int) -> SavedOrder:
-        """Return the digests of the first ``consumed`` items.
-
-        A loader may have prefetched further ones.
+        If the sampler has yielded 10 batches, ``recent[-1]`` is batch 10, and ``recent[-3]`` is 8.
         """
-        marks = {
+        prefetched = self.position - position
+        return recent[-1 - prefetched] if 0 <= prefetched < len(recent) else None
+
+
+class _ItemRecorder:
+    """Hashes items only at a few positions, because they can be large."""
+
+    def __init__(self, verifier: _Verifier, *, only_first_item: bool) -> None:
+        self._verifier = verifier
+        self._only_first_item = only_first_item
+        self.position = 0
+        self._next_marked_position = 1
+        self._marks: Marks = {}
+
+    def add(self, item: Any) -> None:
+        self.position += 1
+        if self.position != self._next_marked_position:
+            return
+        fields = _field_digests(item)
+        self._marks[self.position] = fields
+        self._verifier.add(self.position, fields)
+        if not self._only_first_item:
+            self._next_marked_position *= _SAMPLING_FACTOR
+
+    def marks(self, consumed: int) -> Marks:
+        return {
             position: fields for position, fields in self._marks.items() if position <= consumed
         }
-        prefetched = self._position - consumed
-        if 0 <= prefetched < len(self._recent_hashes):
-            marks[consumed] = {_INDICES_FIELD: self._recent_hashes[-1 - prefetched]}
-        return SavedOrder(has_indices=self._has_indices, marks=marks)
-
-    def conclude(self, consumed: int) -> Outcome:
-        """Compare the ``consumed`` items that have just been skipped with the expected ones."""
-        expected = self._expected
-        self._expected = None
-        if expected is None or expected["has_indices"] != self._has_indices:
-            return Outcome.UNKNOWN
-        if self._has_ended and self._position < consumed:
-            return Outcome.DIFFERENT
-        return compare(expected["marks"], self._comparable)
-
-    def has_drawn_since_first_item(self) -> bool:
-        """Return whether replaying items has advanced the generators after the first item."""
-        is_replayed = not self._has_indices and self._after_first_item is not None
-        return is_replayed and self._generators() != self._after_first_item
-
-    def _add_indices(self, indices: Any) -> None:
-        self._position += 1
-        # An index can be any object.
-        with suppress(TypeError, ValueError, OverflowError, RecursionError):
-            self._hasher.update(self._encoder.encode(indices))
-        self._recent_indices.append(indices)
-        self._recent_hashes.append(self._hasher.intdigest())
-        is_expected = self._expected is not None and self._position in self._expected["marks"]
-        if self._position == 1 or is_expected:
-            self._mark({_INDICES_FIELD: self._recent_hashes[-1]})
-
-    def _add_item(self, item: Any) -> None:
-        self._position += 1
-        if self._position == self._next_sample:
-            self._mark(_field_digests(item))
-            if not self._only_first_item:
-                self._next_sample *= _SAMPLING_FACTOR
-
-    def _mark(self, fields: dict[str, int]) -> None:
-        """Keep the digests of the current position for snapshots, and for a pending comparison."""
-        if self._position == 1 or not self._has_indices:
-            self._marks[self._position] = fields
-        if self._expected is None:
-            return
-        generators = self._generators()
-        if self._position == 1:
-            self._after_first_item = generators
-        if generators == self._after_first_item:
-            self._comparable[self._position] = fields
-
-    def _end(self) -> None:
-        self._has_ended = True
 
 
 def compare(saved: Marks, replayed: Marks) -> Outcome:
     """Compare the digests of two passes.
 
-    One field that varies and is reproduced shows that the order is the same.
+    For batches that consist of images, labels and a constant mask, the outcome is:
+
+    * ``EQUAL`` if all three match at every saved position.
+    * ``PARTLY_EQUAL`` if only the images differ. The labels vary between batches, so their match
+      shows that the order is the same.
+    * ``DIFFERENT`` if only the mask matches, which it would in any order.
+    * ``UNKNOWN`` if nothing differs, but a saved position could not be compared.
     """
     matches: dict[str, bool] = {}
     for position in saved.keys() & replayed.keys():

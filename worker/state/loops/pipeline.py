@@ -3,13 +3,18 @@
 The *pipeline* of an iterable consists of the iterables that it holds, such as wrappers, loaders,
 samplers and streams. The search reads instance attributes without calling properties, and attaches
 no meaning to their names.
+
+A *variable* is a random number generator (RNG), an integer or an index list in a pipeline. For
+example, ``iterable.loaders[0].sampler.epoch`` has the sampler as its *owner*, the *name* ``epoch``
+and the *path* ``.loaders.0.sampler.epoch:builtins.int``. The type suffix keeps a saved value from
+being restored into a variable of another type.
 """
 
 from __future__ import annotations
 
+import abc
 import collections
 import dataclasses
-import enum
 import inspect
 import random
 import types
@@ -34,48 +39,75 @@ _CONTAINER_TYPES = (list, tuple, dict)
 _DATA_TYPES = (str, bytes, range, np.ndarray, torch.Tensor, nn.Module)
 
 
-class VariableKind(enum.Enum):
-    """The kinds of values that a pipeline can carry from one epoch to the next."""
+@dataclasses.dataclass(eq=False)
+class Variable(abc.ABC):
+    """A value that a pipeline can carry from one epoch to the next.
 
-    GENERATOR = enum.auto()
-    INTEGER = enum.auto()
-    INDICES = enum.auto()  # A list or an array of a sampler, which may shuffle it in place.
+    Its owner and name identify it within a process, and its paths identify it after a restart.
+    """
 
-
-@dataclasses.dataclass(slots=True, eq=False)
-class Variable:
-    """A value in a pipeline. Its paths from the iterable identify it after a restart."""
-
-    kind: VariableKind
-    owner: Any  # A generator is its own owner, because it may outlive its loader.
+    owner: Any
     name: str
-    indices: Any = None  # The list, array or tensor of a variable of the kind `INDICES`.
-    paths: list[str] = dataclasses.field(default_factory=list)
+    paths: list[str] = dataclasses.field(default_factory=list, init=False)
+
+    @abc.abstractmethod
+    def read(self) -> Any:
+        """Return a serializable copy of the value, or ``None`` if its type has changed."""
+
+    @abc.abstractmethod
+    def write(self, value: Any) -> None:
+        """Restore a result of :meth:`read`."""
+
+
+class RngVariable(Variable):
+    """An RNG. It is its own owner, because it may outlive its loader."""
+
+    def __init__(self, rng: object) -> None:
+        super().__init__(owner=rng, name="")
 
     def read(self) -> Any:
-        """Return a serializable copy of the value, or ``None`` if its kind has changed."""
-        if self.kind is VariableKind.GENERATOR:
-            return accessors(self.owner).read()
-        if self.kind is VariableKind.INTEGER:
-            value = getattr(self.owner, self.name, None)
-            return value if type(value) is int else None
+        """Return the state of the RNG."""
+        return accessors(self.owner).read()
+
+    def write(self, value: Any) -> None:
+        """Set the state of the RNG."""
+        accessors(self.owner).load(value)
+
+
+class IntegerVariable(Variable):
+    """An integer attribute, such as an epoch counter."""
+
+    def read(self) -> int | None:
+        """Return the attribute, or ``None`` if it is no longer an integer."""
+        value = getattr(self.owner, self.name, None)
+        return value if type(value) is int else None
+
+    def write(self, value: Any) -> None:
+        """Assign the attribute."""
+        setattr(self.owner, self.name, value)
+
+
+@dataclasses.dataclass(eq=False)
+class IndexListVariable(Variable):
+    """A list, an array or a tensor of a sampler, which may shuffle it in place."""
+
+    indices: Any
+
+    def read(self) -> Any:
+        """Return the indices as a byte array, or ``None`` if they are no longer an index list."""
         if not _is_index_list(self.indices):
             return None
-        # A snapshot stores an array only once for all ranks, and does not visit its elements.
+        # A snapshot would serialize a list element by element on every rank, but stores equal
+        # arrays only once. JSON turns even batches of unequal lengths into one flat array.
         encoded = msgspec.json.encode(self._index_list())
         return np.frombuffer(bytearray(encoded), np.uint8)
 
     def write(self, value: Any) -> None:
-        """Restore a result of :meth:`read`."""
-        if self.kind is VariableKind.GENERATOR:
-            accessors(self.owner).load(value)
-        elif self.kind is VariableKind.INTEGER:
-            setattr(self.owner, self.name, value)
-        else:
-            indices = msgspec.json.decode(value.data)
-            if torch.is_tensor(self.indices):
-                indices = self.indices.new_tensor(indices)
-            self.indices[:] = indices
+        """Overwrite the indices in place."""
+        indices = msgspec.json.decode(value.data)
+        if torch.is_tensor(self.indices):
+            indices = self.indices.new_tensor(indices)
+        self.indices[:] = indices
 
     def is_permutation_of(self, value: Any) -> bool:
         """Return whether an index list has the same elements as a result of :meth:`read`."""
@@ -83,6 +115,11 @@ class Variable:
 
     def _index_list(self) -> Any:
         return self.indices if isinstance(self.indices, list) else self.indices.tolist()
+
+
+def without_type(path: str) -> str:
+    """Return the path of a variable without its type suffix."""
+    return path.rpartition(":")[0]
 
 
 class _Node(NamedTuple):
@@ -142,22 +179,11 @@ class Pipeline:
     def _visit(self, node: _Node) -> Iterator[_Node]:
         """Record the variables that an object holds directly, and yield the members to search."""
         members = _members(node.value)
-        if _is_loader(node.value):
-            self.loaders[node.path] = node.value
-        self.has_dataset |= _has_type(node.value, DataLoader, IterableDataset)
-        # A wrapper may have copied the attributes of its loader.
-        for member in (node.value, *members.values()):
-            self._note_roles(member)
-
+        self._classify(node, members.values())
         is_container = _has_type(node.value, *_CONTAINER_TYPES, types.GeneratorType)
-        if node.ancestors and not is_container and _is_indexable(node.value):
-            # This may be a dataset, whose own values must not be restored. Lightning also presents
-            # a sampler as one, so the members that are only iterable are still searched.
-            members = {
-                key: member
-                for key, member in members.items()
-                if _is_searched(member) and not _is_indexable(member)
-            }
+        may_be_dataset = bool(node.ancestors) and not is_container and _is_indexable(node.value)
+        if may_be_dataset:
+            members = _only_iterables(members)
 
         owner = node.owner if is_container else node.value
         ancestors = (*node.ancestors, id(node.value))
@@ -168,10 +194,23 @@ class Pipeline:
             name = f"{node.name}.{key}" if is_container else key
             variable = self._variable(owner, name, value, is_attribute=not is_container)
             if variable is not None:
-                variable = self._variables.setdefault((id(variable.owner), variable.name), variable)
-                variable.paths.append(f"{path}:{type(value).__module__}.{type(value).__name__}")
+                self._register(variable, path, type(value))
             elif len(ancestors) < _MAX_DEPTH and _is_searched(value):
                 yield _Node(value, path, ancestors, owner, name)
+
+    def _classify(self, node: _Node, members: Iterable[Any]) -> None:
+        """Record the loaders, samplers and datasets that an object reveals."""
+        if _is_loader(node.value):
+            self.loaders[node.path] = node.value
+        self.has_dataset |= _has_type(node.value, DataLoader, IterableDataset)
+        # A wrapper may have copied the attributes of its loader.
+        for member in (node.value, *members):
+            self._note_roles(member)
+
+    def _register(self, variable: Variable, path: str, kind: type) -> None:
+        """Add a variable, or only a further path if it is already known."""
+        known = self._variables.setdefault((id(variable.owner), variable.name), variable)
+        known.paths.append(f"{path}:{kind.__module__}.{kind.__name__}")
 
     def _note_roles(self, value: Any) -> None:
         """Record which objects are samplers or map-style datasets."""
@@ -191,16 +230,29 @@ class Pipeline:
     ) -> Variable | None:
         """Return the variable for a member of ``owner``, if it can determine the data order."""
         if is_generator(value) and not isinstance(value, random.SystemRandom):
-            return Variable(VariableKind.GENERATOR, value, "")
+            return RngVariable(value)
         if type(value) is int and is_attribute:
-            return Variable(VariableKind.INTEGER, owner, name)
+            return IntegerVariable(owner, name)
         # Outside a sampler, the integers may be labels, which must stay in the order of their
         # inputs.
         if id(owner) not in self._sampler_ids:
             return None
         if (id(owner), name) in self._variables or _is_index_list(value):
-            return Variable(VariableKind.INDICES, owner, name, value)
+            return IndexListVariable(owner, name, value)
         return None
+
+
+def _only_iterables(members: dict[str, Any]) -> dict[str, Any]:
+    """Return the members of a possible dataset that are iterable, but not indexable.
+
+    A dataset's own values must not be restored. It is still searched, because Lightning presents a
+    sampler as a dataset.
+    """
+    return {
+        key: member
+        for key, member in members.items()
+        if _is_searched(member) and not _is_indexable(member)
+    }
 
 
 def _members(value: Any) -> dict[str, Any]:

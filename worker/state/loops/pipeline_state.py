@@ -1,8 +1,16 @@
 """Distinguishes the state of a pipeline from its configuration, and restores that state.
 
+A *pipeline* is a loop's iterable with the loaders and samplers inside it. Its *variables* are RNGs,
+integers and index lists, and the *owner* of a variable is the object that holds it.
+
 An integer is state if it has changed since a loop first saw its owner. It is restored only if the
 restarted script presents that first value again, so a value that the script has chosen, such as a
-new batch size, is never overwritten.
+new batch size, is never overwritten. For example, with a sampler that counts its epochs:
+
+1. The first loop observes ``sampler.epoch == 0``, which its history keeps as ``initial``.
+2. The fourth loop starts with 3, so a snapshot saves ``value=3, initial=0``.
+3. After a restart, the new sampler has 0 again, so the resume sets it to 3. If the script had set
+   it to 7, it would remain 7.
 """
 
 from __future__ import annotations
@@ -16,7 +24,7 @@ from typing import Any, TypedDict
 from reknit.worker.state.declared.items import has_state_dict
 from reknit.worker.state.verification.step_digests import of_value
 
-from .pipeline import Pipeline, Variable, VariableKind
+from .pipeline import IndexListVariable, IntegerVariable, Pipeline, RngVariable, Variable
 
 _MAX_PINNED_GENERATORS = 256
 
@@ -66,6 +74,10 @@ class VariableReading:
         """
         return self.digest in (saved["initial"], self.history.restored)
 
+    def was_loaded_by_owner(self, saved: SavedVariable) -> bool:
+        """Return whether this is the integer that the owner's ``load_state_dict()`` would set."""
+        return isinstance(self.variable, IntegerVariable) and self.value == saved["loaded"]
+
     def save(self, loaded: int | None = None) -> SavedVariable:
         """Return the reading in a form that ``State`` can serialize."""
         return SavedVariable(
@@ -84,9 +96,19 @@ class Histories:
         # Generators that do not support weak references. Keeping them prevents a reuse of their
         # IDs.
         self._pinned: collections.deque[object] = collections.deque()
-        # What the idle pipelines of resumed and skipped loops had kept, until a loop uses such a
-        # pipeline.
-        self.unclaimed: list[SavedVariable] = []
+        self._unclaimed: list[SavedVariable] = []
+
+    def add_unclaimed(self, saved: Iterable[SavedVariable]) -> None:
+        """Remember the saved variables of an inner loop that was not running at the snapshot.
+
+        They are *unclaimed* until a loop of this process starts with matching variables. If that
+        loop is elsewhere in the script, they are not restored, and ``DataOrder`` warns about it.
+        """
+        self._unclaimed.extend(saved)
+
+    def match_unclaimed(self, pipeline: Pipeline) -> list[tuple[VariableReading, SavedVariable]]:
+        """Return the result of :meth:`match` for the unclaimed variables."""
+        return self.match(pipeline, self._unclaimed)
 
     def claim(self, readings: Iterable[VariableReading]) -> None:
         """Remove the unclaimed values that match one of these variables in path and first value."""
@@ -97,24 +119,23 @@ class Histories:
         def is_used(saved: SavedVariable) -> bool:
             return any((path, saved["initial"]) in used for path in saved["paths"])
 
-        self.unclaimed = [saved for saved in self.unclaimed if not is_used(saved)]
+        self._unclaimed = [saved for saved in self._unclaimed if not is_used(saved)]
 
-    def read(self, variables: Iterable[Variable]) -> list[VariableReading]:
-        """Return the current values of the variables that can be state."""
+    def observe(self, variables: Iterable[Variable]) -> list[VariableReading]:
+        """Read the variables that can be state, and record the initial value of each new one."""
         readings = []
         for variable in variables:
             histories = self._of_owner(variable)
             history = histories.get(variable.name)
-            if history is not None and history.indices is not variable.indices:
+            indices = variable.indices if isinstance(variable, IndexListVariable) else None
+            if history is not None and history.indices is not indices:
                 continue  # The sampler has replaced its list.
             value = variable.read()
             if value is None:
                 continue
 
             current = digest(value)
-            history = histories.setdefault(
-                variable.name, VariableHistory(current, variable.indices)
-            )
+            history = histories.setdefault(variable.name, VariableHistory(current, indices))
             readings.append(VariableReading(variable, history, value, current))
         return readings
 
@@ -126,7 +147,7 @@ class Histories:
         for entry in saved:
             variable = pipeline.find(entry["paths"])
             if variable is not None:
-                pairs += [(reading, entry) for reading in self.read([variable])]
+                pairs += [(reading, entry) for reading in self.observe([variable])]
         return pairs
 
     def _of_owner(self, variable: Variable) -> dict[str, VariableHistory]:
@@ -140,7 +161,7 @@ class Histories:
             try:
                 weakref.finalize(variable.owner, self._by_owner.pop, key, None)
             except TypeError:
-                if variable.kind is not VariableKind.GENERATOR:
+                if not isinstance(variable, RngVariable):
                     # A strong reference could keep the worker processes of a deleted loader alive.
                     return {}
                 self._pinned.append(variable.owner)
@@ -158,26 +179,35 @@ def save(readings: Iterable[VariableReading]) -> list[SavedVariable]:
     """Return the readings that a resume of their loop needs."""
     saved = []
     for reading in readings:
-        variable = reading.variable
-        loads_itself = variable.kind is VariableKind.INTEGER and has_state_dict(variable.owner)
-        loaded = variable.read() if loads_itself else None
-        has_changed = not reading.is_initial or loaded not in (None, reading.digest)
-        # Even an unchanged generator is saved, because it may have been seeded from the clock.
-        if has_changed or variable.kind is VariableKind.GENERATOR:
+        loaded = _integer_in_owner_state(reading.variable)
+        has_advanced = loaded is not None and loaded != reading.value
+        # Even an unchanged RNG is saved, because it may have been seeded from the clock.
+        if not reading.is_initial or has_advanced or isinstance(reading.variable, RngVariable):
             saved.append(reading.save(loaded))
     return saved
 
 
+def _integer_in_owner_state(variable: Variable) -> int | None:
+    """Return the present value of an integer whose owner has a ``state_dict()``.
+
+    A reading is from the start of the loop, but the owner saves the value that it has now. A resume
+    must recognize that value, so that it does not mistake it for a choice of the script.
+    """
+    if isinstance(variable, IntegerVariable) and has_state_dict(variable.owner):
+        return variable.read()
+    return None
+
+
 def may_restore(current: VariableReading, saved: SavedVariable, *, rank_is_new: bool) -> bool:
     """Return whether a resumed loop replaces the current value of a variable with the saved one."""
-    if current.is_untouched(saved) or current.digest == saved["loaded"]:
+    if current.is_untouched(saved) or current.was_loaded_by_owner(saved):
         return True
     # The value belongs to another rank, and the script may have seeded each rank differently.
     if rank_is_new:
         return False
-    if current.variable.kind is VariableKind.INDICES:
+    if isinstance(current.variable, IndexListVariable):
         return current.variable.is_permutation_of(saved["value"])
-    return current.variable.kind is VariableKind.GENERATOR
+    return isinstance(current.variable, RngVariable)
 
 
 def restore(current: VariableReading, saved: SavedVariable) -> None:

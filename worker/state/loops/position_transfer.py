@@ -17,6 +17,7 @@ from reknit.worker.state.verification.step_digests import of_value
 
 from . import resizability, skipping
 from .resizability import TransferMethod
+from .saved_values import SavedIterable
 
 if TYPE_CHECKING:
     from reknit.worker.state.coordinator import Coordinator
@@ -46,8 +47,6 @@ class PositionTransfer:
     :meth:`convert` after a resize, and finally :meth:`position_to_load`. Their argument ``target``
     is the saved frame of ``loop``.
 
-    ``resizable`` is compared with ``True``, because it can also be ``"approximate"``.
-
     Args:
         coordinator: Reports the restriction.
         loops: A live view of the open loops, outermost first.
@@ -62,7 +61,6 @@ class PositionTransfer:
     ) -> None:
         self._group = coordinator.group
         self._restriction = coordinator.epoch_restriction
-        self._restriction.window = self._window
         self._loops = loops
         self._warn = warn
         self._unfinished: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
@@ -84,33 +82,39 @@ class PositionTransfer:
 
     def before_fetch(self, loop: OpenLoop) -> None:
         """Keep the position before a batch that is fetched ahead, which a resize discards."""
-        if loop.frame.fetches_ahead and loop.resizable is True:
+        if loop.frame.fetches_ahead and loop.has_global_position:
             loop.before_fetch = copy.deepcopy(loop.iterable.state_dict())
 
     def can_save(self, loop: OpenLoop) -> bool:
-        """Return false while a resizable stream may still be at the end of its previous epoch."""
-        return loop.resizable is not True or loop.frame.consumed > 0 or loop.total == 1
+        """Return false while a resizable stream may still be at the end of its previous epoch.
 
-    def save(self, declared: Mapping[str, Any], *, collective: bool) -> dict[str, Any]:
-        """Return the saved values that describe the iterable of the innermost loop.
+        A stream may reset its position only when its first batch is requested.
+        """
+        if not loop.has_global_position:
+            return True
+        # A loop over a single batch has no later point inside its epoch at which it could save.
+        return loop.frame.consumed > 0 or loop.total == 1
 
-        ``iterable`` is its ``state_dict()``, or ``None`` if a resume must not load one.
-        ``iterable_names`` lists the declared items that are the same object, and ``before_fetch``
-        is its position before a prefetched batch.
+    def save(self, declared: Mapping[str, Any], *, collective: bool) -> SavedIterable:
+        """Return the position of the innermost loop's iterable.
+
+        If ``collective``, the ranks verify that a global position is equal on all of them.
         """
         loop = self._loops[-1]
+        saved = SavedIterable(iterable=None)
         if not skipping.saves_position(loop.iterable):
-            return {"iterable": None}
+            return saved
 
-        names = [name for name, item in declared.items() if item is loop.iterable]
+        saved["iterable_names"] = [name for name, item in declared.items() if item is loop.iterable]
         resizes_between_epochs = self._restriction.is_resizing and not loop.frame.started
         if resizes_between_epochs and resizability.is_stateful_stream(loop.iterable):
-            return {"iterable": None, "iterable_names": names}
+            return saved  # The position would be invalid at the new size, where a new epoch starts.
 
-        position = loop.iterable.state_dict()
-        if collective and loop.resizable is True and not loop.frame.ended:
-            self._check_equal(loop, position)
-        return {"iterable": position, "iterable_names": names, "before_fetch": loop.before_fetch}
+        saved["iterable"] = loop.iterable.state_dict()
+        saved["before_fetch"] = loop.before_fetch
+        if collective and loop.has_global_position and not loop.frame.ended:
+            self._check_equal(loop, saved["iterable"])
+        return saved
 
     def require_saved_size(self, loop: OpenLoop, target: Frame, saved: SavedState) -> None:
         """End this attempt if a saved loop cannot continue at the current world size.
@@ -131,13 +135,18 @@ class PositionTransfer:
         if loop.wrapped is None:
             return
         is_inside_batch = loop.frame.samples_before % loop.frame.samples_per_step != 0
-        if is_inside_batch and loop.resizable != "approximate":
+        if is_inside_batch and not loop.accepts_estimate:
             restorable_sizes.require(saved.world_size, _INSIDE_WRAPPED_BATCH, self._group)
         if is_inside_batch or loop.wrapped.may_reorder:
             self._warn(loop.iterable, _ESTIMATED_POSITION_WARNING)
 
     def convert(self, loop: OpenLoop, target: Frame, saved: SavedState) -> None:
-        """After a resize, convert the iteration count of a loop that is not redistributed."""
+        """After a resize, update ``loop.frame`` for a loop that is not redistributed.
+
+        For example, a framework has fetched 11 of 100 batches (``started``), and has trained on 10
+        (``consumed``). The resize discards the extra batch. If the loader has 50 batches at the new
+        size, ``started`` becomes 5. With ``TransferMethod.COUNT``, it becomes 10.
+        """
         frame = loop.frame
         if target.fetches_ahead:
             frame.started = target.consumed
@@ -165,11 +174,12 @@ class PositionTransfer:
             self._warn(loop.iterable, _ESTIMATED_POSITION_WARNING)
 
     def position_to_load(
-        self, loop: OpenLoop, target: Frame, values: Mapping[str, Any], *, resized: bool
+        self, loop: OpenLoop, target: Frame, values: SavedIterable, *, resized: bool
     ) -> Any:
         """Return the argument for the ``load_state_dict()`` of the innermost iterable, if any.
 
-        This is collective.
+        This is collective. All ranks take the same branch, because they must run the same loops
+        with the same arguments, and have saved their frames after the same step.
         """
         position = values["iterable"]
         is_resized_inside_epoch = resized and target.is_inside_epoch
@@ -206,7 +216,7 @@ class PositionTransfer:
                     "omitted"
                 )
 
-    def _window(self) -> ResizeWindow:
+    def resize_window(self) -> ResizeWindow:
         """Return when the open loops permit a resize."""
         restricting = [
             loop.frame

@@ -28,6 +28,7 @@ from reknit.worker.state.verification.restore_check import check_restored
 from . import skipping
 from .data_order import DataOrder
 from .frames import Frame, LoopPosition, Moment, OpenLoop
+from .saved_values import LoopValues
 
 
 class LoopResume:
@@ -39,7 +40,7 @@ class LoopResume:
 
     ``Loops`` first calls :meth:`prepare_generators`. It then calls :meth:`enter_loop` and
     :meth:`enter_iteration` for each enclosing loop, and :meth:`enter_loop` and :meth:`restore_all`
-    for the innermost one. ``Loops._capture_position`` defines the keys of ``values``.
+    for the innermost one. All ranks must make these calls in the same order.
 
     Args:
         saved: The snapshot or checkpoint.
@@ -73,7 +74,7 @@ class LoopResume:
         items.check_saved(description.items)
         self._position: LoopPosition = msgpack_codec.decode(description.position, LoopPosition)
         self.frames: list[Frame] = self._position.frames
-        self.values: dict[str, Any] = Restorer(items, saved).decode(description.items[LOOPS][1])
+        self.values: LoopValues = Restorer(items, saved).decode_item(LOOPS)
 
     def is_innermost(self, depth: int) -> bool:
         """Return whether the state was saved in the loop at this depth."""
@@ -90,7 +91,10 @@ class LoopResume:
         self._restorer().restore(names, is_final=False)
 
     def enter_loop(self, order: DataOrder, depth: int) -> None:
-        """Return the data pipeline and the generators to the start of a saved loop."""
+        """Return the data pipeline and the generators to the start of a saved loop.
+
+        This is collective.
+        """
         # The enclosing iteration may have seeded the generators again.
         self._find_shared_generators()
         order.resume(self.values["orders"][depth], rank_is_new=self.saved.rank_is_new)
@@ -103,8 +107,11 @@ class LoopResume:
         self._coordinator.bucket_orders.restore(self.values.get("buckets", {}), early=True)
 
         names = self._item_names()
-        if self.saved.resized or self.values["iterable"] is None:
-            # The loop over a declared iterable decides whether the saved position is valid.
+        has_saved_position = self.values["iterable"] is not None
+        if self.saved.resized or not has_saved_position:
+            # The innermost iterable may also be a declared item. Restoring that item would load a
+            # position that may be invalid at this world size, and would repeat or omit samples.
+            # `PositionTransfer.position_to_load` decides what to load when its loop starts.
             names -= set(self.values.get("iterable_names", ()))
         # The script may still add objects or parameter groups before it reaches the inner loop.
         self._restorer().restore(names, ignore_errors=True, is_final=False)
@@ -119,6 +126,9 @@ class LoopResume:
     def restore_all(self, loops: Sequence[OpenLoop]) -> set[str]:
         """Restore and verify the whole state, once the saved ``loops`` are open again.
 
+        This is collective. After a resize, it also rescales the schedulers that Accelerate has
+        prepared, whose step counts depend on the world size.
+
         Returns:
             The names of the restored items that no loop iterates over.
         """
@@ -131,7 +141,8 @@ class LoopResume:
 
         innermost = loops[-1]
         if skipping.saves_position(innermost.iterable):
-            # The iterable has been loaded already, and would resume in the next epoch again.
+            # Its iterator already continues at the saved position. A loader applies a loaded state
+            # in its next `iter()`, so a second load would start the next epoch there too.
             names -= self._names_of(innermost.iterable)
 
         coordinator.bucket_orders.restore(self.values.get("buckets", {}))

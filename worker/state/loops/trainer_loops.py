@@ -52,17 +52,19 @@ class TrainerLoops:
         self.is_skipped = loops.is_skipped
         """Whether the saved run is in a later training, so that this one only restores its end."""
         self._loops = loops
-        loops.guard.can_skip_steps = False
+        loops.coordinator.guard.disable_skip_advice()
         self._epochs: OpenLoop | None = None
         self._batches: OpenLoop | None = None
-        self.report: Callable[[str], None] = loops.report
+        self.report: Callable[[str], None] = loops.coordinator.group.report
         """Prints a message on rank 0."""
-        self.report_difference = loops.report_difference
-        self.is_true_on_all = loops.group.is_true_on_all
+        self.report_difference = loops.coordinator.report_difference
+        self.is_true_on_all = loops.coordinator.group.is_true_on_all
 
     def warn(self, reason: str) -> None:
         """Print a reason why a resume may not be exact, once and on rank 0."""
-        self._loops.group.report_once(f"warning: the Trainer may not resume exactly: {reason}")
+        self._loops.coordinator.group.report_once(
+            f"warning: the Trainer may not resume exactly: {reason}"
+        )
 
     def restore_counters(self, names: Collection[str]) -> bool:
         """Restore the named items before :meth:`start`, and return whether the run resumes."""
@@ -141,7 +143,7 @@ class TrainerLoops:
         """
         assert self._batches is not None
         # A step has the same global batch at every world size.
-        self._loops.milestones.workload = Workload(1.0, remaining_steps)
+        self._loops.coordinator.milestones.workload = Workload(1.0, remaining_steps)
         self._loops.complete_step(irregular=irregular, resumable=True)
 
     def start_step(self) -> None:

@@ -21,18 +21,22 @@ from reknit.worker.state.group import Group
 from . import rules
 from .finite_check import FiniteCheck
 from .origin import OriginTracer, has_non_finite_gradients
+from .replay import FaultReplay
 from .replica_check import ReplicaCheck
 
 
 class NumericalGuard:
     """Keeps a suspect state from being saved. A check that requires a rollback does not return.
 
-    The methods :meth:`check`, :meth:`judge` and :meth:`step_completed` are collective.
+    :meth:`check`, :meth:`roll_back_if_faulty` and :meth:`step_completed` are collective.
 
-    Before a snapshot, :meth:`read` examines this rank's tensors, and :meth:`judge` combines the
-    findings of all ranks. A fault normally ends the attempt. The next attempt is a *replay*: it
-    resumes from the latest good state, and :meth:`step_completed` checks every step. Either the
-    fault recurs, or :meth:`conclude_replay` reports that it was transient.
+    Before a snapshot, :meth:`read` examines this rank's tensors, and :meth:`roll_back_if_faulty`
+    combines the findings of all ranks. The guard keeps the findings between these calls, because
+    after a ``break``, the ranks cannot communicate until the next training starts.
+
+    A fault normally ends the attempt. The next attempt is a *replay*: it resumes from the latest
+    good state, and :meth:`step_completed` checks every step. Either the fault recurs, or
+    :meth:`end_replay` reports that it was transient.
 
     Args:
         group: The ranks.
@@ -43,9 +47,8 @@ class NumericalGuard:
         before_rollback: Called on all ranks before they report a finding that ends the attempt.
 
     Attributes:
-        replay: The fault whose steps are being repeated, if any.
+        replay: The replay that is in progress, if any.
         good_step: The step of the latest saved state.
-        can_skip_steps: Whether the current training supports ``--skip-steps``.
     """
 
     def __init__(
@@ -65,15 +68,13 @@ class NumericalGuard:
         self._compares_replicas = attached.numerical_checks.compare_replicas
         # The kinds of faults that have been reported without a rollback.
         self._ignored_kinds: set[FaultKind] = set()
-        # The value of `good_step` at the latest check between snapshots.
-        self._checked_after_step: int | None = None
-        # The name of the first suspect tensor that the latest read has found on this rank.
+        self._has_checked_since_snapshot = False
+        # The name of the first suspect tensor that the latest `read` has found on this rank.
         self._suspect_tensor: str | None = None
-        # Whether no rank had a suspect tensor in the latest judgment.
+        # Whether no rank had a suspect tensor in the latest `roll_back_if_faulty`.
         self._is_finite = True
-        # This exists only during the replay of a non-finite value.
-        self._tracer: OriginTracer | None = None
-        self.replay = attached.numerical_checks.replay
+        fault = attached.numerical_checks.replay
+        self.replay = None if fault is None else FaultReplay(fault)
         self.good_step = 0
         self.start_training(Items({}))
 
@@ -83,14 +84,25 @@ class NumericalGuard:
         self._finite_check = FiniteCheck()
         self._replica_check = ReplicaCheck(self._group)
         self._has_baseline = False
-        self.can_skip_steps = True
-        if self.replay is not None and self.replay.kind == "non-finite":
-            self._tracer = OriginTracer(items)
+        self._can_skip_steps = True
+        if self.replay is not None:
+            self.replay.start_tracing(items)
 
     def end_training(self) -> None:
-        """Release the items. :meth:`judge` can still evaluate what was read from them."""
-        self._stop_tracing()
+        """Release the items, but keep the findings of the latest :meth:`read`."""
+        if self.replay is not None:
+            self.replay.stop_tracing()
         self._items = Items({})
+
+    def disable_skip_advice(self) -> None:
+        """Stop suggesting ``--skip-steps``, which the current training does not support."""
+        self._can_skip_steps = False
+
+    def on_snapshot(self, step: int) -> None:
+        """Record that a rollback would return to the state after ``step``."""
+        if step != self.good_step:
+            self.good_step = step
+            self._has_checked_since_snapshot = False
 
     def resume(self, saved: Description) -> None:
         """Continue the checks of a saved state."""
@@ -105,8 +117,8 @@ class NumericalGuard:
     def step_starts(self) -> None:
         """Prepare the checks of a step, after any saved state has been restored."""
         self._ensure_baseline()
-        if self._tracer is not None:
-            self._tracer.watch()
+        if self.replay is not None and self.replay.tracer is not None:
+            self.replay.tracer.watch()
 
     def record_batch(self, batch: object, samples: Sequence[int]) -> None:
         """During a replay, examine a batch before the script can modify it."""
@@ -115,35 +127,33 @@ class NumericalGuard:
 
     def is_replaying(self, step: int) -> bool:
         """Return whether a replay has further steps to repeat after ``step``."""
-        return self.replay is not None and step < self.replay.step
+        return self.replay is not None and self.replay.has_steps_after(step)
 
     def step_completed(self, step: int) -> None:
         """Check a repeated step, only for the kind of fault that has caused the replay."""
         # The code between two steps may have caused the fault, so the replay lasts into the
         # following step.
-        self.conclude_replay(step - 1)
+        self.end_replay_if_passed(step - 1)
         if self.replay is None:
             return
-        self._ensure_baseline()
-        if self.replay.kind == "replicas-differ":
+        if self.replay.fault.kind == "replicas-differ":
+            self._ensure_baseline()
             self._replica_check.read(self._items, {})
-            self._judge_replicas(step)
+            self._check_replicas(step)
         else:
-            self._suspect_tensor = self._finite_check.find_suspect(self._items)
-            self._judge_finite(step)
+            self._check_finite(step, self._find_suspect())
 
-    def conclude_replay(self, step: int | None = None) -> None:
-        """Report a transient fault if the replay has reached the step of the fault without it.
+    def end_replay_if_passed(self, step: int) -> None:
+        """End a replay if ``step``, which has passed the checks, is at least that of the fault."""
+        if self.replay is not None and not self.replay.has_steps_after(step):
+            self.end_replay()
 
-        Args:
-            step: The latest step that has passed the checks, or None if the script has ended.
-        """
-        if self.replay is None:
-            return
-        if step is None or step >= self.replay.step:
-            self._send("transient", self.replay)
+    def end_replay(self) -> None:
+        """Report that the replayed fault, if there is one, was transient."""
+        if self.replay is not None:
+            self._send("transient", self.replay.fault)
+            self.replay.stop_tracing()
             self.replay = None
-            self._stop_tracing()
 
     def has_finite_gradients(self) -> bool:
         """Return whether the accumulated gradients are finite on all ranks. This is collective."""
@@ -157,32 +167,29 @@ class NumericalGuard:
         loss = recorder.latest().get("loss")
         if loss is None or math.isfinite(loss.value):
             return False
-        return self._checked_after_step != self.good_step
+        return not self._has_checked_since_snapshot
 
     def check(self, step: int) -> None:
         """Check for non-finite values between two snapshots."""
-        self._checked_after_step = self.good_step
-        self._ensure_baseline()
-        self._suspect_tensor = self._finite_check.find_suspect(self._items)
-        self._judge_finite(step)
+        self._has_checked_since_snapshot = True
+        self._check_finite(step, self._find_suspect())
 
     def read(self, cached_checksums: Mapping[Any, int]) -> None:
-        """Read the live tensors for :meth:`judge`, reusing checksums by each tensor's identity."""
-        self._ensure_baseline()
-        self._suspect_tensor = self._finite_check.find_suspect(self._items)
+        """Examine this rank's tensors, reusing checksums by each tensor's identity."""
+        self._suspect_tensor = self._find_suspect()
         if self._compares_replicas:
             self._replica_check.read(self._items, cached_checksums)
 
-    def judge(self, step: int) -> None:
-        """Decide whether the state that all ranks have read may be saved."""
-        self._judge_finite(step)
+    def roll_back_if_faulty(self, step: int) -> None:
+        """Return if the state that all ranks have read may be saved, or else end the attempt."""
+        self._is_finite = self._check_finite(step, self._suspect_tensor)
         if self._compares_replicas:
-            self._judge_replicas(step)
+            self._check_replicas(step)
 
-    def judge_alone(self, step: int) -> None:
-        """Report the non-finite values that this rank has read, without any collective."""
+    def roll_back_if_locally_faulty(self, step: int) -> None:
+        """End the attempt if this rank has read non-finite values, without any collective."""
         self._confirm_reads()
-        self.conclude_replay(step - 1)
+        self.end_replay_if_passed(step - 1)
         if self._suspect_tensor is None:
             return
         skip_steps = self._steps_to_skip(step)
@@ -191,9 +198,17 @@ class NumericalGuard:
         )
         self._handle_fault(fault, on_all_ranks=False)
 
+    @property
+    def _tracer(self) -> OriginTracer | None:
+        return None if self.replay is None else self.replay.tracer
+
+    def _find_suspect(self) -> str | None:
+        self._ensure_baseline()
+        return self._finite_check.find_suspect(self._items)
+
     def _steps_to_skip(self, step: int) -> tuple[int, int] | None:
         """Return the range to suggest for ``--skip-steps``, if a replay has found the step."""
-        if self._tracer is None or not self.can_skip_steps:
+        if self._tracer is None or not self._can_skip_steps:
             return None
         return step, step
 
@@ -204,18 +219,19 @@ class NumericalGuard:
             if self._compares_replicas:
                 self._replica_check.record_baseline(self._items)
 
-    def _judge_finite(self, step: int) -> None:
+    def _check_finite(self, step: int, local_suspect: str | None) -> bool:
+        """Handle the suspect tensor of any rank as a fault, and return whether there was none."""
         # A rank whose collective has failed raises here, so that no rank reports the resulting
         # values.
         self._confirm_reads()
-        tensor = self._group.first(self._suspect_tensor, str)
-        self._is_finite = tensor is None
+        tensor = self._group.first(local_suspect, str)
+        is_finite = tensor is None
         if self._tracer is not None:
-            self._tracer.step_completed(step, is_state_good=self._is_finite)
-        if self._is_finite:
-            return
-        fault = NumericalFault("non-finite", step, self.good_step, tensor)
-        self._handle_fault(self._with_origin(fault))
+            self._tracer.step_completed(step, is_state_good=is_finite)
+        if not is_finite:
+            fault = NumericalFault("non-finite", step, self.good_step, tensor)
+            self._handle_fault(self._with_origin(fault))
+        return is_finite
 
     def _with_origin(self, fault: NumericalFault) -> NumericalFault:
         """In a replay, add the step, rank and samples that caused a fault. This is collective."""
@@ -228,7 +244,7 @@ class NumericalGuard:
             fault, step=step, rank=rank, samples=samples, skip_steps=self._steps_to_skip(step)
         )
 
-    def _judge_replicas(self, step: int) -> None:
+    def _check_replicas(self, step: int) -> None:
         self._confirm_reads()
         difference = self._replica_check.compare()
         if difference is None:
@@ -244,7 +260,7 @@ class NumericalGuard:
         This returns only if the job merely alerts, or if the replicas differ again in a replay.
         Such a difference is reproducible, so the replicas are no longer compared.
         """
-        has_recurred = self.replay is not None and self.replay.kind == fault.kind
+        has_recurred = self.replay is not None and self.replay.fault.kind == fault.kind
         if self._only_alerts:
             if fault.kind not in self._ignored_kinds:
                 self._ignored_kinds.add(fault.kind)
@@ -273,8 +289,3 @@ class NumericalGuard:
     def _send(self, outcome: FaultOutcome, fault: NumericalFault) -> None:
         with suppress(OSError):
             agent_channel.send(self._agent, agent_channel.FaultFound(outcome, fault))
-
-    def _stop_tracing(self) -> None:
-        if self._tracer is not None:
-            self._tracer.close()
-            self._tracer = None

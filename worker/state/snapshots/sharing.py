@@ -6,6 +6,10 @@ To keep the exchange small with thousands of tensors and hundreds of ranks, the 
 *buckets* of tensors. A bucket's key covers the checksums of all its tensors, so a tensor that
 differs between ranks is stored by each of them, together with the rest of its bucket.
 
+The *holders* of a bucket are the ranks on which it is identical. A *segment* is the concatenation
+of all buckets that have the same holders, so a digest of those ranks serves as its ID. Each holder
+stores one *slice* of the segment in its *part* of the snapshot.
+
 The ranks that hold a bucket rarely change. The ranks therefore check the holders of the previous
 snapshot with one all-reduce of a fixed size, and exchange only the keys of the buckets that fail
 this check.
@@ -53,8 +57,8 @@ class Bucket:
 class Holders(NamedTuple):
     """The set of ranks on which a bucket is identical, as one of those ranks sees it."""
 
-    segment: int  # Identifies the set.
-    size: int
+    segment: int  # The ID of the segment that these ranks share.
+    rank_count: int
     position: int  # The index of this rank in the set.
     next_rank: int  # The first rank follows the last one.
 
@@ -64,7 +68,7 @@ class Holders(NamedTuple):
         position = ranks.index(rank)
         return cls(
             segment=_digest(*ranks),
-            size=len(ranks),
+            rank_count=len(ranks),
             position=position,
             next_rank=ranks[(position + 1) % len(ranks)],
         )
@@ -106,16 +110,23 @@ def find_holders(
 def check_terms(
     buckets: Sequence[Bucket], assumed: Mapping[int, Holders], sample: Mapping[int, int], rank: int
 ) -> list[int]:
-    """Return a rank's terms of an XOR over all ranks that is zero for valid assumed holders.
+    """Return a rank's input to the XOR all-reduce that checks the assumed holders.
 
-    Each holder contributes one digest for itself and one for the next holder. All digests cancel
-    only if the holders agree on the key and on their set.
+    Each holder contributes one digest for itself and one for the next holder. With three holders,
+    where ``d(r)`` is the digest of a rank's own key, its assumed segment and ``r``::
+
+        rank 0: d(0) ^ d(1)
+        rank 1: d(1) ^ d(2)
+        rank 2: d(2) ^ d(0)
+
+    If they agree, each digest occurs twice, and the result is zero. If rank 1 has another key, its
+    ``d(1)`` and ``d(2)`` differ from those of its neighbors, and the result is not zero.
 
     Args:
         buckets: The rank's buckets.
         assumed: Their assumed holders, by bucket ID.
-        sample: The assumed segment of each key on one rank. It reveals buckets that have become
-            identical.
+        sample: The assumed segment of each key on one rank, which changes with each snapshot. The
+            same key in another segment reveals that two sets of holders have become identical.
         rank: The rank.
     """
     terms = [0] * _CHECKS
@@ -154,20 +165,31 @@ def place(
     placed = list(tensors)
     slices = []
     part_size = 0
-    for ranks, members in segments.items():
-        size = 0
+    for segment_holders, members in segments.items():
+        segment_bytes = 0
         for index in itertools.chain.from_iterable(bucket.indices for bucket in members):
             placed[index] = msgspec.structs.replace(
-                tensors[index], segment=ranks.segment, offset=size
+                tensors[index], segment=segment_holders.segment, offset=segment_bytes
             )
-            size += aligned(tensors[index].size)
-        pages_per_rank = math.ceil(size / (ranks.size * mmap.PAGESIZE))
-        share = pages_per_rank * mmap.PAGESIZE
-        start = share * ranks.position
-        if start < size or ranks == private:
-            slices.append(Slice(ranks.segment, start, min(share, size - start), part_size))
-            part_size += slices[-1].size
+            segment_bytes += aligned(tensors[index].size)
+        start, size = _own_range(segment_bytes, segment_holders)
+        if size > 0 or segment_holders == private:
+            slices.append(
+                Slice(segment=segment_holders.segment, start=start, size=size, offset=part_size)
+            )
+            part_size += size
     return placed, slices
+
+
+def _own_range(segment_bytes: int, holders: Holders) -> tuple[int, int]:
+    """Return the start and the size in bytes of this rank's slice of a segment.
+
+    Slices start at page boundaries. Four ranks divide 4.5 pages into 2, 2, 0.5 and 0 pages.
+    """
+    pages_per_rank = math.ceil(segment_bytes / (holders.rank_count * mmap.PAGESIZE))
+    bytes_per_rank = pages_per_rank * mmap.PAGESIZE
+    start = min(bytes_per_rank * holders.position, segment_bytes)
+    return start, min(bytes_per_rank, segment_bytes - start)
 
 
 def _identity(tensor: StoredTensor) -> tuple[object, ...]:

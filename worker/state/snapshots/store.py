@@ -36,6 +36,14 @@ class FilePair:
             files = [SnapshotFile(os.open(path, os.O_RDWR | os.O_CLOEXEC)) for path in paths]
             self.files = dict(enumerate(files))
 
+    def put(self, number: int, file: SnapshotFile) -> None:
+        """Add a file, or replace the one that has this number."""
+        self.files[number] = file
+
+    def remove(self, number: int) -> bool:
+        """Stop using a file without freeing its pages, and return whether it existed."""
+        return self.files.pop(number, None) is not None
+
     def headers(self) -> dict[int, Part]:
         """Return the header of each file that holds a valid snapshot, by number."""
         parts = {number: header.read(file.descriptor) for number, file in self.files.items()}

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import dataclasses
+import enum
 import socket
 import time
 from contextlib import suppress
@@ -39,6 +41,39 @@ _VERDICT_PREFIXES = {
 }
 
 
+class Conclusion(enum.Enum):
+    """What the caller of :meth:`ResumeCheck.conclude` must do next."""
+
+    CONTINUE = enum.auto()
+    NEEDS_REPLAY = enum.auto()  # Call `ResumeCheck.restart`.
+
+
+class _Phase(enum.Enum):
+    """What the check does with the current steps. A restart precedes each of the two replays."""
+
+    IDLE = enum.auto()
+    COMPARING = enum.auto()  # After an ordinary resume.
+    RECORDING_TEST = enum.auto()
+    FIRST_REPLAY = enum.auto()
+    SECOND_REPLAY = enum.auto()  # Only if the first replay was not verified.
+
+
+@dataclasses.dataclass(slots=True)
+class _Traces:
+    """The digests from each execution of the compared steps."""
+
+    original: Trace = dataclasses.field(default_factory=dict)
+    # This exists only during a test's second replay.
+    first_replay: Trace | None = None
+    # The digests of this attempt.
+    current: dict[int, StepDigests] = dataclasses.field(default_factory=dict)
+
+    def compare(self) -> Comparison:
+        if self.first_replay is None:
+            return verification.compare(self.original, self.current)
+        return verification.compare(self.original, self.first_replay, self.current)
+
+
 class ResumeCheck:
     """Compares the steps that are repeated after a restart with the original steps.
 
@@ -49,20 +84,9 @@ class ResumeCheck:
 
     The methods :meth:`start`, :meth:`conclude` and :meth:`restart` are collective.
 
-    The check is in one of these phases, and :meth:`conclude` ends each of the last three:
-
-    * Idle: ``last_step`` is None.
-    * Comparing an ordinary resume: :meth:`start` has set ``last_step``, and ``_test`` is None.
-    * Recording a test: :meth:`start_test` has set ``_test``, and ``_original_trace`` is empty.
-    * Replaying a test: :meth:`start` has received ``_test`` and ``_original_trace`` from the agent.
-
     Attributes:
-        is_data_order_checked: Whether the samples that this rank has skipped are known to be those
-            that it had consumed.
-        accepted_changes: The conditions that the user has changed since the state was saved.
-        caveat: A possible effect of this resume that the digests cannot show.
         digest_seconds: The time that the latest recorded step spent on its digests.
-        last_step: The step after which :meth:`conclude` is due.
+        last_step: The step after which :meth:`conclude` is due, or None while the check is idle.
     """
 
     def __init__(
@@ -84,12 +108,8 @@ class ResumeCheck:
         self._is_resized = False
         # Whether any rank has recorded a step after the resumed state.
         self._has_record = False
-        # The digests from the first execution of the repeated steps.
-        self._original_trace: Trace = {}
-        # The digests of this attempt.
-        self._replay_trace: dict[int, StepDigests] = {}
-        # The digests of a test's first replay, which exist only during its second replay.
-        self._first_replay_trace: Trace | None = None
+        self._phase = _Phase.IDLE
+        self._traces = _Traces()
         # The digest of the current step's batch.
         self._batch_digest = _NO_BATCH
         self._batch_seconds = 0.0
@@ -102,9 +122,9 @@ class ResumeCheck:
         # The test that has caused this attempt.
         self._restarted_for: agent_channel.ResumeTest | None = None
 
-        self.is_data_order_checked = False
-        self.accepted_changes: set[Condition] = set()
-        self.caveat: str | None = None
+        self._is_data_order_checked = False
+        self._accepted_changes: set[Condition] = set()
+        self._caveat: str | None = None
         self.digest_seconds = 0.0
         self.last_step: int | None = None
 
@@ -116,12 +136,24 @@ class ResumeCheck:
     @property
     def awaits_verdict(self) -> bool:
         """Whether this attempt has resumed outside a test, and has no verdict yet."""
-        return self.last_step is not None and not self.is_testing
+        return self._phase is _Phase.COMPARING
 
     def ends_with_loop(self, step: int) -> bool:
         """Return whether :meth:`conclude` is due because a loop has ended after ``step``."""
         belongs_to_next_loop = self._has_record and step == self._resumed_step
-        return self.last_step is not None and not belongs_to_next_loop
+        return self._phase is not _Phase.IDLE and not belongs_to_next_loop
+
+    def note_change(self, condition: Condition) -> None:
+        """Record a condition that the user has changed since the state was saved."""
+        self._accepted_changes.add(condition)
+
+    def note_caveat(self, caveat: str) -> None:
+        """Record a possible effect of this resume that the digests cannot show."""
+        self._caveat = caveat
+
+    def note_data_order_checked(self) -> None:
+        """Record that the samples that this rank has skipped are those that it had consumed."""
+        self._is_data_order_checked = True
 
     def conditions(self) -> dict[str, str]:
         """Return the value of ``Description.conditions`` for this rank."""
@@ -139,11 +171,12 @@ class ResumeCheck:
             original: The steps that this rank has recorded after that state.
         """
         if saved is not None:
+            self._phase = _Phase.COMPARING
             self._resumed_step = saved.step
             self._is_resized = saved.resized
             self._saved_conditions = saved.description.conditions
-            self._original_trace = {} if saved.resized else original
-            (last_recorded,) = self._group.maximum([max(self._original_trace, default=saved.step)])
+            self._traces.original = {} if saved.resized else original
+            (last_recorded,) = self._group.maximum([max(self._traces.original, default=saved.step)])
             self._has_record = last_recorded > saved.step
             # Without a record, the verdict follows the first step, when the loops have run their
             # checks.
@@ -176,9 +209,13 @@ class ResumeCheck:
         self._plan = plan
         self._test = test
         self._restarted_for = test
-        self._original_trace = traces[0]
-        self._first_replay_trace = traces[1] if len(traces) > 1 else None
-        self.last_step = max(self._original_trace)
+        self._traces.original = traces[0]
+        if len(traces) == 1:
+            self._phase = _Phase.FIRST_REPLAY
+        else:
+            self._phase = _Phase.SECOND_REPLAY
+            self._traces.first_replay = traces[1]
+        self.last_step = max(self._traces.original)
 
     def _running_test(self) -> agent_channel.ResumeTest | None:
         """Return the test that all ranks can continue from the resumed state, if there is one."""
@@ -201,7 +238,7 @@ class ResumeCheck:
 
     def is_test_due(self, step: int) -> bool:
         """Return whether the ranks should take the snapshot of a resume test."""
-        return self.last_step is None and self._plan.is_due(step)
+        return self._phase is _Phase.IDLE and self._plan.is_due(step)
 
     def start_test(self, step: int) -> None:
         """Start to record the steps of a resume test.
@@ -209,12 +246,13 @@ class ResumeCheck:
         The ranks have just taken a snapshot after ``step``.
         """
         self._end_comparison()
+        self._phase = _Phase.RECORDING_TEST
         self._test = agent_channel.ResumeTest(step, self._is_later_epoch)
         self.last_step = step + TESTED_STEPS
 
     def needs(self, step: int) -> bool:
         """Return whether the comparison needs the digests of a step."""
-        return self.is_testing or step in self._original_trace
+        return self.is_testing or step in self._traces.original
 
     def record_batch(self, batch: object) -> None:
         """Compute the digest of a step's batch, before the script can modify it."""
@@ -230,7 +268,7 @@ class ResumeCheck:
         self._batch_digest = _NO_BATCH
         self.digest_seconds = time.monotonic() - start_time + self._batch_seconds
         if self.needs(step):
-            self._replay_trace[step] = digests
+            self._traces.current[step] = digests
         return digests
 
     def report_difference(self, reason: str) -> None:
@@ -245,24 +283,22 @@ class ResumeCheck:
         """Return whether this rank already knows that the resume differs."""
         if self._reported_difference is not None:
             return True
-        if self.is_testing or not self._replay_trace:
+        if self.is_testing or not self._traces.current:
             return False
         return verification.is_conclusive(
             self._compare(), deterministic_kernels=self._has_deterministic_kernels()
         )
 
-    def conclude(self) -> bool:
-        """End the comparison, and publish its verdict.
-
-        Returns:
-            Whether a resume test needs another replay first. The caller must then call
-            :meth:`restart`.
+    def conclude(self) -> Conclusion:
+        """End the comparison and publish its verdict, unless a resume test needs a replay first.
 
         Raises:
             StateError: If the resume differs, and the job must stop for that reason.
         """
         test = self._test
         comparisons: list[Comparison] = self._group.all_gather(self._compare(), Comparison)
+        # A test need not allow for nondeterministic kernels, because its second replay detects
+        # them.
         is_deterministic = test is not None or self._has_deterministic_kernels()
         verdict = verification.verdict(
             comparisons, deterministic_kernels=is_deterministic, resized=self._is_resized
@@ -271,24 +307,26 @@ class ResumeCheck:
         has_report = any(comparison.reported_difference is not None for comparison in comparisons)
         if test is not None and not has_report:
             # The loop has ended after the snapshot, so the next loop starts the test again.
-            if not self._replay_trace:
+            if not self._traces.current:
                 self._end_comparison()
-                return False
-            if verdict.outcome != "verified" and self._first_replay_trace is None:
-                return True
+                return Conclusion.CONTINUE
+            if self._phase is _Phase.RECORDING_TEST:
+                return Conclusion.NEEDS_REPLAY
+            if self._phase is _Phase.FIRST_REPLAY and verdict.outcome != "verified":
+                return Conclusion.NEEDS_REPLAY
             self._store_plan(self._plan.after_test(test.step))
 
         self._end_comparison()
         self._reported_difference = None
         self._has_differed = verdict.outcome == "differs"
         compared_steps = max(comparison.compared for comparison in comparisons)
-        self._publish(verification.with_caveat(verdict, self.caveat), compared_steps)
-        return False
+        self._publish(verification.with_caveat(verdict, self._caveat), compared_steps)
+        return Conclusion.CONTINUE
 
     def restart(self) -> NoReturn:
         """Pass the records of a test to the agent, which kills this rank as a failure would."""
         assert self._test is not None
-        traces = [dict(trace) for trace in (self._original_trace, self._replay_trace) if trace]
+        traces = [dict(trace) for trace in (self._traces.original, self._traces.current) if trace]
         test = msgspec.structs.replace(self._test, traces=traces)
         self._group.report(
             f"resume test: restarting the ranks to repeat the steps after step {test.step}"
@@ -299,24 +337,18 @@ class ResumeCheck:
             agent_channel.receive(self._agent)
 
     def _compare(self) -> Comparison:
-        if self._first_replay_trace is None:
-            comparison = verification.compare(self._original_trace, self._replay_trace)
-        else:
-            comparison = verification.compare(
-                self._original_trace, self._first_replay_trace, self._replay_trace
-            )
+        comparison = self._traces.compare()
         changed = verification.changed_conditions(self._saved_conditions, self.conditions())
         return msgspec.structs.replace(
             comparison,
             reported_difference=self._reported_difference,
-            is_data_order_checked=self.is_data_order_checked,
-            changed=changed | self.accepted_changes,
+            is_data_order_checked=self._is_data_order_checked,
+            changed=changed | self._accepted_changes,
         )
 
     def _end_comparison(self) -> None:
-        self._original_trace = {}
-        self._replay_trace = {}
-        self._first_replay_trace = None
+        self._phase = _Phase.IDLE
+        self._traces = _Traces()
         self._test = None
         self.last_step = None
 

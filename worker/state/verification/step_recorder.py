@@ -21,12 +21,6 @@ class StepRecorder:
     For each step, call :meth:`end_idle_period` and :meth:`record_batch` before it runs, and
     :meth:`record_step` afterward. If it :meth:`needs_confirmation`, the ranks must complete a
     collective before they call :meth:`store_confirmed`.
-
-    Attributes:
-        interval: The steps between two digests.
-        snapshot_step: The step of the latest snapshot, from which the interval counts.
-        has_accelerator: Whether any rank has an accelerator.
-        checkpoint_record: The record of the latest checkpoint, if it should receive steps.
     """
 
     def __init__(
@@ -39,10 +33,37 @@ class StepRecorder:
         # The accelerator is idle between a recorded step and the next step.
         self._idle_since: float | None = None
         self._idle_seconds = 0.0
-        self.interval = 1
-        self.snapshot_step = 0
-        self.has_accelerator = False
-        self.checkpoint_record: CheckpointRecord | None = None
+        self._interval = 1
+        self._snapshot_step = 0
+        self._has_accelerator = False
+        self._checkpoint_record: CheckpointRecord | None = None
+
+    def configure(self, interval: int, *, has_accelerator: bool) -> None:
+        """Adopt the values on which the ranks have agreed at a coordination point.
+
+        Args:
+            interval: The steps between two digests.
+            has_accelerator: Whether any rank has an accelerator.
+        """
+        self._interval = interval
+        self._has_accelerator = has_accelerator
+
+    def on_snapshot(self, step: int) -> None:
+        """Count the interval from a state that was saved or resumed after ``step``."""
+        self._snapshot_step = step
+
+    def on_checkpoint(self, record: CheckpointRecord) -> None:
+        """Add the following digests to the record of a new checkpoint too."""
+        self._checkpoint_record = record
+
+    def detach_checkpoint(self) -> None:
+        """Add no further digests to the record of the latest checkpoint."""
+        self._checkpoint_record = None
+
+    def discard_after(self, step: int) -> None:
+        """Remove the digests of the steps after ``step`` from the latest checkpoint's record."""
+        if self._checkpoint_record is not None:
+            self._checkpoint_record.discard_after(step)
 
     @property
     def seconds(self) -> float:
@@ -52,7 +73,7 @@ class StepRecorder:
     def end_idle_period(self, step: int) -> None:
         """Record that the script continues to train after ``step``."""
         # The time for a snapshot counts toward a separate budget.
-        if self._idle_since is not None and step != self.snapshot_step:
+        if self._idle_since is not None and step != self._snapshot_step:
             self._idle_seconds = time.monotonic() - self._idle_since
         self._idle_since = None
 
@@ -73,7 +94,7 @@ class StepRecorder:
             self._idle_since = time.monotonic()
             _log.debug("step recorded", step=step, rank=self._rank)
         digests = self._check.record_step(step)
-        if not self.has_accelerator:
+        if not self._has_accelerator:
             self._memory.record(step, digests)
         return digests
 
@@ -81,24 +102,25 @@ class StepRecorder:
         """Return whether the digests of a step may be stored only once all ranks have completed it.
 
         The result of a collective that has failed on another rank can reach this rank through a
-        second process group.
+        second process group. The digests would then describe corrupt weights, and a correct resume
+        would be reported as different.
         """
         if not self._is_due(step):
             return False
-        return self.has_accelerator or self._incomplete_record() is not None
+        return self._has_accelerator or self._incomplete_record() is not None
 
     def store_confirmed(self, step: int, digests: StepDigests) -> None:
         """Store the digests of a step that all ranks have completed. This is collective."""
-        if self.has_accelerator:
+        if self._has_accelerator:
             self._memory.record(step, digests)
         record = self._incomplete_record()
         if record is not None:
             record.add(step, digests)
 
     def _incomplete_record(self) -> CheckpointRecord | None:
-        if self.checkpoint_record is None or self.checkpoint_record.is_complete:
+        if self._checkpoint_record is None or self._checkpoint_record.is_complete:
             return None
-        return self.checkpoint_record
+        return self._checkpoint_record
 
     def _is_recorded(self, step: int) -> bool:
         return self._is_due(step) or self._check.needs(step)
@@ -106,4 +128,4 @@ class StepRecorder:
     def _is_due(self, step: int) -> bool:
         # The first step after a snapshot is always due, because every resume that repeats a step
         # repeats this one.
-        return (step - self.snapshot_step - 1) % self.interval == 0
+        return (step - self._snapshot_step - 1) % self._interval == 0

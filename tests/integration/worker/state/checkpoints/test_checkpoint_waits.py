@@ -20,6 +20,7 @@ from reknit.checkpoint.manifest import MANIFEST, Manifest, list_manifests, write
 from reknit.config.child_process_env import Endpoint, WorkerContext
 from reknit.worker.process import agent_channel
 from reknit.worker.state.checkpoints import committer, rank_checkpoints
+from reknit.worker.state.checkpoints.job_result import ResultOutcome
 from reknit.worker.state.checkpoints.rank_checkpoints import Checkpoints
 from reknit.worker.state.declared.capture import capture
 from reknit.worker.state.declared.items import Items
@@ -246,7 +247,7 @@ def test_final_checkpoint_is_retried_during_the_next_training(
     monkeypatch.setattr(committer, "commit", fail)
     monkeypatch.setattr(committer, "RETRY_PAUSE", 0.01)
     start(checkpoints, 1, is_result=True)
-    assert not checkpoints.finish_result()
+    assert checkpoints.finish_result() is ResultOutcome.RETRYING
     checkpoints.continue_training()
     start(checkpoints, 2)
     monkeypatch.setattr(committer, "commit", commit)

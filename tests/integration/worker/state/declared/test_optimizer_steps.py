@@ -36,6 +36,7 @@ def boundaries(body: Callable[[int], object], *declared: object) -> list[int]:
     for step in ALL:
         tracker.observe(items, step - 1)
         body(step)
+        tracker.observe(items, step)
         if not tracker.is_accumulating(items, step):
             found.append(step)
     return found

@@ -33,7 +33,7 @@ from reknit.worker.state.deferred_sigterm import DeferredSigterm
 from reknit.worker.state.group import Group
 from reknit.worker.state.loops import skipping
 from reknit.worker.state.loops.data_order import DataOrder, OrderContext
-from reknit.worker.state.loops.pipeline import Pipeline, VariableKind
+from reknit.worker.state.loops.pipeline import IntegerVariable, Pipeline
 from reknit.worker.state.loops.pipeline_state import Histories
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
@@ -78,7 +78,9 @@ class Attempt:
     ) -> list[str]:
         order = DataOrder(self._context, iterable, self._epochs, 0)
         observe = (
-            order.digest.indices if skipping.skips_without_loading(iterable) else order.digest.items
+            order.digest.observe_indices
+            if skipping.skips_without_loading(iterable)
+            else order.digest.observe_items
         )
         saved = self.saved
         if count := saved.get("count", 0):
@@ -342,7 +344,7 @@ def test_search_enters_neither_datasets_nor_modules_and_ends_in_cycles() -> None
     dataset.rng = model.rng = random.Random()
     wrapper = Wrapper([DataLoader(dataset), model, torch.arange(9)])
     wrapper.inner.append(wrapper)
-    assert {variable.kind for variable in Pipeline(wrapper).variables} == {VariableKind.INTEGER}
+    assert {type(variable) for variable in Pipeline(wrapper).variables} == {IntegerVariable}
 
 
 def test_loader_is_freed_after_its_loop() -> None:

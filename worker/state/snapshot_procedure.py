@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import enum
 import time
 from collections.abc import Callable
 
@@ -26,11 +27,30 @@ from .verification.resume_check import ResumeCheck
 from .verification.step_recorder import StepRecorder
 
 
+class SnapshotKind(enum.Enum):
+    """Why a snapshot is taken, which determines whether a restart continues from it."""
+
+    PERIODIC = enum.auto()
+    # For a stop or a resume test. A restart must prefer it to the previous snapshot.
+    PLANNED = enum.auto()
+    # The final state of a training, which a restart must also prefer.
+    RESULT = enum.auto()
+    # The same, but the code after the loop may use the variables of its last iteration. A restart
+    # therefore prefers the previous snapshot, and repeats that iteration.
+    RESULT_NEEDING_LAST_STEP = enum.auto()
+
+    @property
+    def is_result(self) -> bool:
+        """Whether the snapshot is the final state of a training."""
+        return self in (SnapshotKind.RESULT, SnapshotKind.RESULT_NEEDING_LAST_STEP)
+
+
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class SnapshotBuilder:
-    """Reads this rank's state, adds its header, and passes both to the ``RankSnapshotter``.
+    """Runs the steps of a snapshot that is due, and keeps no state between snapshots.
 
-    The ``Coordinator`` decides when a snapshot is due.
+    It shortens the checkpoint queue, reads this rank's state, adds a header, passes both to the
+    ``RankSnapshotter``, and notifies the checks that count from the latest snapshot.
     """
 
     group: Group
@@ -54,8 +74,7 @@ class SnapshotBuilder:
         *,
         checkpoint: bool,
         evaluation: dict[str, float],
-        planned: bool,
-        is_result: bool = False,
+        kind: SnapshotKind,
     ) -> None:
         """Take a snapshot on all ranks.
 
@@ -64,18 +83,19 @@ class SnapshotBuilder:
             read: Returns this rank's state.
             checkpoint: Whether to also write the snapshot to storage.
             evaluation: The value of the metric of ``--keep-best`` for this state, by name.
-            planned: Whether a restart must prefer this snapshot to the previous one.
-            is_result: Whether this is the final state of a training.
+            kind: Why the snapshot is taken.
         """
-        if evaluation or is_result:
+        # A later checkpoint could not replace one of these, so it is written even if the storage is
+        # busy. Waiting for the earlier ones limits the snapshots that the queue holds in memory.
+        if evaluation or kind.is_result:
             self.checkpoints.wait(schedule.Wait.UNTIL_STALLED)
         self.checkpoints.drop_superseded()
 
         start_time = time.monotonic()
         state = read()
-        if not is_result and not self.snapshotter.has_snapshot:
+        if not kind.is_result and not self.snapshotter.has_snapshot:
             self.live_state.report_unsaved_parameters(state.captured)
-        header = self._header(start_time, evaluation, planned=planned, is_result=is_result)
+        header = self._header(start_time, evaluation, kind)
         contents = self.snapshotter.divide(self._annotate(state), header)
         # All ranks have now read their tensors, and `state_dict()` may have run further
         # collectives.
@@ -89,24 +109,28 @@ class SnapshotBuilder:
             evaluation=evaluation,
             leaving=self.inbox.is_node_leaving,
         )
-        self.step_recorder.snapshot_step = self.steps.launched
-        if self.snapshotter.intervals.in_memory or checkpoint:
-            self.guard.good_step = self.steps.launched
-        if checkpoint:
-            self.step_recorder.checkpoint_record = self.checkpoints.create_record()
+        self._notify_checks(checkpoint=checkpoint)
 
-    def _header(
-        self, start_time: float, evaluation: dict[str, float], *, planned: bool, is_result: bool
-    ) -> Part:
+    def _notify_checks(self, *, checkpoint: bool) -> None:
+        step = self.steps.launched
+        self.step_recorder.on_snapshot(step)
+        # A state that did not fit in memory is stored only if it is also a checkpoint.
+        is_stored = self.snapshotter.intervals.in_memory or checkpoint
+        if is_stored:
+            self.guard.on_snapshot(step)
+        if checkpoint:
+            self.step_recorder.on_checkpoint(self.checkpoints.create_record())
+
+    def _header(self, start_time: float, evaluation: dict[str, float], kind: SnapshotKind) -> Part:
         header = Part(
             step=self.steps.launched,
             rank=self.group.rank,
             world_size=self.group.size,
             seconds_since_previous=start_time - self.snapshotter.last_snapshot.time,
             inside_accumulation=self.live_state.is_accumulating,
-            planned=planned,
-            loop_ended=is_result and not planned,
-            is_result=is_result,
+            planned=kind in (SnapshotKind.PLANNED, SnapshotKind.RESULT),
+            loop_ended=kind is SnapshotKind.RESULT_NEEDING_LAST_STEP,
+            is_result=kind.is_result,
             evaluation=evaluation.get(self.keep_best.metric),
             losses=self.losses.history_to_save(),
         )

@@ -1,0 +1,207 @@
+"""Loads the weights, buffers and gradients of a declared module."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import torch
+
+from reknit._utils.formatting import format_names
+from reknit.checkpoint.formats.non_tensor_codec import decode
+from reknit.worker.state.tensors import module_extras
+
+from .encoded_item import EncodedItem
+from .live_tensors import LiveTensors
+from .tensor_reader import (
+    TensorReader,
+    tensor_indices,
+)
+
+_MAX_LISTED_KEYS = 5
+
+
+class ModuleRestorer:
+    """Restores one module once: call :meth:`load`, and later :meth:`load_gradients`.
+
+    A *target* is a live tensor of the module into which a saved tensor is read directly. The
+    *extras* are what ``state_dict()`` omits, such as gradients and non-persistent buffers.
+
+    Args:
+        module: The live module.
+        encoded: Its saved item.
+        reader: Reads the saved tensors.
+        in_place: Whether the weights are read into targets.
+        bucket_views: The cleared gradients that are views of DDP's buckets and can be refilled, by
+            parameter. All modules share and update it, because they may share parameters.
+
+    Attributes:
+        hook_changed_weights: Whether a load hook has overwritten a target.
+    """
+
+    def __init__(
+        self,
+        module: torch.nn.Module,
+        encoded: EncodedItem,
+        reader: TensorReader,
+        *,
+        in_place: bool,
+        bucket_views: dict[torch.Tensor, torch.Tensor],
+    ) -> None:
+        self._module = module
+        self._encoded = encoded
+        self._reader = reader
+        self._in_place = in_place
+        self._bucket_views = bucket_views
+        self._extras: dict[str, Any] = {}
+        self.hook_changed_weights = False
+
+    def load(self, live_tensors: LiveTensors, *, was_restored: bool) -> None:
+        """Release the module's gradients, and load everything else.
+
+        ``was_restored`` is whether this resume has restored the module before.
+        """
+        module = self._module
+        coded = self._encoded.state
+        targets = live_tensors.module_targets(coded, module) if self._in_place else {}
+        read = self._reader.weight_reader(coded, targets)
+        extras, to_saved_device = self._decode_extras(read)
+        if "grad" in extras:
+            self._release_gradients(may_be_intact=was_restored)
+        # A non-persistent buffer may depend on the rank or on the world size.
+        module_extras.load_buffers(
+            module,
+            extras,
+            transient=not self._reader.saved.resized,
+            to_saved_device=to_saved_device,
+        )
+
+        if targets:
+            self._load_in_place(decode(coded, read), targets)
+        else:
+            self._load_from_copy()
+        module_extras.load_flags(module, extras)
+        del extras["buffers"]
+        self._extras = extras
+
+    def reload(self) -> None:
+        """Load a module that was loaded in place again, from a copy.
+
+        One hook may have derived values from weights that another hook had changed.
+        """
+        if self._in_place:
+            self._load_from_copy()
+            module_extras.load_flags(self._module, self._extras)
+
+    def load_gradients(self) -> None:
+        """Give the parameters their saved gradients, if any were saved."""
+        extras = self._extras
+        if "grad" not in extras:
+            return
+        indices = tensor_indices(self._encoded.extras)
+        reused = {
+            parameter: self._reader.reuse(indices[f".grad.{parameter}"])
+            for parameter in extras["grad"]
+        }
+        extras["grad"] |= {
+            parameter: gradient for parameter, gradient in reused.items() if gradient is not None
+        }
+
+        def fill(parameter: str, target: torch.Tensor) -> None:
+            if target is not reused[parameter]:
+                self._reader.fill(indices[f".grad.{parameter}"], target)
+
+        module_extras.load_gradients(self._module, extras, self._bucket_views, fill)
+
+    def _decode_extras(
+        self, read: Callable[[int], torch.Tensor]
+    ) -> tuple[dict[str, Any], Callable[[torch.Tensor], torch.Tensor]]:
+        """Return the extras, and a function that moves one of their tensors to its saved device.
+
+        The gradients in the extras are placeholders, which :meth:`load_gradients` fills.
+        """
+        gradients = _gradient_indices(self._encoded.extras)
+        saved_devices: dict[int, torch.device] = {}
+
+        def read_extra(index: int) -> torch.Tensor:
+            if index in gradients and index not in self._reader.container_tensors:
+                return self._reader.allocate(index, torch.device("meta"))
+            tensor = read(index)
+            saved_devices[id(tensor)] = self._reader.device(index)
+            return tensor
+
+        def to_saved_device(tensor: torch.Tensor) -> torch.Tensor:
+            return tensor.to(saved_devices.get(id(tensor), tensor.device))
+
+        return decode(self._encoded.extras, read_extra), to_saved_device
+
+    def _release_gradients(self, *, may_be_intact: bool) -> None:
+        reader = self._reader
+        if may_be_intact:
+            reader.offer_released(reader.match(self._encoded.extras, _gradients(self._module)))
+        self._bucket_views.update(module_extras.clear_gradients(self._module))
+
+    def _load_from_copy(self) -> None:
+        coded = self._encoded.state
+        _load_weights(self._module, decode(coded, self._reader.weight_reader(coded, {})))
+
+    def _load_in_place(self, state: Any, targets: Mapping[int, torch.Tensor]) -> None:
+        """Load a state that contains a module's own tensors, and undo the changes of its hooks.
+
+        A hook may overwrite a tensor, and rely on ``load_state_dict()`` to copy the saved values
+        into it afterward.
+        """
+        saved = self._reader.saved
+        history = self._reader.history
+        weights = {saved.description.tensors[index]: tensor for index, tensor in targets.items()}
+        history.record(weights)
+        _load_weights(self._module, state)
+        for entry in weights.keys() - history.intact(weights):
+            self.hook_changed_weights = True
+            saved.read_into(entry, weights[entry])
+
+
+def has_standard_load(module: torch.nn.Module) -> bool:
+    """Return whether a module inherits ``load_state_dict()`` unchanged."""
+    return type(module).load_state_dict is torch.nn.Module.load_state_dict
+
+
+def _gradients(module: torch.nn.Module) -> dict[str, torch.Tensor]:
+    """Return the gradients of a module by their paths in its extras."""
+    return {
+        f".grad.{name}": parameter.grad
+        for name, parameter in module.named_parameters()
+        if parameter.grad is not None
+    }
+
+
+def _gradient_indices(coded_extras: Any) -> set[int]:
+    """Return the indices of the tensors in a module's extras that are used only as gradients."""
+    indices = tensor_indices(coded_extras)
+    other_uses = {index for path, index in indices.items() if not path.startswith(".grad.")}
+    return set(indices.values()) - other_uses
+
+
+def _load_weights(module: torch.nn.Module, state: dict[str, Any]) -> None:
+    """Load a module strictly, except for keys that it saves but cannot load.
+
+    A quantized layer has such keys.
+    """
+    if not has_standard_load(module):
+        module.load_state_dict(state)
+        return
+
+    missing, unexpected = module.load_state_dict(state, strict=False)
+    if unexpected:
+        unexpected = sorted(set(unexpected) - module.state_dict().keys())
+    problems = []
+    if missing:
+        problems.append(f"Missing key(s) in state_dict: {_quoted(missing)}")
+    if unexpected:
+        problems.append(f"Unexpected key(s) in state_dict: {_quoted(unexpected)}")
+    if problems:
+        raise RuntimeError("; ".join(problems))
+
+
+def _quoted(keys: list[str]) -> str:
+    return format_names([f'"{key}"' for key in keys], _MAX_LISTED_KEYS)

@@ -1,0 +1,37 @@
+"""The attempt that repeats the steps before a numerical fault."""
+
+from __future__ import annotations
+
+from reknit.events.numerics import NumericalFault
+from reknit.worker.state.declared.items import Items
+
+from .origin import OriginTracer
+
+
+class FaultReplay:
+    """A replay that has neither reproduced its fault nor passed the fault's step yet.
+
+    Attributes:
+        fault: The fault that has ended the previous attempt.
+        tracer: Finds the origin of a non-finite value. It exists only for such a fault, and only
+            during a training.
+    """
+
+    def __init__(self, fault: NumericalFault) -> None:
+        self.fault = fault
+        self.tracer: OriginTracer | None = None
+
+    def start_tracing(self, items: Items) -> None:
+        """Trace the items of a training, if the fault was a non-finite value."""
+        if self.fault.kind == "non-finite":
+            self.tracer = OriginTracer(items)
+
+    def stop_tracing(self) -> None:
+        """Close the tracer, and release its items."""
+        if self.tracer is not None:
+            self.tracer.close()
+            self.tracer = None
+
+    def has_steps_after(self, step: int) -> bool:
+        """Return whether further steps must be repeated after ``step``."""
+        return step < self.fault.step

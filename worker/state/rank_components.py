@@ -1,0 +1,217 @@
+"""Creates and connects the objects with which one rank saves and restores its state."""
+
+from __future__ import annotations
+
+import socket
+
+from reknit.config.child_process_env import WORKER, WorkerContext, from_env
+from reknit.worker.process import agent_channel
+
+from . import schedule
+from .agent_inbox import AgentInbox
+from .batch_planner import BatchPlanner
+from .batch_watcher import BatchWatcher
+from .checkpoints.rank_checkpoints import Checkpoints
+from .ddp.bucket_order import BucketOrders
+from .ddp.ordered_reduction import OrderedHooks
+from .ddp.reduction_servers import RankServers
+from .ddp.server_setup import connect_servers
+from .declared.items import Items
+from .declared.optimizer_steps import OptimizerSteps
+from .epoch_restriction import EpochRestriction
+from .final_save import FinalSave
+from .group import Group
+from .history_requests import HistoryRequests
+from .keep_best import KeepBest
+from .live_state import LiveState
+from .loss_watcher import LossWatcher
+from .milestones import Milestones
+from .numerics.guard import NumericalGuard
+from .snapshot_builder import SnapshotBuilder
+from .snapshots.replicated import ReplicatedSnapshots
+from .snapshotter import RankSnapshotter
+from .state_search import StateSearch
+from .step_tracker import StepTracker
+from .stop_handshake import StopHandshake
+from .training_starter import TrainingStarter
+from .trainings import Trainings
+from .verification.resume_check import ResumeCheck
+from .verification.step_recorder import StepRecorder
+
+
+class RankComponents:
+    """The long-lived objects that ``Coordinator`` and ``CoordinationPoints`` operate.
+
+    The constructor is collective. It creates the objects in layers, each of which uses only the
+    earlier ones: the counters, the storage, the checks, the stop handling, and finally the objects
+    that start a training and take its snapshots.
+
+    Args:
+        agent: The socket to the agent.
+        is_trainer: Whether a Trainer runs the script's first training.
+    """
+
+    def __init__(self, agent: socket.socket, *, is_trainer: bool) -> None:
+        self.agent = agent
+        self.context = from_env(WORKER, WorkerContext)
+        # The items of the current training, which are empty between trainings.
+        self.items = Items({})
+        self.servers: RankServers | None = None
+        self.group = Group()
+        self.steps = StepTracker(self._on_step_completed)
+        self.trainings = Trainings(self.group, self.context)
+        self.optimizer_steps = OptimizerSteps()
+        self.batches = BatchWatcher(self.items, self.optimizer_steps, self.group)
+        self.bucket_orders = BucketOrders(self.items, self.group.report)
+        self.keep_best = KeepBest(self.context.keep_best, self.group)
+
+        self.attached = self._attach(is_trainer=is_trainer)
+        self._init_storage()
+        self._init_checks()
+        self._init_stopping()
+        self._init_start_and_snapshots()
+
+    def use(self, items: Items) -> None:
+        """Continue with the items of another training. This is not collective."""
+        self.items = items
+        self.optimizer_steps.search_again()
+        self.batches = BatchWatcher(items, self.optimizer_steps, self.group)
+        self.resume_check.use(items)
+        self.live_state.use(items)
+        self.bucket_orders.use(items)
+
+    def connect_servers(self, hooks: OrderedHooks) -> None:
+        """Connect the hooks to the job's reduction servers, if it has any."""
+        self.servers = connect_servers(hooks, self.context, self.group, self.agent, self.attached)
+
+    def _attach(self, *, is_trainer: bool) -> agent_channel.Attached:
+        """Register with the agent, and apply the pending rollbacks and skipped steps."""
+        descriptor = self.steps.counter.descriptor
+        attached = agent_channel.attach(self.agent, descriptor)
+        reporter = self.agent if self.group.rank == 0 else None
+        self.milestones = Milestones(reporter, attached, self.context.run, descriptor)
+
+        requests = HistoryRequests(
+            self.group, self.agent, attached, self.context, is_trainer=is_trainer
+        )
+        attached = requests.apply()
+        self.milestones.set_reached(attached.reached_step)
+        return attached
+
+    def _init_storage(self) -> None:
+        """Create the components that write and find snapshots and checkpoints."""
+        attached = self.attached
+        self.memory = ReplicatedSnapshots(self.group, self.agent, attached, self.context)
+        peers = agent_channel.Peers(attached.generation, self.memory.addresses)
+        agent_channel.send(self.agent, peers)
+
+        self.checkpoints = Checkpoints(
+            self.group,
+            self.agent,
+            self.context,
+            attached.event_log,
+            announced=attached.latest_checkpoint,
+        )
+        self.snapshotter = RankSnapshotter(
+            self.group, attached, self.memory, self.checkpoints, self.steps.counter
+        )
+        self.search = StateSearch(
+            self.group,
+            self.context,
+            self.memory,
+            self.checkpoints.finder,
+            self.trainings,
+            announced=attached.latest_checkpoint,
+        )
+        self.batch_planner = BatchPlanner(self.group, self.search.find_header)
+
+    def _init_checks(self) -> None:
+        """Create the components that detect loss spikes, inexact resumes and numerical faults."""
+        attached = self.attached
+        self.losses = LossWatcher(
+            self.agent,
+            self.context.run,
+            rank=self.group.rank,
+            size=self.group.size,
+            find_checkpoint=self.checkpoints.finder.latest_step_up_to,
+        )
+        self.resume_check = ResumeCheck(self.items, self.group, self.agent, attached, self.context)
+        self.step_recorder = StepRecorder(
+            self.resume_check, self.memory, self.steps.queue, rank=self.group.rank
+        )
+        self.guard = NumericalGuard(
+            self.group,
+            self.agent,
+            attached,
+            confirm_reads=self.steps.check_collectives,
+            before_rollback=self._prepare_rollback,
+        )
+        self.live_state = LiveState(
+            self.group,
+            self.steps,
+            self.guard,
+            labels=self.trainings.labels,
+            optimizer_steps=self.optimizer_steps,
+            is_new_run=attached.reached_step == 0,
+        )
+
+    def _init_stopping(self) -> None:
+        """Create the components that save the state before a stop or a resize."""
+        self.inbox = AgentInbox(self.agent, self.checkpoints)
+        self.epoch_restriction = EpochRestriction(self.group, self.agent, self.inbox)
+        self.stop_handshake = StopHandshake(self.agent, self.inbox, grace=self.context.grace)
+        self.final_save = FinalSave(
+            self.group,
+            self.agent,
+            inbox=self.inbox,
+            memory=self.memory,
+            checkpoints=self.checkpoints,
+            counter=self.steps.counter,
+        )
+
+    def _init_start_and_snapshots(self) -> None:
+        """Create the components that start a training and assemble its snapshots."""
+        self.starter = TrainingStarter(
+            context=self.context,
+            group=self.group,
+            steps=self.steps,
+            trainings=self.trainings,
+            search=self.search,
+            memory=self.memory,
+            snapshotter=self.snapshotter,
+            losses=self.losses,
+            resume_check=self.resume_check,
+            step_recorder=self.step_recorder,
+            guard=self.guard,
+            milestones=self.milestones,
+            optimizer_steps=self.optimizer_steps,
+        )
+        self.snapshot_builder = SnapshotBuilder(
+            group=self.group,
+            steps=self.steps,
+            trainings=self.trainings,
+            snapshotter=self.snapshotter,
+            losses=self.losses,
+            resume_check=self.resume_check,
+            step_recorder=self.step_recorder,
+            guard=self.guard,
+            checkpoints=self.checkpoints,
+            live_state=self.live_state,
+            inbox=self.inbox,
+            keep_best=self.keep_best,
+            batch_planner=self.batch_planner,
+        )
+
+    def _on_step_completed(self, step: int) -> None:
+        self.milestones.step_completed(step)
+        self.memory.record(step, None)
+
+    def _prepare_rollback(self) -> None:
+        """Secure the latest good state, and discard the digests of the suspect steps after it."""
+        self.memory.discard_digests()
+        with self.steps.counter.saving():
+            self.memory.wait_for_replication()
+            self.checkpoints.wait(schedule.Wait.UNTIL_STALLED)
+            self.step_recorder.discard_after(self.guard.good_step)
+        self.final_save.end(is_saved=False)
+        self.group.barrier()
