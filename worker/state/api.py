@@ -377,12 +377,12 @@ class TrainerHandle:
 
         This is collective.
         """
-        return _ensure_process_loops(is_trainer=True).prepare_trainer()
+        return _ensure_process_loops(is_trainer=True).coordinator.prepare_trainer()
 
     @property
     def batch_planner(self) -> BatchPlanner:
         """The object that keeps the global batch. It is available after :meth:`prepare`."""
-        return _ensure_process_loops(is_trainer=True).batch_planner
+        return _ensure_process_loops(is_trainer=True).coordinator.batch_planner
 
     def start(self, **items: Any) -> TrainerLoops:
         """Add the framework's objects to the ``State``, and look for a saved state.

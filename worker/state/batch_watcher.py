@@ -81,6 +81,7 @@ class BatchWatcher:
     def loop_starts(self, step: int, *, is_inside_epoch: bool) -> None:
         """Record that a loop is about to yield its first item in this process, after ``step``."""
         self._is_resumed_epoch = is_inside_epoch
+        self._optimizer_steps.observe(self._items, step)
         is_accumulating = self._optimizer_steps.is_accumulating(self._items, step)
         is_resized = self._saved_world_size != self._group.size
         usual = self.meter.usual_update
@@ -139,6 +140,7 @@ class BatchWatcher:
         if has_stepped:
             self._steps_at_epoch_end |= self.meter.would_step_early
         elif self._is_resumed_epoch:
+            self._optimizer_steps.observe(self._items, step)
             self._has_missed_epoch_end = self._optimizer_steps.is_accumulating(self._items, step)
         if self._steps_at_epoch_end and self._has_missed_epoch_end:
             self._group.report_once(_MISSED_LAST_UPDATE)

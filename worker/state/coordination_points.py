@@ -17,7 +17,7 @@ from .accumulation import declared_batch
 from .accumulation_wait import AccumulationWait
 from .live_state import Locate
 from .rank_components import RankComponents
-from .snapshot_builder import SnapshotKind
+from .snapshot_procedure import SnapshotKind
 from .verification.resume_check import Conclusion
 
 
@@ -72,7 +72,7 @@ class CoordinationPoints:
     ) -> schedule.Measurements:
         """Handle the agent's messages, and return the maximum of all ranks' measurements."""
         components = self._components
-        components.steps.queue.use(components.items.accelerator())
+        components.steps.queue.use(components.items.device())
         # A stop would have to wait for all queued steps. One of them remains, so that the device
         # stays busy.
         components.steps.queue.wait(remaining=1)
@@ -116,9 +116,9 @@ class CoordinationPoints:
             evaluation = components.keep_best.take() if measured.evaluated else {}
             is_planned = plan.stop or starts_test
             with components.steps.counter.saving():
-                components.snapshot_builder.take_snapshot(
+                components.snapshot_procedure.take_snapshot(
                     components.items,
-                    lambda: components.live_state.read(locate),
+                    lambda: components.live_state.capture_and_validate(locate),
                     checkpoint=plan.checkpoint,
                     evaluation=evaluation,
                     kind=SnapshotKind.PLANNED if is_planned else SnapshotKind.PERIODIC,

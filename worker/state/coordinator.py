@@ -25,7 +25,7 @@ from .live_state import Locate
 from .options import Options
 from .rank_components import RankComponents
 from .saved import SavedState
-from .snapshot_builder import SnapshotKind
+from .snapshot_procedure import SnapshotKind
 from .trainings import RankState, fits_in_memory, label_candidates
 from .verification.verdict import Condition
 
@@ -136,7 +136,7 @@ class Coordinator:
     def _check_held_state(self) -> None:
         # The loop may have been left within a step, which has changed the weights but is not
         # counted.
-        self.guard.judge(self.step + 1)
+        self.guard.roll_back_if_faulty(self.step + 1)
 
     def end_training(self) -> None:
         """Release the items, so that the script can free their memory. This is not collective."""
@@ -282,7 +282,7 @@ class Coordinator:
 
         components.final_save.mark_needed()
         if irregular:
-            components.steps.queue.use(components.items.accelerator())
+            components.steps.queue.use(components.items.device())
         components.steps.advance()
         step = self.step
         self.guard.step_completed(step)
@@ -339,7 +339,7 @@ class Coordinator:
         evaluation = self.keep_best.take() if measured.evaluated else {}
         self.keep_best.warn_if_unused()
         self._save_result(
-            lambda: self._components.live_state.read(locate),
+            lambda: self._components.live_state.capture_and_validate(locate),
             measured,
             evaluation=evaluation,
             kind=SnapshotKind.RESULT if resumable else SnapshotKind.RESULT_NEEDING_LAST_STEP,
@@ -365,13 +365,13 @@ class Coordinator:
         evaluation: dict[str, float],
         kind: SnapshotKind,
     ) -> None:
-        """Save the final state of a training. See :meth:`SnapshotBuilder.take_snapshot`."""
+        """Save the final state of a training. See :meth:`SnapshotProcedure.take_snapshot`."""
         components = self._components
         components.final_save.start(
             measured, checkpoint_step=components.snapshotter.last_checkpoint.step
         )
         with components.steps.counter.saving():
-            components.snapshot_builder.take_snapshot(
+            components.snapshot_procedure.take_snapshot(
                 components.items,
                 read,
                 checkpoint=True,

@@ -61,7 +61,7 @@ class FinalSave:
 
         timeout = self._group.minimum(self._pending_timeout(measured))
         with self._counter.saving():
-            if math.isfinite(timeout) and not self._checkpoints.is_written_within(timeout):
+            if math.isfinite(timeout) and not self._checkpoints.wait_until_written(timeout):
                 self._checkpoints.cancel()
                 self._group.report(
                     f"cancelled the checkpoint of step {checkpoint_step} to save a later step"

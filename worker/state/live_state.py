@@ -77,7 +77,7 @@ class LiveState:
         captured, position = self._capture(locate)
         computed = checksums(captured.tensors)
         self._guard.read({key: computed[index] for key, index in captured.indices.items()})
-        self._guard.judge(self._steps.launched)
+        self._guard.roll_back_if_faulty(self._steps.launched)
         self._report_stale_gradients(captured)
         return RankState(dataclasses.replace(captured, checksums=computed), position)
 

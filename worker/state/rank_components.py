@@ -27,7 +27,7 @@ from .live_state import LiveState
 from .loss_watcher import LossWatcher
 from .milestones import Milestones
 from .numerics.guard import NumericalGuard
-from .snapshot_builder import SnapshotBuilder
+from .snapshot_procedure import SnapshotProcedure
 from .snapshots.replicated import ReplicatedSnapshots
 from .snapshotter import RankSnapshotter
 from .state_search import StateSearch
@@ -186,7 +186,7 @@ class RankComponents:
             milestones=self.milestones,
             optimizer_steps=self.optimizer_steps,
         )
-        self.snapshot_builder = SnapshotBuilder(
+        self.snapshot_procedure = SnapshotProcedure(
             group=self.group,
             steps=self.steps,
             trainings=self.trainings,

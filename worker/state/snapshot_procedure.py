@@ -46,7 +46,7 @@ class SnapshotKind(enum.Enum):
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class SnapshotBuilder:
+class SnapshotProcedure:
     """Runs the steps of a snapshot that is due, and keeps no state between snapshots.
 
     It shortens the checkpoint queue, reads this rank's state, adds a header, passes both to the

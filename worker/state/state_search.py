@@ -77,7 +77,7 @@ class StateSearch:
 
     def has_candidates(self) -> bool:
         """Return whether the run has a snapshot or a checkpoint, without reading it."""
-        if complete_snapshots(self._memory.copies) or self._context.resume_run:
+        if complete_snapshots(self._memory.inherited.copies) or self._context.resume_run:
             return True
         return self._checkpoints.find_latest_position() is not None or self._is_saved(step=1)
 
@@ -86,7 +86,7 @@ class StateSearch:
 
         A snapshot counts only if it has reached the training with the given number.
         """
-        complete = complete_snapshots(self._memory.copies)
+        complete = complete_snapshots(self._memory.inherited.copies)
         if complete:
             latest_copies = complete[max(complete)]
             if latest_copies[0].part.training >= training:
@@ -139,7 +139,7 @@ class StateSearch:
         self, read: _Read, *, fixed_interval: bool, is_rollback: bool
     ) -> FoundState | None:
         """Read the first intact snapshot that takes precedence over the checkpoints."""
-        complete = complete_snapshots(self._memory.copies)
+        complete = complete_snapshots(self._memory.inherited.copies)
         if not complete:
             return None
 
@@ -198,7 +198,7 @@ class StateSearch:
         saved = None
         problem = None
         try:
-            saved = read(self._memory.source(part.snapshot))
+            saved = read(self._memory.inherited.source(part.snapshot))
         except CheckpointError as error:
             problem = str(error)
         if problem := self._group.first(problem, str):

@@ -78,7 +78,7 @@ class TrainingStarter:
 
     def _start_from_beginning(self, items: Items) -> None:
         self.resume_check.start(None, {})
-        if self.memory.copies:
+        if self.memory.inherited.copies:
             self.group.report(
                 "warning: no complete snapshot or checkpoint exists, so training starts again"
             )
@@ -99,12 +99,12 @@ class TrainingStarter:
         self._resume(saved)
         self.snapshotter.continue_checkpoint_schedule()
 
-        reached = self.memory.last_step_since(part.snapshot)
+        reached = self.memory.inherited.last_step_since(part.snapshot)
         self.milestones.set_reached(max(self.milestones.reached, reached))
         repeated = format_count(self.milestones.reached - saved.step, "completed step")
         self.group.report(f"resuming after step {saved.step} from memory, repeating {repeated}")
 
-        trace = {} if saved.resized else self.memory.read_digests(copies[self.group.rank])
+        trace = {} if saved.resized else self.memory.inherited.read_digests(copies[self.group.rank])
         self.resume_check.start(saved, trace)
 
     def _resume(self, saved: SavedState) -> None:

@@ -147,7 +147,7 @@ def _run_rank(store: str, size: int, rank: int) -> _Counts:
 
     with meter.counting("to find the snapshots after a restart", target=1_500_000):
         memory = ReplicatedSnapshots(group, agent, attached, context)
-    assert len(complete_snapshots(memory.copies)) == len(header.FILE_NUMBERS)
+    assert len(complete_snapshots(memory.inherited.copies)) == len(header.FILE_NUMBERS)
     for layout, shards in {"FSDP": size, "HSDP": _RANKS_PER_NODE, "DDP": 1}.items():
         holders: dict[int, sharing.Holders] = {}
         for step, (which, target) in enumerate([("the first", 6_000_000), ("each further", 8000)]):
@@ -155,7 +155,7 @@ def _run_rank(store: str, size: int, rank: int) -> _Counts:
                 f"to check, divide and place {which} snapshot with {layout}", target=target
             ):
                 guard.read({})
-                guard.judge(step)
+                guard.roll_back_if_faulty(step)
                 holders = agree_on_holders(
                     _buckets(rank, shards, step), holders, group, number=step
                 )

@@ -42,7 +42,7 @@ class StoredTensor(msgspec.Struct, frozen=True, array_like=True):
     sharded_like: str = ""
     # Whether the checksum has the algorithm for accelerators; see `checksums.py`.
     device_checksum: bool = False
-    # The index of the device, relative to that of `Items.accelerator()`.
+    # The index of the device, relative to that of `Items.device()`.
     device_offset: int = 0
 
 

@@ -106,9 +106,7 @@ def load(tracked: Tracked, layout: Layout, data: Memory | ReadRange) -> None:
     names = _names_to_load(tracked, skeleton)
     _check_parameters(tracked, layout)
 
-    saved = FlatState(
-        skeleton, layout, data, has_accelerator=tracked.items.accelerator() is not None
-    )
+    saved = FlatState(skeleton, layout, data, has_accelerator=tracked.items.device() is not None)
     restorer = Restorer(tracked.items, saved)
     _, encoded, *_ = skeleton.items[RING]
     ring = restorer.decode(encoded)

@@ -23,7 +23,7 @@ from reknit._compat import torch_internals
 from reknit._utils.errors import StateError, UsageError
 from reknit.checkpoint.formats.non_tensor_codec import check_tensor, dtype_name
 from reknit.worker.state.declared import optimizers
-from reknit.worker.state.declared.items import Items, has_state_dict, is_generator
+from reknit.worker.state.declared.items import Items, has_state_dict, is_rng
 
 TensorKind = Literal["parameter", "buffer", "transient"]
 """The kind of a module tensor.
@@ -159,7 +159,7 @@ class Tracked:
             for name, item in values.items()
             if name not in self.modules and has_state_dict(item)
         }
-        self.generators = {name: item for name, item in values.items() if is_generator(item)}
+        self.generators = {name: item for name, item in values.items() if is_rng(item)}
         self._all_modules = []
 
     def optimizers(self) -> dict[str, torch.optim.Optimizer]:

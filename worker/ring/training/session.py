@@ -177,7 +177,7 @@ class Session:
             block_size=block_size,
         )
         self.loop = builder.build(done)
-        self.tracked.items.has_fixed_objects = True
+        self.tracked.items.freeze()
         self.evaluator = Evaluator(self.loop)
         current_session.mark_training_started()
         self.loop.job.start()
@@ -245,7 +245,7 @@ class Session:
         """
         if self.loop is not None:
             self.loop.close()
-            self.tracked.items.has_fixed_objects = False
+            self.tracked.items.unfreeze()
             self.tracked.items.values.pop(ROUNDS, None)
             is_leaving = self.leave_reason is not None or self.loop.driver.state.stopping
             if is_leaving and not failed:

@@ -28,7 +28,7 @@ from reknit.worker.state.tensors import devices, module_extras
 from reknit.worker.state.tensors.dtensors import is_dtensor, local, shard_grid, shard_offset
 
 from . import optimizers, random_state
-from .items import Items, accessors, is_generator, needs_object
+from .items import Items, accessors, is_rng, needs_object
 
 _SUPPORTED_TYPES_HINT = (
     "State accepts objects with state_dict() and load_state_dict(), random generators, tensors, "
@@ -127,7 +127,7 @@ class _ItemEncoder:
         self._declared_indices = {
             id(tensor): index for index, tensor in self._container_tensors.items()
         }
-        self.accelerator = items.accelerator()
+        self.accelerator = items.device()
         # The path of a module's DTensor for each combination of a mesh and placements.
         self._templates: dict[Any, str] = {}
         self._grids: dict[str, ShardGrid] = {}
@@ -153,7 +153,7 @@ class _ItemEncoder:
         elif _torchdata_compat.is_unstarted_loader(item):
             coded = ["unstarted loader", self._encode(_torchdata_compat.pending_state(item), name)]
         elif needs_object(item):
-            kind = "generator" if is_generator(item) else "object"
+            kind = "generator" if is_rng(item) else "object"
             coded = [kind, self._encode(accessors(item).read(), name)]
         else:
             coded = self._encode_plain_value(name, item)

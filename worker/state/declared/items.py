@@ -39,7 +39,7 @@ def has_state_dict(item: object) -> bool:
     return can_save and callable(getattr(item, "load_state_dict", None))
 
 
-def is_generator(item: object) -> bool:
+def is_rng(item: object) -> bool:
     """Return whether an object is a random number generator of torch, Python or NumPy."""
     return isinstance(item, _GENERATOR_TYPES)
 
@@ -57,7 +57,7 @@ def accessors(item: Any) -> Accessors:
     if isinstance(item, np.random.Generator):
         bits = item.bit_generator
         return Accessors(lambda: bits.state, lambda state: setattr(bits, "state", state))
-    if is_generator(item):
+    if is_rng(item):
         return Accessors(item.get_state, item.set_state)
     if optimizers.is_zero_redundancy(item):
         return _zero_redundancy_accessors(item)
@@ -230,9 +230,7 @@ class Items:
 
     def generator_states(self) -> dict[str, Any]:
         """Return the states of the random generators in the ``State``, by name."""
-        return {
-            name: accessors(item).read() for name, item in self.values.items() if is_generator(item)
-        }
+        return {name: accessors(item).read() for name, item in self.values.items() if is_rng(item)}
 
     def small_values(self) -> dict[str, Any]:
         """Return the scalars and RNG states, which are cheap to record in every iteration."""
@@ -248,7 +246,7 @@ class Items:
         for name, value in values.items():
             if type(value) in (bool, int, float, str):
                 self.values[name] = value
-            elif is_generator(self.values.get(name)):
+            elif is_rng(self.values.get(name)):
                 accessors(self.values[name]).load(value)
 
     def parameters(self) -> list[torch.Tensor]:
@@ -301,7 +299,7 @@ class Items:
 
 def needs_object(item: object) -> bool:
     """Return whether the state of an item can only be loaded into an existing object."""
-    return has_state_dict(item) or is_generator(item) or accelerate_items.is_accelerator(item)
+    return has_state_dict(item) or is_rng(item) or accelerate_items.is_accelerator(item)
 
 
 def _changes_object(current: object, new: object) -> bool:

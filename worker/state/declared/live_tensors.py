@@ -37,7 +37,7 @@ class LiveTensors:
         self._reader = reader
         self._encoded_items = saved.description.items
         self._stored_tensors = saved.description.tensors
-        self._accelerator = items.accelerator()
+        self._accelerator = items.device()
         # The index of the saved tensor, by the `identity` of its target.
         self._index_by_target: dict[Any, int] = {}
 

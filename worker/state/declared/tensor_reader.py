@@ -61,7 +61,7 @@ class TensorReader:
         self.saved = saved
         self.history = history
         self._stored_tensors = saved.description.tensors
-        self._accelerator = items.accelerator()
+        self._accelerator = items.device()
         self._templates: dict[str, Any] = {}
 
         contained = items.contained_tensors(saved.description.items)

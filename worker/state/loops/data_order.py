@@ -85,7 +85,7 @@ class OrderContext:
 
     def generator_states(self) -> object:
         """Return a value that changes with each draw from a global or a declared generator."""
-        global_state = random_state.capture(self.items.accelerator())
+        global_state = random_state.capture(self.items.device())
         return global_state, of_value(self.items.generator_states())
 
     def is_declared(self, value: object) -> bool:

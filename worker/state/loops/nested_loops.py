@@ -128,7 +128,7 @@ class Loops:
         coordinator = self.coordinator
         self._items = items
         self._options = options
-        self._device = items.accelerator()
+        self._device = items.device()
         self._warn_about_missing_items()
 
         self.skipped_steps = SkippedSteps(coordinator)
@@ -554,7 +554,7 @@ class Loops:
                 loop.order.state_dict(loop.frame.started, ended=loop.frame.ended)
                 for loop in self._open_loops
             ],
-            "idle_loaders": self._iterators.worker_loaders.idle_states(active),
+            "idle_loaders": self._iterators.worker_loaders.drain_and_save_idle_workers(active),
             "iterations": [loop.iteration_start for loop in self._open_loops[:-1]],
             "siblings": self._stack.sibling_ends(),
             "script": self._changes.record(self._items),

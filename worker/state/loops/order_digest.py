@@ -118,7 +118,7 @@ class OrderDigest:
 
 
 class _Verifier:
-    """Collects the marks of the items that a resume skips, and compares them with the saved ones."""
+    """Compares the marks of the items that a resume skips with the saved ones."""
 
     def __init__(self, read_rng_states: Callable[[], object]) -> None:
         self._read_rng_states = read_rng_states

@@ -27,7 +27,7 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset, Sampler
 
-from reknit.worker.state.declared.items import accessors, is_generator
+from reknit.worker.state.declared.items import accessors, is_rng
 
 from . import skipping
 
@@ -229,7 +229,7 @@ class Pipeline:
         self, owner: Any, name: str, value: Any, *, is_attribute: bool
     ) -> Variable | None:
         """Return the variable for a member of ``owner``, if it can determine the data order."""
-        if is_generator(value) and not isinstance(value, random.SystemRandom):
+        if is_rng(value) and not isinstance(value, random.SystemRandom):
             return RngVariable(value)
         if type(value) is int and is_attribute:
             return IntegerVariable(owner, name)

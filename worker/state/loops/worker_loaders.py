@@ -46,7 +46,7 @@ class WorkerLoaders:
     batch size and its worker count.
 
     Args:
-        idle: The result of :meth:`idle_states` in the snapshot to resume from.
+        idle: The result of :meth:`drain_and_save_idle_workers` in the snapshot to resume from.
         warn: Called with a loader and the reason why it may not resume exactly.
     """
 
@@ -89,7 +89,7 @@ class WorkerLoaders:
         running.next_epoch(observe)
         return running
 
-    def idle_states(self, active: Collection[object]) -> dict[str, LoaderState]:
+    def drain_and_save_idle_workers(self, active: Collection[object]) -> dict[str, LoaderState]:
         """Return the states of the persistent workers that no ``active`` iterator uses.
 
         This waits for their prefetched batches. A problem is only recorded here, and is reported if

@@ -157,7 +157,7 @@ class ResumeCheck:
 
     def conditions(self) -> dict[str, str]:
         """Return the value of ``Description.conditions`` for this rank."""
-        return self._command_conditions | conditions.of_platform(self._items.accelerator())
+        return self._command_conditions | conditions.of_platform(self._items.device())
 
     def use(self, items: Items) -> None:
         """Continue with the items of another training. This is not collective."""
@@ -386,7 +386,7 @@ class ResumeCheck:
             )
 
     def _has_deterministic_kernels(self) -> bool:
-        if self._items.accelerator() is None:
+        if self._items.device() is None:
             return True
         if torch.backends.cudnn.benchmark:
             return False  # cuDNN selects kernels by timing them, so a new process may use others.

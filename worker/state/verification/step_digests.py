@@ -29,7 +29,7 @@ def of_step(items: Items, batch: int) -> StepDigests:
     # A step that only accumulates gradients leaves the parameters unchanged, whatever it computes.
     gradients = [parameter.grad for parameter in parameters]
     optimizers = [item for item in items.values.values() if isinstance(item, torch.optim.Optimizer)]
-    generators = random_state.capture(items.accelerator())
+    generators = random_state.capture(items.device())
     weights = of_value([parameters, gradients])
     if levels.worst([*parameters, *gradients]) is Level.NAN:
         weights |= NAN_MARK

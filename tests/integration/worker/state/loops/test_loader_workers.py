@@ -147,9 +147,9 @@ def test_idle_persistent_workers_are_restored(length: int | None) -> None:
 
     loader, attempt = build(0, **options), Attempt()
     steps(attempt.epoch(loader), length)
-    idle, restore = attempt.loaders.idle_states([]), save_generators(loader)
+    idle, restore = attempt.loaders.drain_and_save_idle_workers([]), save_generators(loader)
     # The second attempt fails before it uses the loader.
-    attempt = Attempt(Attempt(idle).loaders.idle_states([]))
+    attempt = Attempt(Attempt(idle).loaders.drain_and_save_idle_workers([]))
     restore(loader := build(1, **options))
     assert steps(attempt.epoch(loader)) == expected
 
@@ -241,7 +241,7 @@ def test_persistent_workers_that_cannot_be_saved_are_reported() -> None:
     )
     attempt = Attempt()
     steps(attempt.epoch(first))
-    attempt.loaders.idle_states([])
+    attempt.loaders.drain_and_save_idle_workers([])
     steps(attempt.epoch(second))
     assert "cannot tell them apart" in attempt.warnings.pop()
     next(iter(started))

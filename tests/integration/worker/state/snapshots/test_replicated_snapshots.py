@@ -57,8 +57,8 @@ def test_digests_are_read_from_another_node_while_it_is_available(
                 last_step=2,
                 has_digests=True,
             )
-            assert memory.read_digests(copy) == {2: digests}
-    assert memory.read_digests(copy) == {}
+            assert memory.inherited.read_digests(copy) == {2: digests}
+    assert memory.inherited.read_digests(copy) == {}
 
 
 def test_budget_applies_when_a_part_grows_slowly(memory: ReplicatedSnapshots) -> None:
