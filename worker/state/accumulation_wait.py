@@ -7,7 +7,7 @@ import math
 from .schedule import Measurements
 
 MIN_STEPS = 32
-"""Steps for which a save waits until a longer accumulation is known. An optimizer may be idle."""
+"""A save may wait at least this many steps, even if no accumulation has been measured yet."""
 TIMEOUT = 120.0
 """Seconds after which a save no longer waits, unless the job may be resized."""
 
@@ -17,9 +17,12 @@ class AccumulationWait:
 
     Its decisions depend only on values that are equal on all ranks.
 
-    A wait starts when :meth:`postpones` finds a save due inside an accumulation. It ends when the
+    A wait starts when :meth:`advance` finds a save due inside an accumulation. It ends when the
     gradients have been applied, when the save is no longer due, or when it *expires* at a limit of
     steps or seconds. After an expiry, no save waits again until an optimizer has stepped.
+
+    For example, if the optimizer steps at 8, 16 and so on, a save that is due at step 10 is taken
+    at step 16. If the gradients are never applied, the wait expires at step 10 + ``MIN_STEPS``.
     """
 
     def __init__(self) -> None:
@@ -37,18 +40,21 @@ class AccumulationWait:
         """Whether the latest coordination point has postponed a save for an accumulation."""
         return self._start is not None
 
-    def postpones(self, measured: Measurements, *, is_due: bool) -> bool:
+    def advance(self, measured: Measurements, *, is_due: bool) -> bool:
         """Advance to a coordination point, and return whether the ranks must not save there."""
+        # No save is possible at a position to which the script could not return. Such a step still
+        # counts toward the limits if the script accumulates gradients.
+        is_unresumable = bool(measured.postpone)
         if not is_due:
             self._end()
-            return bool(measured.postpone)
+            return is_unresumable
 
         uses_accumulation = measured.accumulating or measured.update_interval > 1
-        if measured.postpone and not uses_accumulation:
+        if is_unresumable and not uses_accumulation:
             return True
 
-        is_expired = self._advance(measured)
-        if measured.postpone:
+        is_expired = self._continue_wait(measured)
+        if is_unresumable:
             return True
         if _should_wait(measured):
             if not is_expired:
@@ -67,8 +73,8 @@ class AccumulationWait:
         is_progressing = measured.step - measured.update_step < _step_limit(measured)
         return is_progressing and _needs_boundary(measured)
 
-    def awaits_update(self, measured: Measurements, *, snapshot_step: int) -> bool:
-        """Return whether a snapshot with non-finite gradients must wait for an optimizer step.
+    def record_non_finite(self, measured: Measurements, *, snapshot_step: int) -> bool:
+        """Record non-finite gradients, and return whether the snapshot must wait for an update.
 
         Gradients that outlast an optimizer step belong to an idle optimizer, and must not prevent
         all further saves.
@@ -77,12 +83,13 @@ class AccumulationWait:
             self._non_finite_step = int(measured.step)
         return measured.update_step <= self._non_finite_step
 
-    def _advance(self, measured: Measurements) -> bool:
+    def _continue_wait(self, measured: Measurements) -> bool:
         """Start or continue the wait, and return whether it has reached a limit."""
         if self._start is None:
             self._start = measured
         if self._stop_deadline is None and measured.is_stopping:
-            self._stop_deadline = measured.since_snapshot - measured.negated_stop_timeout
+            stop_timeout = -measured.negated_stop_timeout
+            self._stop_deadline = measured.since_snapshot + stop_timeout
         if self._expired_step is not None and measured.update_step <= self._expired_step:
             return True  # An earlier save has already waited for this accumulation.
 

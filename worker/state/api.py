@@ -246,6 +246,18 @@ class _Runner:
         loops.start_training(self.items, self.options)
         return TrainerLoops(loops, on_close=self._remove_trainer_items, resizable=resizable)
 
+    def enter_ring_mode(self) -> None:
+        """Reject ``state.loop()`` and Trainers from now on."""
+        self.in_ring_mode = True
+
+    def add_trainer_names(self, names: Iterable[str]) -> None:
+        """Mark items as a Trainer's, so that they are removed when its training ends."""
+        self.trainer_names.update(names)
+
+    def skip_restore_check(self, name: str) -> None:
+        """Exempt an item from being read back after a restore."""
+        self.options.skip_restore_check.add(name)
+
     def _remove_trainer_items(self) -> None:
         while self.trainer_names:
             self.items.values.pop(self.trainer_names.pop(), None)
@@ -295,7 +307,10 @@ _loops: Loops | None = None
 
 
 def _ensure_process_loops(*, is_trainer: bool) -> Loops:
-    """Return the loops that all ``State``s of this rank share. The first call is collective."""
+    """Return the loops that all ``State``s of this rank share.
+
+    The first call creates them, and is collective. Later calls ignore ``is_trainer``.
+    """
     # Scripts that run without reknit's launcher should not pay for these imports.
     from .coordinator import Coordinator  # noqa: PLC0415
     from .loops.nested_loops import Loops  # noqa: PLC0415
@@ -308,7 +323,7 @@ def _ensure_process_loops(*, is_trainer: bool) -> Loops:
     return _loops
 
 
-def items_for_ring(state: State) -> Items:
+def enter_ring_mode(state: State) -> Items:
     """Dedicate a ``State`` to ring mode, and return its items.
 
     Raises:
@@ -329,7 +344,7 @@ def items_for_ring(state: State) -> Items:
         raise UsageError(
             "ring mode cannot train a DeepSpeed engine", hint="use restart mode and state.loop()"
         )
-    runner.in_ring_mode = True
+    runner.enter_ring_mode()
     return runner.items
 
 
@@ -381,7 +396,10 @@ class TrainerHandle:
 
     @property
     def batch_planner(self) -> BatchPlanner:
-        """The object that keeps the global batch. It is available after :meth:`prepare`."""
+        """The object that keeps the global batch.
+
+        Call :meth:`prepare` first. Otherwise this access may run a collective.
+        """
         return _ensure_process_loops(is_trainer=True).coordinator.batch_planner
 
     def start(self, **items: Any) -> TrainerLoops:
@@ -408,13 +426,13 @@ class TrainerHandle:
                 f"{self._caller} declares {', '.join(sorted(taken))} itself",
                 hint="remove these items from the State, or rename them if they are other objects",
             )
-        self._runner.trainer_names.update(items)
+        self._runner.add_trainer_names(items)
         for name, item in items.items():
             setattr(self._state, name, item)
 
     def skip_restore_check(self, name: str) -> None:
         """Exempt an item of the framework from being read back after a restore."""
-        self._runner.options.skip_restore_check.add(name)
+        self._runner.skip_restore_check(name)
 
 
 def _check_name(name: str) -> None:

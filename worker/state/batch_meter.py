@@ -17,6 +17,8 @@ from typing import NamedTuple
 _REGULAR_SHARE = 0.9
 # A comparison is abandoned once more updates than this have shown no steady size.
 _COMPARED_UPDATES = 4
+# Stands for an update at the start or end of an epoch, whose length proves nothing.
+_IRREGULAR: None = None
 
 
 class Update(NamedTuple):
@@ -64,10 +66,9 @@ class _Comparison:
     Attributes:
         before: The usual update before the resize.
         declared_size: The global batch size that the script has declared, if any.
-        updates: The updates since the resize. None stands for an update at the start or end of an
-            epoch, whose length may be irregular.
-        has_resumed_saving: Whether an accumulation has outlasted :meth:`longer_lengths`. The first
-            update may then have been saved, so it can no longer be discarded.
+        updates: The updates since the resize, some of which may be ``_IRREGULAR``.
+        has_resumed_saving: Whether an accumulation has outlasted :meth:`_longest_plausible`. The
+            first update may then have been saved, so it can no longer be discarded.
     """
 
     before: Update
@@ -75,27 +76,44 @@ class _Comparison:
     updates: list[Update | None] = dataclasses.field(default_factory=list)
     has_resumed_saving: bool = False
 
-    def longer_lengths(self) -> range:
-        """Return the accumulation lengths that would show that the first update was too short.
+    def suspends_saving(self, iterations: int) -> bool:
+        """Return whether an accumulation of ``iterations`` may yet prove the first one short."""
+        suspect = self._suspect_update()
+        return suspect is not None and iterations < self._longest_plausible(suspect)
 
-        Saving is suspended until the current accumulation has exceeded all of them.
-        """
+    def accumulation_continues(self, iterations: int) -> None:
+        """Resume saving once the current accumulation is longer than any plausible one."""
+        if self._suspect_update() is not None and not self.suspends_saving(iterations):
+            self.has_resumed_saving = True
+
+    def loop_starts(self, *, interrupts_accumulation: bool) -> None:
+        """Mark the update at the boundary between two loops as irregular."""
+        if interrupts_accumulation:
+            self.updates.append(_IRREGULAR)
+        elif self.updates:
+            # That update has ended the previous loop, so it was allowed to be short.
+            self.updates[-1] = _IRREGULAR
+
+    def _suspect_update(self) -> Update | None:
+        """Return the first update if it may have been too short, and can still be discarded."""
         if self.has_resumed_saving or not self.updates:
-            return range(0)
+            return None
         first = self.updates[0]
-        if first is None:
-            return range(0)
+        if first is None or first.iterations == self.before.iterations_like(first):
+            return None
+        return first if first.iterations < self._longest_plausible(first) else None
 
+    def _longest_plausible(self, first: Update) -> int:
+        """Return the longest accumulation that the script may use at the size of ``first``.
+
+        For example, a script accumulated 2 iterations on 6 ranks, and now runs on 2 ranks. It may
+        keep 2, or scale to the equivalent 6. It may also compute ``17 // world_size``, which was
+        rounded down to 2 and is now 8. Such a value stays below 9, the equivalent of 3.
+        """
         before = self.before
         equivalent = before.iterations_like(first)
-        if first.iterations == equivalent:
-            return range(0)
-
-        # The script may keep its accumulation, or derive it with a division that rounds at either
-        # size.
         exclusive_limit = before._replace(iterations=before.iterations + 1).iterations_like(first)
-        longest = max(before.iterations, math.ceil(equivalent), math.ceil(exclusive_limit) - 1)
-        return range(first.iterations + 1, longest + 1)
+        return max(before.iterations, math.ceil(equivalent), math.ceil(exclusive_limit) - 1)
 
     def steady_update(self) -> Update | None:
         """Return the usual update at the new size, once it is known."""
@@ -124,7 +142,8 @@ class _Comparison:
 
         first = self.updates[0]
         if first is not None and first.iterations < steady.iterations:
-            can_discard = steady.iterations in self.longer_lengths()
+            is_plausible = steady.iterations <= self._longest_plausible(first)
+            can_discard = is_plausible and self._suspect_update() is not None
             findings.append(ShortUpdate(first.iterations, steady.iterations, can_discard))
         return findings
 
@@ -180,7 +199,7 @@ class BatchMeter:
         """Whether the weights may contain a :class:`ShortUpdate`, and must not be saved yet."""
         if self._comparison is None:
             return False
-        return self._accumulated_iterations < max(self._comparison.longer_lengths(), default=0)
+        return self._comparison.suspends_saving(self._accumulated_iterations)
 
     def resume(self, saved: Update, *, is_resized: bool, declared_size: int | None) -> None:
         """Continue with the saved :attr:`usual_update`.
@@ -194,12 +213,7 @@ class BatchMeter:
     def loop_starts(self, *, is_accumulating: bool) -> None:
         """Start to count in a new or a resumed loop."""
         if self._comparison is not None:
-            updates = self._comparison.updates
-            if self._accumulated_iterations:
-                updates.append(None)
-            elif updates:
-                # That update has ended the previous loop, so it was allowed to be short.
-                updates[-1] = None
+            self._comparison.loop_starts(interrupts_accumulation=self._accumulated_iterations > 0)
         self._accumulated_iterations = 0
         self._is_partial = is_accumulating
 
@@ -217,10 +231,11 @@ class BatchMeter:
         self._accumulated_iterations += 1
         self._is_partial |= is_irregular
         if not has_stepped:
-            self._resume_saving_if_confirmed()
+            if self._comparison is not None:
+                self._comparison.accumulation_continues(self._accumulated_iterations)
             return []
 
-        update = None
+        update: Update | None = _IRREGULAR
         if not self._is_partial:
             update = Update(self._accumulated_iterations, samples, self._world_size)
             self._update_counts[update] += 1
@@ -228,12 +243,6 @@ class BatchMeter:
         self._accumulated_iterations = 0
         self._is_partial = False
         return self._compare(update)
-
-    def _resume_saving_if_confirmed(self) -> None:
-        if self._comparison is None or self.is_unconfirmed:
-            return
-        if self._comparison.longer_lengths():
-            self._comparison.has_resumed_saving = True
 
     def _compare(self, update: Update | None) -> list[ChangedBatch | ShortUpdate]:
         """Add an update to the comparison, and return its findings if the size is now steady."""

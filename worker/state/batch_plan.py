@@ -48,71 +48,89 @@ class BatchPlan(msgspec.Struct, frozen=True):
 class Constraints:
     """What restricts the world size of a Trainer, apart from its global batch."""
 
-    fixed_size: str | None = None  # The reason why the world size must not change.
-    fixed_accumulation: str | None = None  # The reason why reknit must not change the accumulation.
+    fixed_size_reason: str | None = None  # Why the world size must not change.
+    fixed_accumulation_reason: str | None = None  # Why reknit must not change the accumulation.
     epoch_samples: int | None = None  # The length of an epoch, if it ends before the dataset does.
 
 
 def usable_sizes(
-    plan: BatchPlan,
-    script: BatchPlan,
+    run_plan: BatchPlan,
+    script_plan: BatchPlan,
     constraints: Constraints,
     declared: GlobalBatch | None = None,
 ) -> UsableSizes:
-    """Return the world sizes at which each step has the samples of ``plan``.
+    """Return the world sizes at which each step has the samples of ``run_plan``.
 
     Args:
-        plan: The settings whose global batch must be kept.
-        script: The script's current settings.
+        run_plan: The settings whose global batch must be kept.
+        script_plan: The script's current settings.
         constraints: The Trainer's other restrictions.
         declared: The batch that the script has declared. If its current settings give this batch,
             the script adapts itself to all world sizes that divide it.
     """
-    if constraints.fixed_size is not None:
-        return UsableSizes((plan.world_size,), constraints.fixed_size)
+    if constraints.fixed_size_reason is not None:
+        return UsableSizes((run_plan.world_size,), constraints.fixed_size_reason)
 
-    sizes = {plan.world_size}
-    is_adapted = script.global_batch_size == plan.global_batch_size
+    sizes = {run_plan.world_size}
+    is_adapted = script_plan.global_batch_size == run_plan.global_batch_size
     if is_adapted:
-        sizes.add(script.world_size)
-    if constraints.fixed_accumulation is not None:
-        return UsableSizes(tuple(sorted(sizes)), constraints.fixed_accumulation)
+        sizes.add(script_plan.world_size)
+    if constraints.fixed_accumulation_reason is not None:
+        return UsableSizes(tuple(sorted(sizes)), constraints.fixed_accumulation_reason)
 
-    # A script that divides its batch size by the world size may have rounded the result.
-    is_rounded = plan.global_batch_size % script.micro_batch_size != 0
-    layout = plan if is_rounded else script
-    batch = GlobalBatch(plan.global_batch_size, layout.micro_batch_size, layout.model_parallel_size)
-    if is_adapted and declared is not None and script.has_batch(declared):
+    layout = _micro_batch_layout(run_plan, script_plan)
+    batch = GlobalBatch(
+        run_plan.global_batch_size, layout.micro_batch_size, layout.model_parallel_size
+    )
+    if is_adapted and declared is not None and script_plan.has_batch(declared):
         batch = declared
 
     derivable = batch.world_sizes()
     reason = batch.reason
     samples = constraints.epoch_samples
-    if samples is not None and samples % plan.global_batch_size:
-        derivable = tuple(
-            size for size in derivable if samples % layout.at(size).samples_per_batch == 0
-        )
+    if samples is not None and samples % run_plan.global_batch_size:
+        derivable = _sizes_that_divide_epoch(derivable, layout, samples)
         reason += (
-            f", and likewise the last {samples % plan.global_batch_size} samples of an epoch that "
-            "drop_last or a limit has shortened"
+            f", and likewise the last {samples % run_plan.global_batch_size} samples of an epoch "
+            "that drop_last or a limit has shortened"
         )
 
-    needs_smaller_batches = plan.accumulation_steps == 1 and plan.micro_batch_size > 1
+    needs_smaller_batches = run_plan.accumulation_steps == 1 and run_plan.micro_batch_size > 1
     if declared is None and needs_smaller_batches:
-        reason += f"; to use more ranks, set the batch size per device to {_declaration(plan)}"
+        reason += f"; to use more ranks, set the batch size per device to {_declaration(run_plan)}"
     return UsableSizes(tuple(sorted(sizes.union(derivable))), reason)
 
 
-def _declaration(plan: BatchPlan) -> str:
+def _micro_batch_layout(run_plan: BatchPlan, script_plan: BatchPlan) -> BatchPlan:
+    """Return the settings from whose micro-batch size the world sizes are derived.
+
+    These are the script's, unless it has rounded that size. For example, ``64 // world_size`` is
+    21 on 3 ranks, and no world size gives a global batch of 64 with micro-batches of 21.
+    """
+    is_rounded = run_plan.global_batch_size % script_plan.micro_batch_size != 0
+    return run_plan if is_rounded else script_plan
+
+
+def _sizes_that_divide_epoch(
+    sizes: tuple[int, ...], layout: BatchPlan, samples: int
+) -> tuple[int, ...]:
+    """Return the world sizes at which an epoch of ``samples`` has only full micro-batches.
+
+    For example, 80 samples in micro-batches of 8 fit 1 or 2 ranks, but not 4 or 8.
+    """
+    return tuple(size for size in sizes if samples % layout.at(size).samples_per_batch == 0)
+
+
+def _declaration(run_plan: BatchPlan) -> str:
     """Return the call that computes a rank's share of the global batch."""
-    arguments = f"global_batch_size={plan.global_batch_size}, micro_batch_size=1"
-    if plan.model_parallel_size > 1:
-        arguments += f", model_parallel_size={plan.model_parallel_size}"
+    arguments = f"global_batch_size={run_plan.global_batch_size}, micro_batch_size=1"
+    if run_plan.model_parallel_size > 1:
+        arguments += f", model_parallel_size={run_plan.model_parallel_size}"
     return f"reknit.accumulation_steps({arguments})"
 
 
-def accumulation_steps(plan: BatchPlan, script: BatchPlan) -> int:
-    """Return the accumulation that keeps the global batch of ``plan`` at the script's world size.
+def accumulation_steps(run_plan: BatchPlan, script_plan: BatchPlan) -> int:
+    """Return the accumulation that keeps the run's global batch at the script's world size.
 
     That world size must be one of :func:`usable_sizes`.
 
@@ -120,19 +138,23 @@ def accumulation_steps(plan: BatchPlan, script: BatchPlan) -> int:
         UsageError: If the script's settings give that global batch neither at this size nor at that
             of the plan.
     """
-    unresized = script.at(plan.world_size)
-    if plan.global_batch_size not in (script.global_batch_size, unresized.global_batch_size):
+    unresized = script_plan.at(run_plan.world_size)
+    if run_plan.global_batch_size not in (
+        script_plan.global_batch_size,
+        unresized.global_batch_size,
+    ):
         raise UsageError(
-            f"the run began with a batch size of {plan.micro_batch_size} and an accumulation of "
-            f"{plan.accumulation_steps} at world size {plan.world_size}, but the script now sets "
-            f"{script.micro_batch_size} and {script.accumulation_steps}, which would change its "
-            f"global batch of {plan.global_batch_size} samples; no state was lost",
+            f"the run began with a batch size of {run_plan.micro_batch_size} and an accumulation "
+            f"of {run_plan.accumulation_steps} at world size {run_plan.world_size}, but the "
+            f"script now sets {script_plan.micro_batch_size} and "
+            f"{script_plan.accumulation_steps}, which would change its global batch of "
+            f"{run_plan.global_batch_size} samples; no state was lost",
             hint=(
                 "restore the previous values, from which reknit derives the accumulation; to "
                 "train with another global batch, start a new run with --init-from"
             ),
         )
-    return plan.global_batch_size // script.samples_per_batch
+    return run_plan.global_batch_size // script_plan.samples_per_batch
 
 
 def ends_interval(interval: int, *, before: int, after: int) -> bool:

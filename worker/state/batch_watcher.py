@@ -48,7 +48,7 @@ class BatchWatcher:
         self._step: int | None = None
         self._is_resumed_epoch = False
         # Whether an epoch has ended with a shortened accumulation.
-        self._steps_at_epoch_end = False
+        self._has_short_last_update = False
         # Whether a resumed epoch has ended inside an accumulation.
         self._has_missed_epoch_end = False
 
@@ -56,12 +56,12 @@ class BatchWatcher:
         """Return the measurements with which a later attempt compares its own."""
         update = self.meter.usual_update
         fields = None if update is None else list(update)
-        return {"update": fields, "steps_at_epoch_end": self._steps_at_epoch_end}
+        return {"update": fields, "steps_at_epoch_end": self._has_short_last_update}
 
     def resume(self, saved: SavedState, measured: Mapping[str, Any]) -> None:
         """Continue from a saved state. ``measured`` is the saved result of :meth:`state_dict`."""
         self._saved_world_size = saved.world_size
-        self._steps_at_epoch_end = measured.get("steps_at_epoch_end", False)
+        self._has_short_last_update = measured.get("steps_at_epoch_end", False)
         update = measured.get("update")
         if update is None:
             return
@@ -135,12 +135,14 @@ class BatchWatcher:
     def _check_epoch_end(self, step: int, *, has_stepped: bool) -> None:
         """Warn if a resumed epoch has missed the optimizer step with which other epochs end.
 
+        For example, with 10 batches and an accumulation of 4, a script steps after batches 4, 8 and
+        10. If its index restarts at zero in a resumed epoch, it misses the step after batch 10.
         The warning needs both observations, which can occur in either order.
         """
         if has_stepped:
-            self._steps_at_epoch_end |= self.meter.would_step_early
+            self._has_short_last_update |= self.meter.would_step_early
         elif self._is_resumed_epoch:
             self._optimizer_steps.observe(self._items, step)
             self._has_missed_epoch_end = self._optimizer_steps.is_accumulating(self._items, step)
-        if self._steps_at_epoch_end and self._has_missed_epoch_end:
+        if self._has_short_last_update and self._has_missed_epoch_end:
             self._group.report_once(_MISSED_LAST_UPDATE)

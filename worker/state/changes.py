@@ -20,13 +20,14 @@ _LISTED_FILES = 5
 
 
 class _Record(msgspec.Struct, frozen=True):
-    sources: dict[bytes, str]
     """The properties of the script that are saved with its state.
 
     Attributes:
         sources: The digest of each file, by its path, which need not be valid UTF-8.
         optimizers: The declared hyperparameters, by the name of the item.
     """
+
+    sources: dict[bytes, str]
     optimizers: dict[str, Hyperparameters]
 
 
@@ -88,7 +89,10 @@ class ScriptChanges:
             self._note_change(Condition.CODE)
 
     def optimizers_restored(self, items: Items, record: bytes | None) -> None:
-        """Record that the saved hyperparameters have replaced those of the script."""
+        """Replace the declared hyperparameters in ``items`` with the saved ones.
+
+        The restored optimizers use the saved values, so later snapshots must record those.
+        """
         if record is None or not self._is_enabled:
             return
         for name, saved in _decode(record).optimizers.items():
@@ -99,7 +103,8 @@ class ScriptChanges:
     def step_completed(self, items: Items) -> None:
         """Report each changed hyperparameter, and whether the script has applied it.
 
-        Only the first step after a restore reports anything.
+        Only the first step after a restore reports anything. Each new value that the script has
+        applied is also stored in ``items``, so that the next resume does not report it again.
         """
         while self._pending:
             name, (saved, declared) = self._pending.popitem()
@@ -110,5 +115,5 @@ class ScriptChanges:
                 current = change.value_in(items.values.get(name))
                 self._report(change.describe(name, current))
                 if current == change.now:
-                    saved[change.option] = declared[change.option]
+                    items.hyperparameters[name][change.option] = declared[change.option]
                     self._note_change(Condition.HYPERPARAMETERS)

@@ -199,7 +199,7 @@ class CoordinationPoints:
             dataclasses.replace(measured, postpone=False)
         )
         is_due = unrestricted.snapshot or self._components.resume_check.is_test_due(self._step)
-        postpone = self._accumulation_wait.postpones(measured, is_due=is_due)
+        postpone = self._accumulation_wait.advance(measured, is_due=is_due)
         return dataclasses.replace(measured, postpone=postpone)
 
     def _plan_with_checks(self, measured: schedule.Measurements) -> schedule.SavePlan:
@@ -211,7 +211,7 @@ class CoordinationPoints:
             measured = dataclasses.replace(measured, incomplete_update=True)
         plan = components.snapshotter.plan(measured)
         if plan.snapshot and measured.accumulating and not components.guard.has_finite_gradients():
-            is_suspect = self._accumulation_wait.awaits_update(
+            is_suspect = self._accumulation_wait.record_non_finite(
                 measured, snapshot_step=components.snapshotter.last_snapshot.step
             )
             return components.snapshotter.plan(

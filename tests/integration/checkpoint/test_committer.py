@@ -174,8 +174,13 @@ def test_commit_while_a_writer_removes_its_files_is_withdrawn(
 ) -> None:
     a, b = Saver("a", tmp_path), Saver("b", tmp_path)
     is_removed = threading.Event()
-    monkeypatch.setattr(module, "remove_reports", lambda *_: a.reach(a.save(5, "ab")))
-    monkeypatch.setattr(module, "remove_directory", lambda _path: is_removed.set())
+    monkeypatch.setattr(
+        "reknit.worker.state.checkpoints.directory.remove_reports",
+        lambda *_: a.reach(a.save(5, "ab")),
+    )
+    monkeypatch.setattr(
+        "reknit.worker.state.checkpoints.directory.remove_directory", lambda _path: is_removed.set()
+    )
     b.discard(b.reach(b.save(5, "ab")))
     assert is_removed.wait(TIMEOUT)
     assert [type(event) for event in a.events] == [CheckpointCommitted]

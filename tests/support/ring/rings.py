@@ -97,7 +97,7 @@ class Memory(EventSink):
     def post(self, event: Event, *, trace: str = "") -> None:
         self.events.append(event)
 
-    def store(self, record: StepsCommitted, stored: Callable[[], None]) -> None:
+    def publish_record(self, record: StepsCommitted, stored: Callable[[], None]) -> None:
         self.records.append(record)
         stored()
 
@@ -163,6 +163,7 @@ class FakeWorker:
         self.ring_thread = RingThread(
             self.driver, transport=SlicedTransport(shared) if sliced else transport
         )
+        self.driver.attach_network(self.ring_thread)
         self.listener = self.ring_thread.listener
         self.driver.send(
             ev.Initialized(

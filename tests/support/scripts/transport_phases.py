@@ -76,7 +76,7 @@ def train(ring: Any, gate: Gate, *, hold_step: int, **options: Any) -> dict[str,
             reach("reduced_buckets", reducing)
 
     ordered_reduce.BUCKET_BYTES = PIECE
-    _wrap(PartialSlot, "advance", after=lambda slot, _end: reach("backward", slot._step))
+    _wrap(PartialSlot, "advance", after=lambda slot, _end: reach("backward", slot._open.step))
     _wrap(Reduction, "assemble", before=before_assemble)
     _wrap(
         group_transport,

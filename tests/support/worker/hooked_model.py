@@ -101,7 +101,10 @@ class OverlapHarness:
         invalidated.
         """
         try:
-            return sum(self.shared.partial_slot.ready(chunk.end) is not None for chunk in self.cut)
+            return sum(
+                self.shared.partial_slot.take_ready_sums(chunk.end) is not None
+                for chunk in self.cut
+            )
         except LinkBroken:
             return -1
 

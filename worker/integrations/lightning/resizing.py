@@ -109,10 +109,10 @@ class BatchSettings:
         if self._planned_batches is not None and omits_samples:
             samples = self._planned_batches * self._run_plan.samples_per_batch
 
-        fixed_size = self._constraints.fixed_size
-        if fixed_size is None:
-            fixed_size = self._fixed_size_reason(loader)
-        steps = self._apply_constraints(fixed_size=fixed_size, epoch_samples=samples)
+        fixed_size_reason = self._constraints.fixed_size_reason
+        if fixed_size_reason is None:
+            fixed_size_reason = self._fixed_size_reason(loader)
+        steps = self._apply_constraints(fixed_size_reason=fixed_size_reason, epoch_samples=samples)
         if self._accumulation is None:
             self._accumulation = steps
             self._replace(_ACCUMULATION, steps)
@@ -138,8 +138,8 @@ class BatchSettings:
     def check_accumulation(self) -> None:
         """Restrict the job to the planned world size if the script has changed the accumulation."""
         has_changed = self._trainer.accumulate_grad_batches != self._accumulation
-        if has_changed and self._constraints.fixed_size is None:
-            self._apply_constraints(fixed_size=_CHANGING_ACCUMULATION)
+        if has_changed and self._constraints.fixed_size_reason is None:
+            self._apply_constraints(fixed_size_reason=_CHANGING_ACCUMULATION)
 
     def schedule_validation(self) -> None:
         """Make Lightning validate after the next batch if it completes an interval's samples."""
@@ -176,7 +176,7 @@ class BatchSettings:
         """
         reason = self._fixed_accumulation_reason()
         self._constraints = dataclasses.replace(
-            self._constraints, fixed_accumulation=reason, **changes
+            self._constraints, fixed_accumulation_reason=reason, **changes
         )
         return self._planner.apply(self._run_plan, self._script_plan, self._constraints)
 

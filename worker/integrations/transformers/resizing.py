@@ -34,7 +34,7 @@ def keep_global_batch(trainer: Any, loader: Any, handle: TrainerHandle) -> Any:
     samples = None
     if _can_redistribute(loader, script):
         samples = _epoch_samples(loader, plan)
-    constraints = Constraints(fixed_size=reason, epoch_samples=samples)
+    constraints = Constraints(fixed_size_reason=reason, epoch_samples=samples)
     args.gradient_accumulation_steps = planner.apply(plan, script, constraints)
 
     if samples is None or plan.samples_per_batch == script.samples_per_batch:

@@ -121,7 +121,7 @@ class GradientChunkSource(Protocol):
     def partial(self) -> bool:
         """Whether some chunks may become ready before the whole micro-batch is done."""
 
-    def ready(self, end: int) -> Sequence[SlotSum] | None:
+    def take_ready_sums(self, end: int, /) -> Sequence[SlotSum] | None:
         """Return the sums of this worker's micro-batches, or None if these bytes are not ready yet.
 
         Raises:
@@ -129,7 +129,7 @@ class GradientChunkSource(Protocol):
                 wrong.
         """
 
-    def wait(self, end: int) -> None:
+    def wait(self, end: int, /) -> None:
         """Block until these bytes are ready or `partial` changes.
 
         Raises the same errors as `ready`.
@@ -292,9 +292,9 @@ class Reduction:
             self._complete_sums = self.wait_for_sums()
             return self._complete_sums
 
-        while (complete := chunk_source.ready(_ALL_BYTES)) is None:
+        while (complete := chunk_source.take_ready_sums(_ALL_BYTES)) is None:
             if chunk_source.partial:
-                sums = chunk_source.ready(end)
+                sums = chunk_source.take_ready_sums(end)
                 if sums is not None or not blocking:
                     return sums
             chunk_source.wait(end)

@@ -20,7 +20,8 @@ import torch
 
 from reknit._compat import torch_internals
 from reknit._utils.errors import UnsupportedInRingMode, UsageError
-from reknit.worker.ring.replica.tracked import Merge, Tracked
+from reknit.worker.ring.replica.merge_rules import Merge
+from reknit.worker.ring.replica.tracked import Tracked
 
 _FP32_SUMMED_DTYPES = (torch.float32, torch.bfloat16, torch.float16)
 """The dtypes that are summed in fp32."""
@@ -312,7 +313,7 @@ def choose_strategy(
     if dtype in _BYTE_DTYPES and math.prod(shape) > _ROW_WISE_THRESHOLD:
         return FirstSlot(name, form)
     is_ambiguous = slots > 1 and math.prod(form.shape) > 1
-    is_declared = _is_torch_layer(module) or tracked.declares(name)
+    is_declared = _is_torch_layer(module) or tracked.has_merge_rule(name)
     return MeanOfWriters(name, form, needs_declaration=is_ambiguous and not is_declared)
 
 

@@ -121,6 +121,10 @@ class Joining:
             return NO_DIGEST
         return self.weights_digest()
 
+    def is_pending(self, copy: StateCopy) -> bool:
+        """Return whether a copy was accepted, and waits to be loaded."""
+        return self.pending_load is copy
+
     def load_task(self) -> tasks.Restore | tasks.Load | None:
         """Return the task that replaces the training thread's state, if one is due."""
         if self._restore_requested:

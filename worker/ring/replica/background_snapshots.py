@@ -9,6 +9,7 @@ step is committed, which confirms that all workers had equal weights.
 from __future__ import annotations
 
 import contextlib
+import enum
 import threading
 import time
 from collections.abc import Callable
@@ -40,6 +41,18 @@ SnapshotCheck = Callable[[Snapshot], str | None]
 """Returns why a snapshot is invalid, or None if it is valid."""
 
 
+class UnusableSnapshot(LookupError):
+    """Raised when a snapshot cannot be loaded. The tracked objects are then unchanged."""
+
+
+class _Role(enum.Enum):
+    """This worker's part in the node's snapshots. It only advances, in this order."""
+
+    READER = enum.auto()  # It has not obtained the node's lock.
+    ALLOCATING = enum.auto()  # It has the lock, and a thread is allocating the files.
+    WRITER = enum.auto()
+
+
 class _UnsealedSnapshot(NamedTuple):
     step: int
     copy: Future[Snapshot]
@@ -64,10 +77,9 @@ class BackgroundSnapshots:
 
     1. `begin` starts the copy into the older of the two files.
     2. `wait` blocks until the copy is complete.
-    3. `committed` starts a thread that verifies the copy and *seals* it, which makes it valid.
+    3. `seal_async` starts a thread that verifies the copy and *seals* it, which makes it valid.
 
-    `discard` and `clear` cancel the pending snapshot. Snapshots are disabled if the pair has no
-    files, which is also the state after an error.
+    Both `invalidate` methods cancel the pending snapshot. An error disables snapshots permanently.
 
     Args:
         context: This worker's configuration.
@@ -93,10 +105,10 @@ class BackgroundSnapshots:
         # The largest state that has fit into the budget.
         self._checked_size = 0
         self._snapshotter = Snapshotter(tracked, allocate=self._allocate)
-        # The thread that allocates the files. It stays set, and marks this worker as the writer.
-        self._preparing: threading.Thread | None = None
+        self._role = _Role.READER
         self._pending: _UnsealedSnapshot | None = None
-        # Held while a snapshot is sealed or discarded.
+        # Makes the check of `_pending` and the seal atomic with respect to `invalidate`. Only the
+        # training thread sets a new `_pending`, and only while there is none, so it needs no lock.
         self._lock = threading.Lock()
         # The file that the pending snapshot is copied into. The copying thread sets it.
         self._target_file: SnapshotFile | None = None
@@ -106,13 +118,18 @@ class BackgroundSnapshots:
         # The CPU time that the training thread spent on the latest snapshot.
         self._stall_seconds = 0.0
 
+    @property
+    def _is_enabled(self) -> bool:
+        """Whether the agent has provided files, and no error has made this worker drop them."""
+        return bool(self._file_pair.files)
+
     def begin(self, step: int, last: Committed) -> None:
         """Start a snapshot of the state before ``step`` if one is due.
 
         ``last`` is the preceding step.
         """
         is_due = self._pending is None and time.monotonic() >= self._next_due_at
-        if not self._file_pair.files or not is_due or not self._try_to_become_writer():
+        if not self._is_enabled or not is_due or not self._try_to_become_writer():
             return
 
         self._started_at = time.monotonic()
@@ -120,6 +137,7 @@ class BackgroundSnapshots:
         try:
             future = self._snapshotter.begin(step, chain=last.chain, generation=last.generation)
         except StateError:  # The state is not serializable, which `SerializabilityCheck` reports.
+            # Unlike `_disable`, this keeps the earlier snapshots, from which a restart can resume.
             self._file_pair = FilePair()
             return
         self._pending = _UnsealedSnapshot(step, future, self._export_script())
@@ -134,7 +152,7 @@ class BackgroundSnapshots:
         pending = self._pending
         return pending is not None and pending.step == step
 
-    def committed(self, step: int, check: SnapshotCheck = lambda _: None) -> None:
+    def seal_async(self, step: int, check: SnapshotCheck = lambda _: None) -> None:
         """Verify the snapshot from before ``step`` in the background, and mark it as valid.
 
         Args:
@@ -147,13 +165,12 @@ class BackgroundSnapshots:
                 target=self._seal, args=(pending, check), name="snapshot-seal", daemon=True
             ).start()
 
-    def discard(self) -> None:
+    def invalidate_if_writer(self) -> None:
         """Discard the snapshots that this worker took, because its state may have been wrong."""
-        if self._preparing is not None:
-            self.clear()
-        self._pending = None
+        if self._role is not _Role.READER:
+            self.invalidate()
 
-    def clear(self) -> None:
+    def invalidate(self) -> None:
         """Invalidate all snapshots on this node."""
         with self._lock:  # This also cancels a snapshot that is being sealed.
             self._pending = None
@@ -167,14 +184,14 @@ class BackgroundSnapshots:
         """Load a snapshot into the tracked objects, and return it with its sample ledger records.
 
         Raises:
-            LookupError: If the snapshot is unusable. The tracked objects are then unchanged.
+            UnusableSnapshot: If the snapshot is unusable. The tracked objects are then unchanged.
             StateError: If the snapshot does not match the tracked objects.
         """
-        is_writer = self._preparing is not None
+        is_writer = self._role is not _Role.READER
         lock = contextlib.nullcontext(True) if is_writer else self._file_pair.locked_for_reading()
         with lock as is_locked:
             if not is_locked:
-                raise LookupError(
+                raise UnusableSnapshot(
                     f"the snapshot of step {part.step} in the node's memory is being replaced"
                 )
             try:
@@ -182,12 +199,12 @@ class BackgroundSnapshots:
             except (CheckpointError, OSError) as error:
                 if (file := self._file_pair.find(part)) is not None:
                     file.invalidate()  # The next snapshot would otherwise overwrite the intact one.
-                raise LookupError(str(error)) from error
+                raise UnusableSnapshot(str(error)) from error
 
             try:
                 serialization.load(self._tracked, snapshot.layout, snapshot.memory)
             except StateError:  # The next worker then resumes from a checkpoint.
-                self.clear()
+                self.invalidate()
                 raise
             return snapshot, ledger
 
@@ -205,16 +222,16 @@ class BackgroundSnapshots:
 
         The first call that obtains the node's lock starts the allocation.
         """
-        if self._preparing is None:
+        if self._role is _Role.READER:
             if not self._file_pair.lock_for_writing():
                 self._next_due_at = time.monotonic() + _LOCK_RETRY_SECONDS
                 return False
             size = self._snapshotter.measure()
-            self._preparing = threading.Thread(
+            self._role = _Role.ALLOCATING
+            threading.Thread(
                 target=self._prepare, args=(size,), name="snapshot-memory", daemon=True
-            )
-            self._preparing.start()
-        return not self._preparing.is_alive() and bool(self._file_pair.files)
+            ).start()
+        return self._role is _Role.WRITER and self._is_enabled
 
     def _prepare(self, size: int) -> None:
         lower_thread_priority()
@@ -224,6 +241,8 @@ class BackgroundSnapshots:
                 file.allocate(size, pin_for=self._pinning_device)
         except (StateError, OSError) as error:
             self._disable(error)
+        finally:
+            self._role = _Role.WRITER
 
     def _check_size(self, size: int) -> None:
         """Raise `StateError` if the copies of a state of ``size`` bytes exceed the budget."""
@@ -268,5 +287,6 @@ class BackgroundSnapshots:
             self._disable(error)
 
     def _disable(self, error: Exception) -> None:
+        """Free the files. No further snapshot starts, so `_pending` no longer matters."""
         _log.warning("in-memory snapshots are disabled", reason=str(error))
         self._file_pair.release()

@@ -12,15 +12,13 @@ from __future__ import annotations
 import collections
 import contextlib
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from functools import partial
-from typing import NamedTuple
 
 import msgspec
 import xxhash
 
-from reknit._compat import torch_internals
 from reknit._utils.errors import StateError
 from reknit.checkpoint.manifest import (
     INDEX_NUMBER,
@@ -44,18 +42,19 @@ from reknit.events import (
 from reknit.worker.process.script_misuse import print_notice
 from reknit.worker.ring.collective.step_agreement import Committed, SaveActivity
 from reknit.worker.ring.protocol import events as ev
-from reknit.worker.ring.protocol.tasks import StateCopy
 from reknit.worker.ring.runtime.driver import RingDriver
 from reknit.worker.ring.runtime.ledger_queue import LedgerQueue
-from reknit.worker.state.checkpoints.committer import Committer
+from reknit.worker.state.checkpoints.committer import Committer, no_event_log
 from reknit.worker.state.checkpoints.pending import PendingCheckpoint, Share, Stage
 from reknit.worker.state.checkpoints.writer import flat_files
 from reknit.worker.state.snapshots.buffers import Snapshot
 
 from .background_snapshots import BackgroundSnapshots
-from .digest import NO_DIGEST, Named, OptimizerDigest, Tensors, WeightsDigest
+from .copy_verification import CopyVerifier
+from .digest import NO_DIGEST, OptimizerDigest, WeightsDigest
 from .final_checkpoint import FinalCheckpoint
-from .flat_state import views, weights_are_finite
+from .flat_state import weights_are_finite
+from .peer_copies import PeerCopies
 from .snapshotter import Snapshotter
 from .tracked import Tracked
 
@@ -63,11 +62,8 @@ from .tracked import Tracked
 _RECENT_CHECKPOINTS = 8
 
 
-class _Versions(NamedTuple):
-    """The version counters of the tracked tensors, by tensor ID."""
-
-    parameters: dict[int, int]
-    buffers: dict[int, int]
+def _export_nothing() -> bytes:
+    return b""
 
 
 class Checkpointer:
@@ -98,6 +94,7 @@ class Checkpointer:
         checkpoint_step: The step before which the latest checkpoint is taken, if any.
         stall_seconds: The CPU time that the training thread has spent on that checkpoint.
         memory: The snapshots in the node's memory.
+        peer_copies: The copies for joining workers.
     """
 
     def __init__(
@@ -107,32 +104,23 @@ class Checkpointer:
         snapshotter: Snapshotter,
         digests: tuple[WeightsDigest, OptimizerDigest] | None,
         *,
-        export_script: Callable[[], bytes] = bytes,
-        export_ledger: Callable[[], bytes] = bytes,
-        event_log: Callable[[], str] = str,
+        export_script: Callable[[], bytes] = _export_nothing,
+        export_ledger: Callable[[], bytes] = _export_nothing,
+        event_log: Callable[[], str] = no_event_log,
         preloaded_steps: int = 0,
     ) -> None:
         context = driver.context
         self.memory = BackgroundSnapshots(context, tracked, export_ledger, export_script)
         self.checkpoint_step: int | None = None
         self.stall_seconds = 0.0
-        self._digests = digests
+        self.peer_copies = PeerCopies(driver, snapshotter, export_ledger, export_script)
+        self._verifier = CopyVerifier(tracked, digests)
         self._export_script = export_script
         self._worker = context.worker
         self._driver = driver
         self._preloaded_steps = preloaded_steps
         self._tracked = tracked
         self._snapshotter = snapshotter
-        self._export_ledger = export_ledger
-
-        # From the start of the copy in progress.
-        self._versions_at_copy: _Versions | None = None
-        # The latest step in which the script modified the state after a copy had started.
-        self._changed_step: int | None = None
-        # The step whose copy may be inconsistent, because the weights changed while it was taken.
-        self._torn_step: int | None = None
-        # Whether the script modifies weights before its micro-batch loop.
-        self._changes_weights_early = False
 
         self._is_enabled = bool(context.checkpoint_dir)
         self._committer = Committer(
@@ -154,7 +142,7 @@ class Checkpointer:
         self._unverified_digests: dict[PendingCheckpoint, Sequence[int]] = {}
         # The latest metric of `--keep-best`, by step.
         self._evaluations: dict[int, dict[str, float]] = {}
-        driver.save_activity = self._activity
+        driver.watch_save_activity(self._activity)
 
     def on_event(self, event: Event) -> None:
         """Handle an event of the job. This runs on the bus thread."""
@@ -165,12 +153,11 @@ class Checkpointer:
             case CheckpointCommitted() if run_of(event.checkpoint) == run:
                 self._driver.send(ev.Saved(event.step))
             case CheckpointRestored() if event.run == run and event.checkpoint:
-                self._committer.resumed_from = event.checkpoint
+                self._committer.record_resume(event.checkpoint)
             case CheckpointFailed() if not is_final_checkpoint(event.checkpoint):
                 for pending in tuple(self._recent_checkpoints):
                     if pending.checkpoint == event.checkpoint and pending.error is None:
-                        pending.error = event.reason
-                        self._committer.discard(pending)
+                        self._committer.record_peer_error(pending, event.reason)
         self._final.on_event(event)
 
     def schedule(self, committed: Committed) -> None:
@@ -180,9 +167,9 @@ class Checkpointer:
                 if pending.step < committed.step:
                     self._committer.expect_no_more_reports(pending)
         if committed.decision.checkpoint:
-            self._schedule(committed)
+            self._take_after(committed)
 
-    def _schedule(self, committed: Committed) -> None:
+    def _take_after(self, committed: Committed) -> None:
         self._scheduled_after = committed
         self.checkpoint_step = committed.step + 1
 
@@ -214,31 +201,19 @@ class Checkpointer:
         if last is not None and step != self.checkpoint_step:
             self.memory.begin(step, last)
 
-        self._versions_at_copy = None
-        if self._is_copying(step):
-            if self._changes_weights_early:
-                self.wait()
-            self._versions_at_copy = self._tensor_versions()
+        is_copying = self._is_copying(step)
+        if is_copying and self._verifier.must_block_script:
+            self.wait()
+        self._verifier.begin_step(is_copying=is_copying)
 
     def before_micro_batches(self, step: int) -> None:
-        """Check whether the script has modified the state while it is being copied.
+        """Check whether the script has modified the state while it is being copied."""
+        if self._is_copying(step):
+            self._verifier.detect_changes(step)
 
-        Such a copy cannot be compared with the step's digests. If the script modified weights
-        without waiting for the copy, the copy may be inconsistent and is discarded.
-        """
-        before = self._versions_at_copy
-        if before is None or not before.parameters or not self._is_copying(step):
-            return
-        current = self._tensor_versions()
-        if current == before:
-            return
-
-        self._changed_step = step
-        common = before.parameters.keys() & current.parameters.keys()
-        weights_changed = any(before.parameters[key] != current.parameters[key] for key in common)
-        if weights_changed and not self._changes_weights_early:
-            self._changes_weights_early = True
-            self._torn_step = step
+    def add_stall(self, seconds: float) -> None:
+        """Add CPU time of the training thread to the cost of the latest checkpoint."""
+        self.stall_seconds += seconds
 
     def record_evaluation(self, step: int, value: float) -> None:
         """Record the metric of ``--keep-best`` for the state before ``step``."""
@@ -248,7 +223,7 @@ class Checkpointer:
         """Take a checkpoint of the state that was just evaluated, which may be the best so far."""
         step = committed.step + 1
         if self._is_enabled and self.checkpoint_step != step:
-            self._schedule(committed)
+            self._take_after(committed)
             if next_step_started:
                 self.start_checkpoint(step)
         self.wait()  # The script can modify the weights before its micro-batch loop.
@@ -280,9 +255,9 @@ class Checkpointer:
             pending, _ = self._unverified_digests.popitem()
             self._committer.discard(pending)
         # Only the earlier copies are invalid, because the script is blocked now.
-        if self._torn_step == state.total:
-            self.memory.discard()
-            self._torn_step = None
+        if self._verifier.is_torn(state.total):
+            self.memory.invalidate_if_writer()
+            self._verifier.forget_torn_copy()
 
         try:
             return self._final.save(last, self._max_writers(size), partial(self._copy_final, last))
@@ -301,7 +276,7 @@ class Checkpointer:
         self.wait()
         agreed = self._driver.state.digests(step)
         self.confirm(step, *agreed)
-        if problem := self._describe_mismatch(step, snapshot.digests, agreed):
+        if problem := self._verifier.describe_mismatch(step, snapshot.digests, agreed):
             raise StateError(problem)
         return self._make_pending(snapshot, last, checkpoint, writers, self._export_script())
 
@@ -353,21 +328,6 @@ class Checkpointer:
             else:
                 self._snapshotter.measure()
 
-    def copy_for_joining_workers(self, step: int, chain: int) -> None:
-        """Copy the state before ``step`` for all joining workers that wait for it."""
-        generation = self._driver.state.generation
-        ledger = self._export_ledger()
-        self._driver.send(ev.CopyStarted(step))
-        try:
-            script = self._export_script()
-            future = self._snapshotter.begin(
-                step, chain=chain, generation=generation, for_joining_workers=True
-            )
-        except StateError as error:  # Every other worker would fail in the same way.
-            self._driver.send(ev.CopyFailed(str(error), permanent=True))
-            return
-        future.add_done_callback(lambda finished: self._serve_copy(finished, ledger, script))
-
     def wait(self) -> None:
         """Wait until all background copies are done, so that the weights can be modified."""
         self._snapshotter.wait()
@@ -380,17 +340,12 @@ class Checkpointer:
 
     def _copy(self, committed: Committed, writers: Sequence[str]) -> Future[Snapshot]:
         """Start to copy and hash this worker's share of the state after ``committed``."""
-        digest = None
-        if self._digests is not None:
-            weights, optimizers = self._digests
-            weights.renew()
-            digest = partial(_digests_of, weights.reader(), optimizers)
         return self._snapshotter.begin(
             committed.step + 1,
             chain=committed.chain,
             generation=committed.generation,
             part=partial(self._assigned_bytes, writers),
-            digest=digest,
+            digest=self._verifier.make_hasher(),
         )
 
     def _write(
@@ -450,31 +405,20 @@ class Checkpointer:
     def _is_copying(self, step: int) -> bool:
         return self.checkpoint_step == step or self.memory.is_pending(step)
 
-    def _tensor_versions(self) -> _Versions:
-        return _Versions(
-            parameters=_versions_of(self._tracked.parameters()),
-            buffers=_versions_of(self._tracked.buffers()),
-        )
-
     def _is_finite(self, snapshot: Snapshot) -> bool:
         parameters = {name for name, _ in self._tracked.parameters()}
         return weights_are_finite(snapshot.layout, snapshot.memory, parameters, snapshot.first)
 
-    def confirm(self, step: int, weights: int, state: int) -> None:
-        """Verify the copies of the state before ``step`` against the workers' agreed digests.
-
-        ``weights`` and ``state`` are the digests of the weights and of the optimizers.
-        """
-        # If the script changed the state after the copy started, the digests describe another
-        # state.
-        if step == self._changed_step:
-            weights = NO_DIGEST
-            state = NO_DIGEST
+    def confirm(self, step: int, weights_digest: int, optimizer_digest: int) -> None:
+        """Verify the copies of the state before ``step`` against the workers' agreed digests."""
+        if self._verifier.was_changed(step):  # The digests then describe a different state.
+            weights_digest = NO_DIGEST
+            optimizer_digest = NO_DIGEST
 
         due = [pending for pending in self._unverified_digests if pending.step <= step]
         for pending in due:
-            problem = self._describe_mismatch(
-                step, self._unverified_digests.pop(pending), (weights, state)
+            problem = self._verifier.describe_mismatch(
+                step, self._unverified_digests.pop(pending), (weights_digest, optimizer_digest)
             )
             if pending.step < step:
                 problem = "it has missed the step that verifies its snapshot"
@@ -485,44 +429,17 @@ class Checkpointer:
             # The script may have evaluated after the copy.
             pending.evaluation = self._evaluations.get(step)
             self._committer.mark_verified(pending)
-        self.memory.committed(step, partial(self._check_memory_snapshot, weights))
-
-    def _check_memory_snapshot(self, agreed: int, snapshot: Snapshot) -> str | None:
-        actual = NO_DIGEST
-        if agreed != NO_DIGEST and self._digests is not None:
-            weights, _ = self._digests
-            # The script may have replaced layers since the copy was taken.
-            with contextlib.suppress(KeyError, ValueError):
-                digest_of = weights.reader()
-                actual = digest_of(views(snapshot.layout, snapshot.memory))
-        return self._describe_mismatch(snapshot.step, (actual,), (agreed,))
+        self.memory.seal_async(step, partial(self._verifier.check_memory_snapshot, weights_digest))
 
     def discard(self) -> None:
         """Discard pending snapshots and fail their checkpoints, after loading a peer's state."""
-        self.memory.discard()
+        self.memory.invalidate_if_writer()
         self._evaluations = {}
         while self._unverified_digests:
             pending, _ = self._unverified_digests.popitem()
             self._committer.record_error(
                 pending, f"the state of {self._worker} differed from that of its peers"
             )
-
-    def _describe_mismatch(
-        self, step: int, actual: Sequence[int], agreed: Sequence[int]
-    ) -> str | None:
-        """Return why the snapshot of ``step`` is invalid, or None if it is valid."""
-        if step == self._torn_step:
-            return (
-                "the script modified the weights during the snapshot; later snapshots will block "
-                "the script until they are complete"
-            )
-        comparable = [pair for pair in zip(actual, agreed, strict=True) if NO_DIGEST not in pair]
-        if any(digest != expected for digest, expected in comparable):
-            return (
-                "its snapshot does not match the digest that the workers agreed on, which may "
-                "indicate faulty memory"
-            )
-        return None
 
     def _max_writers(self, total: int) -> int:
         """Return the number of writers beyond which further writers would have no file."""
@@ -544,29 +461,6 @@ class Checkpointer:
         start, _ = chunk_span(total, chunk_bytes, chunks[0])
         _, end = chunk_span(total, chunk_bytes, chunks[-1])
         return range(start, end)
-
-    def _serve_copy(self, finished: Future[Snapshot], ledger: bytes, script: bytes) -> None:
-        error = finished.exception()
-        if error is not None:  # The joining workers then try a different source.
-            self._driver.send(ev.CopyFailed(f"the snapshot failed: {error}"))
-            return
-        snapshot = finished.result()
-        layout = snapshot.layout.encode()
-        copy = StateCopy(snapshot.step, snapshot.chain, layout, snapshot.memory, ledger, script)
-        self._driver.send(ev.CopyFinished(copy))
-
-
-def _versions_of(tensors: Iterable[Named]) -> dict[int, int]:
-    return {id(tensor): torch_internals.tensor_version(tensor) for _, tensor in tensors}
-
-
-def _digests_of(
-    weights: Callable[[Tensors], int], optimizers: OptimizerDigest, tensors: Tensors
-) -> tuple[int, int]:
-    try:
-        return weights(tensors), optimizers.of(tensors)
-    except KeyError:  # The script has replaced layers, so the names differ.
-        return NO_DIGEST, NO_DIGEST
 
 
 def verified_steps(

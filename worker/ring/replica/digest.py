@@ -2,7 +2,9 @@
 
 The digest covers all parameters of the tracked modules, and their buffers as they were before the
 step's forward passes. CPU tensors are hashed in place, in a fixed order and without holding the
-GIL. For a tensor on an accelerator, only its checksum is copied to the host and hashed.
+GIL. For a tensor on an accelerator, only its checksum is copied to the host and hashed. That
+checksum consists of *row sums*: one 64-bit integer for each row of the tensor's bytes (see
+``checksums``).
 """
 
 from __future__ import annotations
@@ -26,10 +28,13 @@ Tensors = Mapping[str, torch.Tensor]
 Each may be a live tensor or a copy on the host.
 """
 
+Checksums = Mapping[int, torch.Tensor]
+"""The row sums of the tensors on accelerators, by tensor ID."""
+
 NO_DIGEST = 0
 """Stands for a digest that was not computed. No real digest has this value."""
 SPOTS = 8
-"""The number of positions that `WeightsDigest.sketch` samples."""
+"""The number of positions that a sketch samples."""
 _SPOT_BYTES = 64
 _FAST_PATH_DTYPES = frozenset({torch.float32, torch.int64, torch.bool})
 
@@ -38,36 +43,35 @@ class _ParameterBytes(NamedTuple):
     """The bytes that are hashed for a parameter, which are cached between steps."""
 
     parameter: torch.Tensor
-    pointer: int | None  # The address that `data` is a view of, or None if `data` is a copy.
+    # If `data` is a view of the parameter, it is reused while the parameter has this address. All
+    # other data, such as a copy or a checksum, has no address and is replaced in each step.
+    pointer: int | None
     data: memoryview
 
 
 class WeightsDigest:
     """Computes digests of parameters and buffers.
 
-    In each step, call `renew` and `start`, wait for the downloads, and then call `take` and
-    `sketch`. Without `start`, `take` downloads the checksums itself.
+    Call `renew` first if the model's structure may have changed.
 
     Args:
         parameters: The (name, parameter) pairs, in the order of the serialized layout.
-        names: The names of the buffers, in the order in which ``buffers`` returns them.
+        buffer_names: The names of the buffers, in the order in which ``buffers`` returns them.
         buffers: Returns the buffers' values from before the step.
-        find_changes: Returns the new (parameters, names) if the model's structure has changed, and
-            None otherwise.
+        find_changes: Returns the new (parameters, buffer_names) if the model's structure has
+            changed, and None otherwise.
     """
 
     def __init__(
         self,
         parameters: Sequence[Named],
-        names: Sequence[str] = (),
+        buffer_names: Sequence[str] = (),
         buffers: Callable[[], Sequence[torch.Tensor]] = tuple,
         find_changes: Callable[[], tuple[Sequence[Named], Sequence[str]] | None] = lambda: None,
     ) -> None:
         self._buffers = buffers
         self._find_changes = find_changes
-        # By tensor ID, between `start` and `take`.
-        self._checksums: dict[int, torch.Tensor] | None = None
-        self._set_tensors(parameters, names)
+        self._set_tensors(parameters, buffer_names)
 
     def renew(self) -> None:
         """Refresh the list of tensors to hash if modules were added or removed.
@@ -78,34 +82,39 @@ class WeightsDigest:
         if changes is not None:
             self._set_tensors(*changes)
 
-    def _set_tensors(self, parameters: Sequence[Named], names: Sequence[str]) -> None:
+    def _set_tensors(self, parameters: Sequence[Named], buffer_names: Sequence[str]) -> None:
         self.parameters = [parameter for _, parameter in parameters]
-        self._names = [name for name, _ in parameters] + list(names)
+        self._names = [name for name, _ in parameters] + list(buffer_names)
         self._cache = [
             _ParameterBytes(parameter, None, memoryview(b"")) for parameter in self.parameters
         ]
 
-    def start(self, downloads: Downloads) -> None:
-        """Start to download the checksums of the tensors on accelerators, for the next `take`."""
+    def start(self, downloads: Downloads) -> Checksums:
+        """Return the checksums of the tensors on accelerators, which ``downloads`` fills in."""
         tensors = [tensor for tensor in (*self.parameters, *self._buffers()) if not tensor.is_cpu]
         sums = download_row_sums([_flat(tensor) for tensor in tensors], downloads)
-        self._checksums = {
+        return {
             id(tensor): checksum.view(torch.uint8)
             for tensor, checksum in zip(tensors, sums, strict=True)
         }
 
-    def take(self) -> int:
+    def compute_with_sketch(self, checksums: Checksums | None = None) -> tuple[int, int]:
+        """Return the result of `compute`, and a sketch of the same bytes (see `_sketch`)."""
+        digest = self.compute(checksums)
+        return digest, self._sketch()
+
+    def compute(self, checksums: Checksums | None = None) -> int:
         """Return a nonzero hash of the parameters and buffers.
 
         No other thread may modify them during the call.
+
+        Args:
+            checksums: The downloaded result of `start`. By default, this method downloads them.
         """
-        if self._checksums is None:
+        if checksums is None:
             downloads = Downloads()
-            self.start(downloads)
+            checksums = self.start(downloads)
             downloads.wait()
-        checksums = self._checksums
-        assert checksums is not None
-        self._checksums = None
 
         hasher = xxhash.xxh3_64()
         cache = self._cache
@@ -120,12 +129,14 @@ class WeightsDigest:
             hasher.update(_raw(checksums.get(id(buffer), buffer)))
         return hasher.intdigest() or 1
 
-    def sketch(self) -> int:
+    def _sketch(self) -> int:
         """Return 8 bytes, each of which hashes a small region of the trained parameters.
 
         It distinguishes two causes of a mismatch between workers: a flipped bit changes at most one
         byte, while a different optimizer update changes nearly all of them. The result is never 0.
-        Call this after `take`.
+
+        The regions are spread over the parameters and within them. For example, with 16 parameters,
+        byte 3 hashes the region that starts 3/8 into parameter 6.
         """
         trained = [entry for entry in self._cache if entry.parameter.requires_grad and entry.data]
         if not trained:
@@ -141,8 +152,8 @@ class WeightsDigest:
             sketch[spot] = xxhash.xxh3_64_intdigest(data[start : start + size]) & 0xFF
         return int.from_bytes(sketch) or 1
 
-    def reader(self) -> Callable[[Tensors], int]:
-        """Return a function that hashes a state's weights, as `take` would after loading them.
+    def make_state_hasher(self) -> Callable[[Tensors], int]:
+        """Return a function that hashes a state's weights, as `compute` would after loading them.
 
         The function uses the current list of tensors, and raises `KeyError` if the state lacks one
         of them.
@@ -183,7 +194,7 @@ class OptimizerDigest:
         self._prefixes = tuple(f"{name}." for name in tracked.optimizers())
         self._uses_checksums = not all(parameter.is_cpu for _, parameter in tracked.parameters())
 
-    def take(self) -> int:
+    def compute(self) -> int:
         """Return a nonzero hash of the optimizers' state tensors.
 
         No other thread may modify them during the call.
@@ -193,10 +204,10 @@ class OptimizerDigest:
         """
         captured = capture(self._tracked.items, self._tracked.saved(), gradients=False)
         paths = (stored.path for stored in captured.description.tensors)
-        return self.of(dict(zip(paths, captured.tensors, strict=True)))
+        return self.compute_for(dict(zip(paths, captured.tensors, strict=True)))
 
-    def of(self, tensors: Tensors) -> int:
-        """Return the hash of a state's optimizer tensors, as `take` would after loading them."""
+    def compute_for(self, tensors: Tensors) -> int:
+        """Return the hash of a state's optimizer tensors, as `compute` would after loading them."""
         selected = [tensor for path, tensor in tensors.items() if path.startswith(self._prefixes)]
         total_bytes = sum(tensor.nbytes for tensor in selected)
         parts = (_flat(tensor.contiguous()) for tensor in selected)

@@ -9,6 +9,7 @@ import math
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
+from typing import NamedTuple
 
 from reknit.checkpoint.manifest import final_checkpoint_id, run_of
 from reknit.events import (
@@ -31,6 +32,16 @@ _POLL_INTERVAL = 0.05
 
 CopyShare = Callable[[str, Sequence[str]], PendingCheckpoint]
 """Copies this worker's share of the final state, given the checkpoint's ID and its writers."""
+
+
+class _Outcome(NamedTuple):
+    """How the wait for the final checkpoint has ended."""
+
+    unreported_error: str | None
+
+
+_SAVED = _Outcome(unreported_error=None)
+_UNSHARED = _Outcome(unreported_error=None)  # A `CheckpointFailed` event has reported it.
 
 
 class FinalCheckpoint:
@@ -65,7 +76,8 @@ class FinalCheckpoint:
             case WorkerDying() | WorkerExited() | WorkerFinished() if state.step >= state.total:
                 self._ended_incarnations.add((event.worker, event.incarnation))
             case AgentLeft() if state.step >= state.total:
-                members = state.surviving_members()
+                with self._driver.lock:
+                    members = state.surviving_members()
                 self._ended_incarnations.update(
                     (member.worker, member.incarnation)
                     for member in members
@@ -73,30 +85,22 @@ class FinalCheckpoint:
                 )
 
     def save(self, last: Committed, max_writers: int, copy_share: CopyShare) -> str | None:
-        """Save the state after the step ``last``. Return the reason if that fails, or else None.
+        """Save the state after the step ``last``, and return any error that must be reported.
 
         Each attempt has a fixed list of writers. If one of them is lost, the attempt is abandoned,
         and the survivors start a new one after it has ended. An attempt that fails without such a
-        loss is not repeated. An unshared directory is reported as an event, so it also returns
-        None.
+        loss is not repeated.
         """
-        state = self._driver.state
         committer = self._committer
         deadlines = {earlier: self._deadline_of(earlier) for earlier in committer.unfinished}
         pending = self._start(last, self._writers(last)[:max_writers], copy_share)
-        committer.progress_at = time.monotonic()
+        committer.reset_stall_timer()
         try:
             while True:
+                # With a second read, a commit between the two reads would look like a failure.
                 has_ended = pending.has_ended
-                if has_ended and pending.is_committed:
-                    return None
-                if state.saved_step >= state.total or self._is_unshared:
-                    return None
-                if state.remaining_grace(time.monotonic()) <= 0:
-                    return pending.error or "it was not committed within the grace period"
-                if committer.seconds_until_outage() <= 0:
-                    directory = self._driver.context.checkpoint_dir
-                    return pending.error or f"timed out waiting for {directory}"
+                if (outcome := self._outcome(pending, has_ended=has_ended)) is not None:
+                    return outcome.unreported_error
 
                 writers = self._writers(last)[:max_writers]
                 if writers == pending.writers and has_ended:
@@ -111,6 +115,21 @@ class FinalCheckpoint:
                 self._pause(pending)
         finally:
             committer.cancel(pending)
+
+    def _outcome(self, pending: PendingCheckpoint, *, has_ended: bool) -> _Outcome | None:
+        """Return why no further attempt is needed or possible, or None to continue."""
+        state = self._driver.state
+        is_committed = has_ended and pending.is_committed
+        if is_committed or state.saved_step >= state.total:
+            return _SAVED
+        if self._is_unshared:
+            return _UNSHARED
+        if state.remaining_grace(time.monotonic()) <= 0:
+            return _Outcome(pending.error or "it was not committed within the grace period")
+        if self._committer.seconds_until_outage() <= 0:
+            directory = self._driver.context.checkpoint_dir
+            return _Outcome(pending.error or f"timed out waiting for {directory}")
+        return None
 
     def _writers(self, last: Committed) -> list[str]:
         """Return the surviving owners of the last step, or else one member such as a spare."""
@@ -141,9 +160,7 @@ class FinalCheckpoint:
             pending = PendingCheckpoint(
                 checkpoint=checkpoint, step=step, generation=last.generation, writers=writers
             )
-        pending.is_final = True
-        pending.awaits_commit = True
-        self._committer.start(pending)
+        self._committer.start_final(pending)
         return pending
 
     def _abandon(self, pending: PendingCheckpoint) -> None:

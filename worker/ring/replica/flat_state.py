@@ -32,6 +32,7 @@ def write(captured: Capture, memory: Memory, part: range | None = None) -> None:
     """
     if part is None:
         part = range(captured.layout.total)
+    assert not memoryview(memory).readonly, "`_as_buffer` would copy read-only memory"
     buffer = _as_buffer(memory)
     if len(buffer) < len(part):
         raise StateError(f"the buffer has {len(buffer)} bytes, but the state needs {len(part)}")
@@ -44,7 +45,7 @@ def write(captured: Capture, memory: Memory, part: range | None = None) -> None:
 
 
 def views(layout: Layout, memory: Memory) -> dict[str, torch.Tensor]:
-    """Return views of the tensors in a serialized state, by their names in the layout."""
+    """Return the tensors in a serialized state by name, as views unless ``memory`` is read-only."""
     flat = torch.from_numpy(_as_buffer(memory))
     return {
         entry.path: _as_tensor(flat[entry.offset : entry.offset + entry.size], entry)
@@ -52,7 +53,7 @@ def views(layout: Layout, memory: Memory) -> dict[str, torch.Tensor]:
     }
 
 
-def as_copied(captured: Capture, memory: Memory, part: range) -> dict[str, torch.Tensor]:
+def verify_and_view_copy(captured: Capture, memory: Memory, part: range) -> dict[str, torch.Tensor]:
     """Return the captured tensors by name, using the copy of each one that `write` fully copied.
 
     A digest of the result verifies a partial copy against the digest of the whole state. The range

@@ -56,13 +56,15 @@ def save(request: RingSave, announce: _Announce) -> None:
 
     root = storage_path(context.checkpoint_dir)
     # Every node has the whole state, and the broker may be unavailable, so the storage elects the
-    # writer. The name ensures that neither a lost node nor one with an outdated snapshot blocks the
-    # other savers.
+    # writer. The name contains the snapshot's generation, so that a node with an outdated snapshot
+    # makes a different claim. It also contains the job's current generation, so that a claim that a
+    # lost node has left behind does not apply to later saves.
     claim_name = saver_claim_name(context.run, snapshots[0].generation, request.generation)
     claim = root / context.job / claim_name
     if not _create_claim(claim, context.node) and not _owns_claim(claim, context.node):
         while claim.exists():  # A scheduler may kill all nodes as soon as one of them exits.
             time.sleep(_CLAIM_POLL_INTERVAL)
+        # This node does not take over if the writer has failed: each claim has only one writer.
         return
 
     try:
@@ -135,6 +137,7 @@ def _save_if_newer(
     chunk_bytes = committer.writer.chunk_bytes(snapshot.layout.total)
     chunks = chunk_count(snapshot.layout.total, chunk_bytes)
     files = flat_files(snapshot, file_numbers(chunks), chunk_bytes)
+    # Without the model, all tensors count as buffers, which are checked for NaN but not for Inf.
     is_finite = partial(weights_are_finite, snapshot.layout, snapshot.memory, parameters=())
     saver_id = secrets.randbits(_SAVER_ID_BITS)
     pending = PendingCheckpoint(

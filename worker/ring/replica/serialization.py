@@ -58,7 +58,7 @@ def capture(tracked: Tracked) -> Capture:
 
     Raise `StateError` if a value is untracked or cannot be serialized.
     """
-    tracked.check()
+    tracked.check_optimizer_parameters()
     if tracked.unresumable_reason:
         raise StateError(tracked.unresumable_reason)
 
@@ -108,8 +108,7 @@ def load(tracked: Tracked, layout: Layout, data: Memory | ReadRange) -> None:
 
     saved = FlatState(skeleton, layout, data, has_accelerator=tracked.items.device() is not None)
     restorer = Restorer(tracked.items, saved)
-    _, encoded, *_ = skeleton.items[RING]
-    ring = restorer.decode(encoded)
+    ring = restorer.decode(_encoded_value(skeleton.items[RING]))
     _restore_groups(tracked, skeleton, ring["initial_groups"])
 
     # If the script now starts with other frozen parameters than the saved run did, its choice takes
@@ -123,6 +122,12 @@ def load(tracked: Tracked, layout: Layout, data: Memory | ReadRange) -> None:
     for parameter, requires_grad in chosen:
         parameter.requires_grad_(requires_grad)
     tracked.caches = set(ring["caches"])
+
+
+def _encoded_value(item: Any) -> Any:
+    """Return the value in an item of a skeleton, which starts with its kind and that value."""
+    _kind, encoded, *_ = item
+    return encoded
 
 
 def _restore_groups(
@@ -145,8 +150,8 @@ def _names_to_load(tracked: Tracked, skeleton: Skeleton) -> set[str]:
 
     Raise `StateError` if it declares other objects.
     """
-    declared = set(tracked.saved())
-    saved = set(skeleton.declared)
+    declared = set(tracked.saved())  # The items that this script would save.
+    saved = set(skeleton.declared)  # The items of the script that wrote the state.
     # The accumulation schedule may be added or removed when a run is resumed.
     if ROUNDS not in declared:
         saved.discard(ROUNDS)
@@ -155,7 +160,10 @@ def _names_to_load(tracked: Tracked, skeleton: Skeleton) -> set[str]:
     saved_values = {
         name for name, (kind, *_) in skeleton.items.items() if kind in ("value", "declared value")
     }
-    if saved - saved_values - {ROUNDS} != declared - declared_values - {ROUNDS}:
+    # Plain values may be added or removed, but both scripts must have the same other objects.
+    saved_objects = saved - saved_values - {ROUNDS}
+    declared_objects = declared - declared_values - {ROUNDS}
+    if saved_objects != declared_objects:
         raise StateError(
             f"the saved state contains {sorted(saved)}, but the script declares {sorted(declared)}"
         )
@@ -198,7 +206,7 @@ def digest(tracked: Tracked, *, optimizers: bool = True) -> int:
         check_tensor(tensor, path)
         hasher.update(f"{dtype_name(tensor.dtype)} {tuple(tensor.shape)};".encode())
         hasher.update(raw(tensor).data)
-        return 0
+        return 0  # `Encoder` expects the tensor's index, but its output is not used here.
 
     for name, parameter in tracked.parameters():
         take(parameter, name)
@@ -227,7 +235,7 @@ def differences(tracked: Tracked, layout: Layout) -> list[str]:
     for name, state in states.items():
         if name not in items:
             continue
-        _, encoded, *_ = items[name]
+        encoded = _encoded_value(items[name])
         saved_state = decode(encoded, lambda _: torch.empty(0))
         saved_values = dict(_scalars(saved_state, name))
         for path, value in _scalars(state, name):

@@ -1,4 +1,8 @@
-"""The format of a ring mode snapshot: one part, with the flat state and then its description."""
+"""The format of a ring mode snapshot: the flat state, followed by its description.
+
+Snapshot files hold one *part* for each rank. All ring workers have the same state, so their
+snapshot is a single part, which is labeled as rank 0 of 1.
+"""
 
 from __future__ import annotations
 
@@ -18,10 +22,10 @@ from reknit.worker.state.snapshots.store import FilePair
 
 
 class _Description(msgspec.Struct, frozen=True):
-    layout: bytes
-    script: bytes
-    ledger: bytes
-    chain: int
+    layout: bytes  # The encoded `Layout`, which locates each tensor in the flat state.
+    script: bytes  # The serialized position in an iterable dataset.
+    ledger: bytes  # The step records that may not be in the event log yet.
+    chain: int  # The rolling hash of all results in this state.
     checksum: int  # Of the flat state.
 
 
@@ -73,7 +77,7 @@ def read(pair: FilePair, part: Part, *, copy: bool = False) -> tuple[Snapshot, b
             f"/proc/self/fd/{file.descriptor}", np.uint8, size, offset=DATA_OFFSET
         ).data
     else:
-        memory = file.allocate(size).data
+        memory = file.allocate(size).data  # This maps the existing bytes without changing them.
 
     encoded = os.pread(file.descriptor, part.description_size, DATA_OFFSET + size)
     if _checksum(encoded) != part.description_digest:

@@ -13,7 +13,7 @@ copied immediately in `begin`, because the forward pass modifies them.
 A snapshot for a checkpoint holds only the byte range that this worker writes. If the state is small
 enough, its memory is faulted in ahead of time (`prepare`) and reused, because a copy into new pages
 is much slower than one into mapped pages. A snapshot for a joining worker uses separate memory,
-which is allocated when that worker connects (`ready`) and freed afterwards.
+which is allocated when that worker connects (`reserve_for_joining_worker`) and freed afterwards.
 """
 
 from __future__ import annotations
@@ -34,11 +34,15 @@ from reknit.worker.process.accelerator import side_streams
 from reknit.worker.state.snapshots.buffers import Snapshot, SnapshotMemory
 
 from .digest import NO_DIGEST, Tensors
-from .flat_state import as_copied, write
+from .flat_state import verify_and_view_copy, write
 from .serialization import Capture, capture
 from .tracked import Tracked
 
 _log = log.get("checkpoint")
+
+
+def _whole_state(size: int) -> range:
+    return range(size)
 
 
 class Snapshotter:
@@ -49,7 +53,7 @@ class Snapshotter:
     Args:
         spill: The directory to use if memory is short. Defaults to the system's temporary
             directory.
-        warm_up_to: The size in bytes of the largest state for which a buffer is kept between
+        max_cached_bytes: The size in bytes of the largest state for which a buffer is kept between
             snapshots.
         allocate: Returns the buffer for a snapshot of the given number of bytes, instead of
             anonymous memory.
@@ -60,16 +64,17 @@ class Snapshotter:
         tracked: Tracked,
         *,
         spill: Path | None = None,
-        warm_up_to: int = 0,
+        max_cached_bytes: int = 0,
         allocate: Callable[[int], memoryview] | None = None,
     ) -> None:
         self._tracked = tracked
         self._spill = spill
         self._allocate = allocate
-        self._warm_up_to = warm_up_to
+        self._max_cached_bytes = max_cached_bytes
         # At most one buffer, which is kept for the next checkpoint.
         self._idle_buffers: list[SnapshotMemory] = []
-        # The buffers that `ready` has reserved, for as long as its callers refer to them.
+        # The buffers that `reserve_for_joining_worker` has reserved, for as long as its callers
+        # refer to them.
         self._reserved_buffers: weakref.WeakSet[SnapshotMemory] = weakref.WeakSet()
         # The size of the state in bytes, or 0 until it has been measured.
         self._size = 0
@@ -86,12 +91,12 @@ class Snapshotter:
         self._size = capture(self._tracked).layout.total
         return self._size
 
-    def prepare(self, part: Callable[[int], range] = range) -> None:
+    def prepare(self, part: Callable[[int], range] = _whole_state) -> None:
         """Allocate the buffer that is kept between snapshots, if any, in the background.
 
         See `begin` for ``part``.
         """
-        if self.measure() > self._warm_up_to:
+        if self.measure() > self._max_cached_bytes:
             return
         if self._preparing is not None:
             self._preparing.join()
@@ -101,8 +106,8 @@ class Snapshotter:
         )
         self._preparing.start()
 
-    def ready(self) -> object:
-        """Reserve memory for a joining worker's snapshot while the result is referenced."""
+    def reserve_for_joining_worker(self) -> SnapshotMemory | None:
+        """Reserve a snapshot's memory while the result is referenced. Return None on failure."""
         memory = SnapshotMemory(self._spill)
         try:
             memory.reserve(self._size)
@@ -121,7 +126,7 @@ class Snapshotter:
         *,
         chain: int,
         generation: int,
-        part: Callable[[int], range] = range,
+        part: Callable[[int], range] = _whole_state,
         digest: Callable[[Tensors], tuple[int, int]] | None = None,
         for_joining_workers: bool = False,
     ) -> Future[Snapshot]:
@@ -156,7 +161,7 @@ class Snapshotter:
             write(captured, memory, span)
             digests = (NO_DIGEST, NO_DIGEST)
             if digest is not None:
-                digests = digest(as_copied(captured, memory, span))
+                digests = digest(verify_and_view_copy(captured, memory, span))
             seconds = time.thread_time() - started
             return Snapshot(
                 step,
@@ -188,7 +193,7 @@ class Snapshotter:
 
         release: Callable[[SnapshotMemory], None]
         if for_joining_workers:
-            memory = self._take_ready(size)
+            memory = self._take_reserved(size)
             release = SnapshotMemory.drop
         else:
             if self._preparing is not None:
@@ -216,7 +221,7 @@ class Snapshotter:
         with self._lock:
             return self._idle_buffers.pop() if self._idle_buffers else SnapshotMemory(self._spill)
 
-    def _take_ready(self, size: int) -> SnapshotMemory:
+    def _take_reserved(self, size: int) -> SnapshotMemory:
         """Take the smallest reserved buffer that is large enough, or else create a new one."""
         with self._lock:
             fitting = [memory for memory in self._reserved_buffers if memory.size >= size]
@@ -229,7 +234,7 @@ class Snapshotter:
     def _keep(self, memory: SnapshotMemory) -> None:
         """Keep a buffer for the next checkpoint if none is idle and the state is small enough."""
         with self._lock:
-            if not self._idle_buffers and 0 < self._size <= self._warm_up_to:
+            if not self._idle_buffers and 0 < self._size <= self._max_cached_bytes:
                 self._idle_buffers.append(memory)
             else:
                 memory.drop()

@@ -8,22 +8,20 @@ once.
 from __future__ import annotations
 
 import dataclasses
-import difflib
-import fnmatch
-import functools
 import itertools
-import operator
-import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any, Literal, Protocol
 
 import torch
 
 from reknit._compat import torch_internals
-from reknit._utils.errors import StateError, UsageError
+from reknit._utils.errors import StateError
 from reknit.checkpoint.formats.non_tensor_codec import check_tensor, dtype_name
 from reknit.worker.state.declared import optimizers
 from reknit.worker.state.declared.items import Items, has_state_dict, is_rng
+
+from .merge_rules import Merge, MergeRules, default_merge
+from .module_structure import ModuleStructure
 
 TensorKind = Literal["parameter", "buffer", "transient"]
 """The kind of a module tensor.
@@ -53,47 +51,6 @@ class TensorLocation:
     tensor: torch.Tensor | None  # None if the submodule has registered None.
 
 
-Merge = Callable[[torch.Tensor | None, list[torch.Tensor]], torch.Tensor]
-"""Computes a buffer's new value from its values before the step and after each micro-batch."""
-
-
-def _sum(before: torch.Tensor | None, values: list[torch.Tensor]) -> torch.Tensor:
-    if before is None:
-        return functools.reduce(torch.add, values)
-    total = before.clone()
-    for value in values:
-        total += value - before
-    return total
-
-
-def _min(before: torch.Tensor | None, values: list[torch.Tensor]) -> torch.Tensor:
-    if before is not None:
-        values = [before, *values]
-    return functools.reduce(torch.minimum, values)
-
-
-def _max(before: torch.Tensor | None, values: list[torch.Tensor]) -> torch.Tensor:
-    if before is not None:
-        values = [before, *values]
-    return functools.reduce(torch.maximum, values)
-
-
-MERGES: dict[str, Merge] = {
-    "sum": _sum,
-    "min": _min,
-    "max": _max,
-    "first": lambda _, values: values[0],
-    "last": lambda _, values: values[-1],
-}
-"""The named merge methods.
-
-``sum`` adds the changes from all micro-batches to the previous value.
-"""
-_MIN_MAX_OBSERVERS = frozenset({"MinMaxObserver", "PerChannelMinMaxObserver"})
-"""Quantization observers whose buffers are merged by min and max instead of being averaged."""
-_OBSERVER_MERGES = {"min_val": _min, "max_val": _max}
-
-
 @dataclasses.dataclass(frozen=True, slots=True)
 class InitialSetup:
     """The trained parameters and the optimizer groups before the script's first step."""
@@ -102,7 +59,6 @@ class InitialSetup:
     groups: dict[str, list[list[str]]]  # The result of `Tracked.groups`.
 
 
-_VALUES = operator.methodcaller("values")
 ROUNDS = "reknit_rounds"
 """The name under which reknit tracks the gradient accumulation schedule, if the run has one."""
 
@@ -130,18 +86,8 @@ class Tracked:
         self.unresumable_reason: str | None = None
         # The trainable parameters and optimizer groups before the first step.
         self.initial_setup = InitialSetup({}, {})
-        # The glob pattern and the function of each call of `merge`. None stands for "mean".
-        self._merges: list[tuple[str, Merge | None]] = []
-        # All modules as of the latest scan by `rescan_modules`. An empty list forces a new scan.
-        self._all_modules: list[torch.nn.Module] = []
-        # Their submodules and parameters at that time, which are compared by identity.
-        self._children: list[object] = []
-        # The parameters that a module has had. An optimizer may keep one after its layer was
-        # replaced.
-        self._past_parameters: weakref.WeakValueDictionary[int, torch.Tensor] = (
-            weakref.WeakValueDictionary()
-        )
-        self._structure_version = 0
+        self._merge_rules = MergeRules()
+        self._structure = ModuleStructure()
         self.refresh()
 
     def refresh(self) -> None:
@@ -160,7 +106,25 @@ class Tracked:
             if name not in self.modules and has_state_dict(item)
         }
         self.generators = {name: item for name, item in values.items() if is_rng(item)}
-        self._all_modules = []
+        self._structure.invalidate()
+
+    def track_accumulation(self, accumulation: Stateful) -> None:
+        """Save the gradient accumulation schedule with the script's items, until `end_training`."""
+        self.items.values[ROUNDS] = accumulation
+        self.refresh()
+
+    def start_training(self) -> None:
+        """Forbid the script to add or replace objects in its ``State``."""
+        self.items.freeze()
+
+    def end_training(self) -> None:
+        """Undo `start_training` and `track_accumulation`."""
+        self.items.unfreeze()
+        self.items.values.pop(ROUNDS, None)
+
+    def mark_unresumable(self, reason: str) -> None:
+        """Make each later attempt to save this state fail with ``reason``."""
+        self.unresumable_reason = reason
 
     def optimizers(self) -> dict[str, torch.optim.Optimizer]:
         """Return the tracked optimizers by name."""
@@ -176,45 +140,23 @@ class Tracked:
             name: item for name, item in self.items.values.items() if name not in self.generators
         }
 
-    def merge(self, name: str, how: str | Merge) -> None:
+    def set_merge_rule(self, name: str, how: str | Merge) -> None:
         """Set how the values that a buffer has after each micro-batch are merged.
 
         ``name`` may be a glob pattern.
         """
-        if isinstance(how, str) and how not in (*MERGES, "mean"):
-            raise UsageError(
-                f"invalid merge method {how!r} for {name}",
-                hint=f"use mean, {', '.join(MERGES)}, or a function",
-            )
-
         names = [place.name for place in self.places() if place.kind != "parameter"]
-        if not fnmatch.filter(names, name):
-            hint = "assign the module to the State first"
-            if closest := difflib.get_close_matches(name, names, n=1, cutoff=0.0):
-                hint = f"did you mean {closest[0]}?"
-            raise UsageError(f"no tracked module has a buffer {name}", hint=hint)
+        self._merge_rules.add(name, how, names)
 
-        merge = MERGES.get(how) if isinstance(how, str) else how
-        self._merges.append((name, merge))
-
-    def declares(self, name: str) -> bool:
-        """Return whether the script has called `merge` for a buffer."""
-        return any(fnmatch.fnmatchcase(name, pattern) for pattern, _ in self._merges)
+    def has_merge_rule(self, name: str) -> bool:
+        """Return whether the script has declared how a buffer is merged."""
+        return self._merge_rules.covers(name)
 
     def merge_of(self, name: str) -> Merge | None:
         """Return the function that merges a buffer's values, or None if they are averaged."""
-        declared = None
-        for pattern, merge in self._merges:  # The last matching declaration takes precedence.
-            if fnmatch.fnmatchcase(name, pattern):
-                declared = merge
-        if declared is not None:
-            return declared
-
-        module, attribute = self.owner(name)
-        kind = type(module)
-        if kind.__name__ in _MIN_MAX_OBSERVERS and kind.__module__.startswith("torch.ao."):
-            return _OBSERVER_MERGES.get(attribute)
-        return None
+        if self._merge_rules.covers(name):
+            return self._merge_rules.function_for(name)
+        return default_merge(*self.owner(name))
 
     def owner(self, name: str) -> tuple[torch.nn.Module, str]:
         """Return the module that owns a parameter or buffer, and the attribute name.
@@ -228,40 +170,12 @@ class Tracked:
             raise StateError(f"{name} does not belong to any tracked module: {error}") from error
 
     def rescan_modules(self) -> int:
-        """Update the modules that `buffer_count` and `check` use, if their structure has changed.
-
-        Returns:
-            A version that increases when modules or parameters are added or removed.
-        """
-        if not self._all_modules or self._has_structure_changed():
-            self._all_modules = [part for root in self.modules.values() for part in root.modules()]
-            self._children = list(self._iter_children())
-            tensors = [child for child in self._children if isinstance(child, torch.Tensor)]
-            self._past_parameters.update({id(tensor): tensor for tensor in tensors})
-            self._structure_version += 1
-        return self._structure_version
-
-    def _has_structure_changed(self) -> bool:
-        children = list(self._iter_children())
-        if len(children) != len(self._children):
-            return True
-        return any(map(operator.is_not, children, self._children))
-
-    def _iter_children(self) -> Iterator[object]:
-        """Iterate over all submodules and parameters.
-
-        This avoids Python loops, because it runs several times per step.
-        """
-        dicts = itertools.chain(
-            map(torch_internals.own_modules, self._all_modules),
-            map(torch_internals.own_parameters, self._all_modules),
-        )
-        return itertools.chain.from_iterable(map(_VALUES, filter(None, dicts)))
+        """Return a version that increases when modules or parameters are added or removed."""
+        return self._structure.rescan(self.modules.values())
 
     def buffer_count(self) -> int:
         """Return the number of buffers in the modules that `rescan_modules` last found."""
-        owned = filter(None, map(torch_internals.own_buffers, self._all_modules))
-        return sum(buffer is not None for buffers in owned for buffer in buffers.values())
+        return self._structure.buffer_count()
 
     def submodules(self) -> dict[str, torch.nn.Module]:
         """Return the tracked modules and all their submodules by name."""
@@ -349,7 +263,7 @@ class Tracked:
             name: saved.groups for name, saved in optimizers.describe(self.items.values).items()
         }
 
-    def check(self) -> None:
+    def check_optimizer_parameters(self) -> None:
         """Check that the optimizers update only tensors that are, or once were, tracked.
 
         Raises:
@@ -357,9 +271,7 @@ class Tracked:
                 workers.
         """
         self.rescan_modules()
-        tracked_ids = set(self._past_parameters)
-        for module in self._all_modules:
-            tracked_ids.update(map(id, torch_internals.own_buffers(module).values()))
+        tracked_ids = self._structure.known_tensor_ids()
 
         for name, optimizer in self.optimizers().items():
             for number, group in enumerate(optimizer.param_groups):

@@ -19,8 +19,8 @@ class BufferPool:
     """A pool of reusable gradient buffers with the size of the most recently requested layout.
 
     A result's buffer has two kinds of users. The protocol calls `release` when it has finished with
-    it, and each catch-up stream calls `sent`. Only a call that finds the buffer unused recycles it.
-    A buffer that is not recycled is left to the garbage collector.
+    it. Each other user, such as a catch-up stream, pins it from `hold` until `drop_hold`. Only a
+    call that finds the buffer unused recycles it. Otherwise it is left to the garbage collector.
 
     Args:
         shared: Allocates the buffers in shared memory. Without it, the layout allocates them.
@@ -60,7 +60,10 @@ class BufferPool:
             self.give(buffer)
 
     def release(self, result: Result) -> None:
-        """Return a result's buffer to the pool, or defer that if it is still being sent."""
+        """Return a result's buffer to the pool, or defer that if it is still being sent.
+
+        This also drops its gradients on the device, unless a holder still has to download them.
+        """
         with self._lock:
             if result.downloaded or not result.holds:
                 result.on_device = None
@@ -69,11 +72,17 @@ class BufferPool:
             else:
                 self.give(result.buffer)
 
-    def sent(self, result: Result) -> None:
-        """Recycle a buffer that was sent to a joining worker, if the pool has few free buffers."""
+    def hold(self, result: Result) -> None:
+        """Prevent the reuse of a result's buffer until `drop_hold` is called."""
         with self._lock:
+            result.holds += 1
+
+    def drop_hold(self, result: Result) -> None:
+        """Undo `hold`, and recycle a released buffer if the pool has few free ones."""
+        with self._lock:
+            result.holds -= 1
             if result.released and not result.sending:
-                result.released = False
+                result.released = False  # The deferred release must happen only once.
                 if len(self._free) < _RESERVE:
                     self.give(result.buffer)
 

@@ -42,6 +42,7 @@ from reknit.worker.ring.protocol.tasks import Result, StateCopy, Task
 
 from .buffer_pool import BufferPool
 from .event_sink import EventSink
+from .handoff import OperationHandoff
 from .ledger_queue import LedgerQueue, Record
 from .partial_slot import PartialSlot
 
@@ -53,7 +54,7 @@ class Network:
 
     Only `all_reduce` may block.
 
-    The defaults do nothing. They apply until a `RingThread` installs itself in the driver.
+    The defaults do nothing. They apply until `RingDriver.attach_network` is called.
     """
 
     def abort_links(self, before: int | None) -> None:
@@ -76,11 +77,6 @@ class Network:
 
 class RingDriver:
     """The thread-safe wrapper of one worker's `RingProtocol`.
-
-    At most one operation is outstanding. It waits in `_next_operation` for the ring thread, or in
-    `_lent_operation` for the training thread, which sets `_borrower_thread_id` while it runs it. If
-    the training thread has to wait, or the links are aborted, a lent operation moves to
-    `_next_operation`.
 
     Args:
         shape: The shape of the flat buffer for the parameters that the script trains at the start.
@@ -130,14 +126,7 @@ class RingDriver:
         mutex = threading.RLock()
         # Guards the protocol, the buffer pool and the partial slot.
         self.lock = threading.Condition(mutex)
-        # The ring thread waits for this condition while its work is lent.
-        self._loan_ended = threading.Condition(mutex)
-        # An all-reduce that the training thread has not started yet.
-        self._lent_operation: op.AllReduce | None = None
-        # The ID of the training thread while it runs an all-reduce.
-        self._borrower_thread_id: int | None = None
-        # An operation that the protocol has issued, and that the ring thread must run.
-        self._next_operation: op.Operation | None = None
+        self._handoff = OperationHandoff(threading.Condition(mutex))
 
         self.protocol = RingProtocol(
             config,
@@ -157,6 +146,18 @@ class RingDriver:
         self.partial_slot = PartialSlot(self.protocol, self.lock, self._abort_links)
         self._loss_of = evaluate_loss
 
+    def attach_network(self, network: Network) -> None:
+        """Set the object that performs the protocol's effects on connections."""
+        self.network = network
+
+    def record_terms(self, terms: Terms) -> None:
+        """Record the run configuration with which this worker registers."""
+        self.terms = terms
+
+    def watch_save_activity(self, query: Callable[[], SaveActivity]) -> None:
+        """Set the function that reports this worker's checkpoints in each step."""
+        self.save_activity = query
+
     def send(self, event: ev.ProtocolEvent) -> None:
         """Pass an event to the ring protocol, and perform the resulting side effects.
 
@@ -164,13 +165,13 @@ class RingDriver:
         """
         with self.lock:
             self.protocol.handle(event, time.monotonic())
-            if self._borrower_thread_id is not None and isinstance(event, ev.Failed | ev.RunEnded):
+            borrower = self._handoff.borrower_thread_id
+            if borrower is not None and isinstance(event, ev.Failed | ev.RunEnded):
                 # The training thread must not wait for a peer instead of exiting.
-                self.network.abort_links(None)
-            if self._borrower_thread_id == threading.get_ident() and isinstance(event, ev.Closed):
+                self.network.abort_links(before=None)
+            if borrower == threading.get_ident() and isinstance(event, ev.Closed):
                 # An asynchronous exception has skipped the end of the all-reduce.
-                self._borrower_thread_id = None
-                self._loan_ended.notify()
+                self._handoff.end_borrow()
             self._perform_effects()
 
     def poll_task(self) -> Task | None:
@@ -192,13 +193,11 @@ class RingDriver:
                 if self.state.error is not None:
                     raise self.state.error
 
-                operation = self._lent_operation
-                if operation is None or not self._is_ready_to_reduce():
-                    self._return_lent_operation()
+                if not self._handoff.is_lent or not self._is_ready_to_reduce():
+                    self._handoff.revoke()
                     self.lock.wait()
                     continue
-                self._borrower_thread_id = threading.get_ident()
-                self._lent_operation = None
+                operation = self._handoff.borrow()
             self._run_lent_operation(operation)
 
     def _is_ready_to_reduce(self) -> bool:
@@ -210,15 +209,14 @@ class RingDriver:
         """Wait for the next network operation that the ring thread must perform, and return it."""
         with self.lock:
             while True:
-                self._loan_ended.wait_for(
-                    lambda: self._lent_operation is None and self._borrower_thread_id is None
-                )
-                if self._next_operation is None:
+                self._handoff.wait_for_loan_end()
+                operation = self._handoff.take_queued()
+                if operation is None:
                     self._issue_operation()
-                if (operation := self._next_operation) is not None:
-                    self._next_operation = None
+                    operation = self._handoff.take_queued()
+                if operation is not None:
                     return operation
-                if self._lent_operation is None:
+                if not self._handoff.is_lent:
                     self.lock.wait(self.protocol.poll_interval)
 
     def _issue_operation(self) -> None:
@@ -226,10 +224,10 @@ class RingDriver:
         operation = self.protocol.next_operation(time.monotonic())
         self._perform_effects()
         if isinstance(operation, op.AllReduce) and self._can_lend(operation):
-            self._lent_operation = operation
+            self._handoff.lend(operation)
             self.lock.notify_all()
-        else:
-            self._next_operation = operation
+        elif operation is not None:
+            self._handoff.queue(operation)
 
     def _can_lend(self, operation: op.AllReduce) -> bool:
         return not self.state.interrupted and self.network.can_lend(operation)
@@ -247,28 +245,22 @@ class RingDriver:
         try:
             reply = self.network.all_reduce(operation)
         except BaseException:
-            self.network.abort_links(operation.generation + 1)
+            self.network.abort_links(before=operation.generation + 1)
             raise
         finally:
-            with self.lock:
-                try:
-                    self.send(reply)
-                    self._issue_operation()
-                except BaseException as error:
-                    # The commit may be incomplete, so this worker must not continue.
-                    self.send(ev.Failed(error))
-                    raise
-                finally:
-                    self._borrower_thread_id = None
-                    if self._lent_operation is None:
-                        self._loan_ended.notify()
+            self._complete_lent_operation(reply)
 
-    def _return_lent_operation(self) -> None:
-        """Pass an unstarted all-reduce back to the ring thread. The lock must be held."""
-        if self._lent_operation is not None:
-            self._next_operation = self._lent_operation
-            self._lent_operation = None
-            self._loan_ended.notify()
+    def _complete_lent_operation(self, reply: ev.ProtocolEvent) -> None:
+        with self.lock:
+            try:
+                self.send(reply)
+                self._issue_operation()
+            except BaseException as error:
+                # The commit may be incomplete, so this worker must not continue.
+                self.send(ev.Failed(error))
+                raise
+            finally:
+                self._handoff.end_borrow()
 
     def enter(self, phase: ev.Phase) -> None:
         """Set the activity that this worker's heartbeats report."""
@@ -288,7 +280,7 @@ class RingDriver:
         """Pass a peer's training state to the protocol, and return whether it was accepted."""
         with self.lock:
             self.send(ev.StateReceived(copy))
-            return self.protocol.joining.pending_load is copy
+            return self.protocol.joining.is_pending(copy)
 
     def publish_refusal(self, reason: str) -> None:
         """Publish the reason why this worker cannot take part in the job."""
@@ -340,7 +332,7 @@ class RingDriver:
     def _abort_links(self, before: int | None) -> None:
         self.network.abort_links(before)
         with self.lock:
-            self._return_lent_operation()  # The recovery must not wait for the training thread.
+            self._handoff.revoke()  # The recovery must not wait for the training thread.
 
     def _perform_effects(self) -> None:  # noqa: C901, PLR0912 - There is one case for each effect.
         for effect in self.protocol.take_effects():
@@ -365,7 +357,7 @@ class RingDriver:
                 case op.RewindLedger(step):
                     self.ledger.rewind(step)
                 case op.ResendLedger():
-                    self.ledger.resend()
+                    self.ledger.mark_unsent()
                 case op.EnterGeneration(generation):
                     note_generation(generation)
                 case op.AbortLinks(before):

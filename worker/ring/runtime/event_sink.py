@@ -25,6 +25,7 @@ from .step_timeline import StepTrace
 
 _PUBLISH_TIMEOUT = 30.0  # Seconds after which the publication of a ledger record is retried.
 _CLOSE_TIMEOUT = 2.0
+_FIRST_COMMIT_SPAN = "ring.first_commit"
 _REGISTRATION_EVENTS = (WorkerRegistered, WorkerCaughtUp, WorkerLeaving, WorkerFinished)
 
 _PendingRecord = tuple[StepsCommitted, Callable[[], None]]
@@ -53,9 +54,9 @@ class EventSink:
         A member that holds the state passes `caught_up`.
         """
 
-    def store(self, record: StepsCommitted, stored: Callable[[], None]) -> None:  # noqa: ARG002 - It is discarded.
-        """Publish a ledger record, and call `stored` on any thread once it is stored."""
-        stored()
+    def publish_record(self, record: StepsCommitted, on_stored: Callable[[], None]) -> None:  # noqa: ARG002 - It is discarded.
+        """Publish a ledger record, and call `on_stored` on any thread once it is stored."""
+        on_stored()
 
     def span(
         self,
@@ -73,6 +74,82 @@ class EventSink:
         """Record the trace spans of a training step that was sampled for tracing."""
 
 
+class _JoinTrace:
+    """The trace of a worker's join, from its registration to its first commit.
+
+    Attributes:
+        context: The trace's context, which is empty between two joins.
+    """
+
+    def __init__(self, worker: str, context: str, start_ns: int) -> None:
+        self.context = context
+        self._worker = worker
+        self._start_ns = start_ns
+        self._has_registered = False
+
+    def on_registered(self) -> None:
+        """End the preparation, or start a new trace if the worker returns after an eviction."""
+        now = time.time_ns()
+        if self._has_registered:
+            root = telemetry.Root("worker.returned", attributes={"worker": self._worker})
+            root.send()
+            self.context = root.trace
+        else:
+            telemetry.add(self.context, "worker.prepare", self._start_ns, now)
+        self._has_registered = True
+        self._start_ns = now
+
+    def on_caught_up(self, event: WorkerCaughtUp) -> None:
+        """Record the spans of the state transfer and of the catch-up."""
+        now = time.time_ns()
+        synced = now - int(event.seconds * 1e9)
+        telemetry.add(self.context, "worker.sync", self._start_ns, synced)
+        telemetry.add(self.context, "worker.catch_up", synced, now, attributes={"step": event.step})
+
+    def end(self) -> None:
+        """Add no further spans until the next registration."""
+        self.context = ""
+
+
+class _LedgerPublisher:
+    """Publishes ledger records in order, on a background thread."""
+
+    def __init__(self, bus: BusThread, context: WorkerContext) -> None:
+        self._bus = bus
+        self._job = context.job
+        self._worker = context.worker
+        # The queue of the ledger thread. None stops the thread.
+        self._records: queue.SimpleQueue[_PendingRecord | None] = queue.SimpleQueue()
+        self._closed = False
+        self._thread = threading.Thread(target=self._publish_loop, name="ledger", daemon=True)
+        self._thread.start()
+
+    def put(self, record: StepsCommitted, on_stored: Callable[[], None]) -> None:
+        """Queue a record."""
+        self._records.put((record, on_stored))
+
+    def close(self) -> None:
+        """Stop the thread, and drop the remaining records."""
+        self._closed = True
+        self._records.put(None)
+        self._thread.join(_CLOSE_TIMEOUT)
+
+    def _publish_loop(self) -> None:
+        """Publish the queued records in order. Retry during an outage, until the sink closes."""
+        while (item := self._records.get()) is not None:
+            record, on_stored = item
+            steps = f"{record.first}-{record.last}"
+            message_id = f"ledger/{record.run}/{steps}/{record.generation}/{self._worker}"
+            while not self._closed:
+                try:
+                    self._bus.publish(self._job, record, id=message_id, timeout=_PUBLISH_TIMEOUT)
+                except ControlPlaneUnreachable:
+                    # No pause is needed: the timeout has expired, or the event log was replaced.
+                    continue
+                on_stored()
+                break
+
+
 class BusEventSink(EventSink):
     """Publishes a worker's events and ledger records to the broker, and records its spans.
 
@@ -83,23 +160,13 @@ class BusEventSink(EventSink):
     def __init__(self, bus: BusThread, context: WorkerContext, *, join_start: int) -> None:
         self._bus = bus
         self._job = context.job
-        self._worker = context.worker
         self._run = context.run
-        # The trace of this worker's join, which ends with its first commit.
-        self._join_trace = context.trace
-
-        self._join_start = join_start
-        self._registered = False
+        self._join_trace = _JoinTrace(context.worker, context.trace, join_start)
         # The latest event of each registration type, which `register_again` repeats.
         self._registration: dict[type[Event], Event] = {}
 
         self._registration_lock = threading.Lock()
-        # The queue of the ledger thread. None stops the thread.
-        self._records: queue.SimpleQueue[_PendingRecord | None] = queue.SimpleQueue()
-
-        self._closed = False
-        self._thread = threading.Thread(target=self._store, name="ledger", daemon=True)
-        self._thread.start()
+        self._ledger = _LedgerPublisher(bus, context)
 
     @property
     def offline(self) -> bool:
@@ -116,15 +183,11 @@ class BusEventSink(EventSink):
 
         match event:
             case WorkerRegistered():
-                trace = self._start_join_trace()
-            case WorkerCaughtUp(seconds=seconds):
-                trace = self._join_trace
-                now = time.time_ns()
-                synced = now - int(seconds * 1e9)
-                telemetry.add(trace, "worker.sync", self._join_start, synced)
-                telemetry.add(
-                    trace, "worker.catch_up", synced, now, attributes={"step": event.step}
-                )
+                self._join_trace.on_registered()
+                trace = self._join_trace.context
+            case WorkerCaughtUp():
+                trace = self._join_trace.context
+                self._join_trace.on_caught_up(event)
             case CheckpointCommitted():
                 started = time.time_ns() - int(event.seconds * 1e9)
                 root = telemetry.Root(
@@ -143,27 +206,11 @@ class BusEventSink(EventSink):
             if caught_up is not None:
                 self._registration[WorkerCaughtUp] = caught_up
             for event in self._registration.values():
-                self._bus.post(self._job, event, trace=self._join_trace)
+                self._bus.post(self._job, event, trace=self._join_trace.context)
 
-    def _start_join_trace(self) -> str:
-        """Return the trace of this worker's join.
-
-        A worker that returns after an eviction starts a new trace.
-        """
-        now = time.time_ns()
-        if self._registered:
-            root = telemetry.Root("worker.returned", attributes={"worker": self._worker})
-            root.send()
-            self._join_trace = root.trace
-        else:
-            telemetry.add(self._join_trace, "worker.prepare", self._join_start, now)
-        self._registered = True
-        self._join_start = now
-        return self._join_trace
-
-    def store(self, record: StepsCommitted, stored: Callable[[], None]) -> None:
-        """Publish a ledger record, and call `stored` on a background thread once it is stored."""
-        self._records.put((record, stored))
+    def publish_record(self, record: StepsCommitted, on_stored: Callable[[], None]) -> None:
+        """Publish a ledger record, and call `on_stored` on another thread once it is stored."""
+        self._ledger.put(record, on_stored)
 
     def span(
         self,
@@ -180,10 +227,10 @@ class BusEventSink(EventSink):
         The span of this worker's first commit also ends the trace of its join.
         """
         traces = [trace]
-        if name == "ring.first_commit":
-            if not telemetry.same(self._join_trace, trace):
-                traces.append(self._join_trace)
-            self._join_trace = ""
+        if name == _FIRST_COMMIT_SPAN:
+            if not telemetry.same(self._join_trace.context, trace):
+                traces.append(self._join_trace.context)
+            self._join_trace.end()
 
         offset = time.time() - time.monotonic()
         start_ns = int((started + offset) * 1e9)
@@ -199,7 +246,7 @@ class BusEventSink(EventSink):
         }
         name = f"{self._run}/{step_trace.step}/{step_trace.generation}"
         root = telemetry.Root("step", at=step_trace.started, attributes=attributes, named=name)
-        if step_trace.opens:
+        if step_trace.records_root:
             root.end()
 
         for phase in step_trace.phases:
@@ -213,20 +260,4 @@ class BusEventSink(EventSink):
 
         Other workers publish any remaining records.
         """
-        self._closed = True
-        self._records.put(None)
-        self._thread.join(_CLOSE_TIMEOUT)
-
-    def _store(self) -> None:
-        """Publish the queued records in order. Retry during an outage, until the sink closes."""
-        while (item := self._records.get()) is not None:
-            record, stored = item
-            steps = f"{record.first}-{record.last}"
-            message_id = f"ledger/{record.run}/{steps}/{record.generation}/{self._worker}"
-            while not self._closed:
-                try:
-                    self._bus.publish(self._job, record, id=message_id, timeout=_PUBLISH_TIMEOUT)
-                except ControlPlaneUnreachable:
-                    continue
-                stored()
-                break
+        self._ledger.close()

@@ -55,7 +55,7 @@ class HeartbeatMeter:
 
     def record_step(self, samples: int, loss: float | None) -> None:
         """Record the sample count and the loss of a committed step for the next heartbeat."""
-        recorder.poll()
+        recorder.poll()  # Collect the logged metrics whose copies from the device have finished.
         self._samples += samples
         self._steps.append((time.monotonic(), self._samples))
         self._loss = loss
@@ -98,7 +98,10 @@ class HeartbeatMeter:
         )
 
     def _throughput(self, now: float) -> tuple[float, float]:
-        """Return the recent samples per second and seconds per step, or zeros if unknown."""
+        """Return the recent samples per second and seconds per step.
+
+        Both are 0, which stands for unknown, unless two steps have ended within the window.
+        """
         steps = list(self._steps)  # The training thread appends concurrently.
         oldest = bisect.bisect_left(steps, (now - _WINDOW, 0))
         recent = steps[oldest:]

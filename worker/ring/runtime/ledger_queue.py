@@ -42,8 +42,9 @@ class Record(msgspec.Struct, frozen=True):
 class LedgerQueue:
     """A thread-safe queue of the ledger records that the event log has not acknowledged yet.
 
-    Two step numbers divide the records: those up to `stored` are discarded, those up to `_sent`
-    await their acknowledgment, and later ones await a `flush`. Both are -1 before the first step.
+    Two step numbers divide the records: those up to `last_stored_step` are discarded, those up to
+    `_last_sent_step` await their acknowledgment, and later ones await a `flush`. Both are -1 before
+    the first step.
 
     Args:
         on_stored: Called on any thread after the broker has stored some records.
@@ -53,7 +54,7 @@ class LedgerQueue:
         self, run: str, slots: int, sink: EventSink, *, on_stored: Callable[[], None] = lambda: None
     ) -> None:
         # The latest step whose record the event log has stored.
-        self.stored = -1
+        self.last_stored_step = -1
 
         self._run = run
         self._slots = slots
@@ -63,13 +64,15 @@ class LedgerQueue:
         # The key is the step whose record includes the order.
         self._orders: dict[int, OrderDrawn] = {}
         # The latest step whose record was published.
-        self._sent = -1
+        self._last_sent_step = -1
         # Whether any record did not cover each slot exactly once, even if it is stored by now.
         self._invalid = False
+        # Counts the calls of `rewind`, after which a step number can denote a different record.
+        self._rewinds = 0
 
         self._last_flush = time.monotonic()
         self._previous: Record | None = None
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
 
     def add(self, record: Record, *, publish: bool) -> None:
         """Queue the record of a committed step.
@@ -105,33 +108,41 @@ class LedgerQueue:
     def mark_stored(self, stored: int) -> None:
         """Discard the queued records up to step `stored`, because the event log has stored them."""
         with self._lock:
-            if stored > self.stored:
-                self.stored = stored
+            if stored > self.last_stored_step:
+                self.last_stored_step = stored
                 self._records = [record for record in self._records if record.commit.step > stored]
                 self._orders = {
                     step: order for step, order in self._orders.items() if step > stored
                 }
 
     def rewind(self, step: int) -> None:
-        """Discard the records from `step` on, because the run resumes from an earlier state."""
-        with self._lock:
-            self._records = [record for record in self._records if record.commit.step < step]
-            self._sent = min(self._sent, step - 1)
-            self.stored = min(self.stored, step - 1)
+        """Discard the records from `step` on, because the run resumes from an earlier state.
 
-    def resend(self) -> None:
+        The sample orders are kept, because they are not reported again for the same epoch.
+        """
+        with self._lock:
+            self._rewinds += 1
+            self._records = [record for record in self._records if record.commit.step < step]
+            self._last_sent_step = min(self._last_sent_step, step - 1)
+            self.last_stored_step = min(self.last_stored_step, step - 1)
+
+    def mark_unsent(self) -> None:
         """Mark all queued records as unpublished, because their publisher may have failed."""
         with self._lock:
-            self._sent = self.stored
+            self._last_sent_step = self.last_stored_step
 
     def export(self) -> bytes:
-        """Serialize the queued records, so that they can accompany a copy of the state."""
+        """Serialize the queued records, so that they can accompany a copy of the state.
+
+        The format is `[last stored step, [[commit, loss], ...], [step, order], [step, order],
+        ...]`.
+        """
         with self._lock:
             records = [
                 [msgpack_codec.encode(record.commit), record.loss] for record in self._records
             ]
             orders = [[step, msgpack_codec.encode(order)] for step, order in self._orders.items()]
-            return msgpack_codec.pack([self.stored, records, *orders])
+            return msgpack_codec.pack([self.last_stored_step, records, *orders])
 
     def merge(self, exported: bytes) -> None:
         """Add step records that another worker serialized with `export` to this queue."""
@@ -147,9 +158,11 @@ class LedgerQueue:
             if received:
                 last_step = received[-1].commit.step
                 newer = [record for record in newer if record.commit.step > last_step]
-            self.stored = max(self.stored, int(stored))
+            self.last_stored_step = max(self.last_stored_step, int(stored))
             self._records = [
-                record for record in (*received, *newer) if record.commit.step > self.stored
+                record
+                for record in (*received, *newer)
+                if record.commit.step > self.last_stored_step
             ]
 
     def flush(self) -> None:
@@ -158,9 +171,9 @@ class LedgerQueue:
         Consecutive steps with the same assignment share one event.
         """
         with self._lock:
-            due = [record for record in self._records if record.commit.step > self._sent]
+            due = [record for record in self._records if record.commit.step > self._last_sent_step]
             if due:
-                self._sent = due[-1].commit.step
+                self._last_sent_step = due[-1].commit.step
             self._last_flush = time.monotonic()
             orders = dict(self._orders)
 
@@ -189,7 +202,7 @@ class LedgerQueue:
                 for record in self._records
                 if not coverage_fault(record.commit.owners, self._slots)
             }
-            unstored = range(max(first, self.stored + 1), end)
+            unstored = range(max(first, self.last_stored_step + 1), end)
             return valid.issuperset(unstored)
 
     def _publish(self, batch: list[Record], orders: dict[int, OrderDrawn]) -> None:
@@ -217,12 +230,17 @@ class LedgerQueue:
             metrics=recorder.take_new() | step_metrics,
             orders=tuple(orders[commit.step] for commit in commits if commit.step in orders),
         )
+        rewinds = self._rewinds
 
         def stored() -> None:
-            self.mark_stored(last.commit.step)
+            with self._lock:
+                # A late acknowledgment must not discard the records of repeated steps. Records that
+                # have survived the rewind are published again after the recovery.
+                if rewinds == self._rewinds:
+                    self.mark_stored(last.commit.step)
             self._on_stored()
 
-        self._sink.store(event, stored)
+        self._sink.publish_record(event, stored)
 
 
 def _are_consecutive(earlier: Committed, later: Committed) -> bool:

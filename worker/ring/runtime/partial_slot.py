@@ -1,16 +1,20 @@
 """Lets the all-reduce start on a micro-batch's first gradient chunks during its backward pass.
 
-    training thread:  begin(step, slot_sum), advance(end) repeatedly, send `SlotsComputed`, end()
+    training thread:  begin(step, slot_sum), advance(ready_bytes) repeatedly, `SlotsComputed`, end()
     ring thread:      start_all_reduce(generation), then the methods of `GradientChunkSource`
 
-Only a worker's last slot can be partial, because a chunk is the sum over all of its slots. A
-chunk that was handed out can still turn out to be wrong as long as one chunk is held back. The
-training thread then calls `invalidate`, which aborts the links, and the step is reduced again.
+Only a worker's last slot can be partial, because a chunk is the sum over all of its slots.
+
+The script can still change a gradient whose chunk was handed out, for example with a second
+backward pass. The training thread therefore holds back at least one chunk until the slot is
+complete, so that the step cannot commit. After such a change it calls `invalidate`, which aborts
+the links, and the step is reduced again.
 """
 
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import io
 import os
 import threading
@@ -20,6 +24,16 @@ from reknit.network.links.connect_neighbors import MembershipChangedError
 from reknit.network.links.link import LinkBroken
 from reknit.network.reduction.block_sum import SlotSum
 from reknit.worker.ring.protocol.state_machine import RingProtocol
+
+
+@dataclasses.dataclass(slots=True)
+class _OpenSlot:
+    """The micro-batch whose backward pass is running."""
+
+    step: int
+    slot_sum: SlotSum  # The buffer that the backward pass is filling.
+    ready_bytes: int = 0  # The length of the prefix of that buffer that is complete.
+    is_retracted: bool = False  # `invalidate` was called, so no further chunk is handed out.
 
 
 class PartialSlot:
@@ -39,14 +53,8 @@ class PartialSlot:
         self._protocol = protocol
         self._lock = lock
         self._abort_links = abort_links
-        # The step of the latest partial slot.
-        self._step: int | None = None
-        # The partial slot, or None after `end` or `invalidate`.
-        self._slot: int | None = None
-        # The buffer that the backward pass is filling.
-        self._sum: SlotSum | None = None
-        # The length of the prefix of `_sum` that is complete.
-        self._ready_bytes = 0
+        # Exists from `begin` to `end`. Only the training thread assigns it, under the lock.
+        self._open: _OpenSlot | None = None
         # The generation of the all-reduce in progress.
         self._generation = 0
         # The all-reduce in progress has used chunks of the partial slot.
@@ -58,13 +66,13 @@ class PartialSlot:
 
     # ------------------------------------------------------------------------------ Training thread
 
-    def begin(self, step: int, partial: SlotSum) -> bool:
+    def begin(self, step: int, slot_sum: SlotSum) -> bool:
         """Start overlapping a micro-batch with the all-reduce.
 
         Return False unless it is this worker's last one.
         """
         log = self._protocol.log
-        slot = partial.first
+        slot = slot_sum.first
         with self._lock:
             if step != log.step or slot not in log.own_slots():
                 return False
@@ -72,17 +80,15 @@ class PartialSlot:
                 return False
             if self._eventfd is None:
                 self._eventfd = io.FileIO(os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK), "r+b")
-            self._step = step
-            self._slot = slot
-            self._sum = partial
-            self._ready_bytes = 0
+            self._open = _OpenSlot(step, slot_sum)
             self._signal()
             return True
 
-    def advance(self, end: int) -> None:
-        """Mark the first `end` bytes of the current micro-batch's gradients as ready."""
+    def advance(self, ready_bytes: int) -> None:
+        """Mark the first `ready_bytes` of the current micro-batch's gradients as ready."""
         with self._lock:
-            self._ready_bytes = end
+            if self._open is not None:
+                self._open.ready_bytes = ready_bytes
             self._signal()
 
     def invalidate(self, reason: str) -> bool:
@@ -92,7 +98,8 @@ class PartialSlot:
         reuse the buffer, because a link may still read it.
         """
         with self._lock:
-            self._slot = None
+            if self._open is not None:
+                self._open.is_retracted = True
             handed_out = self._handed_out
             generation = self._generation
             if handed_out:
@@ -104,12 +111,11 @@ class PartialSlot:
 
     def end(self) -> None:
         """Stop tracking the current micro-batch, after it was submitted or abandoned."""
-        if self._slot is None and self._sum is None:
+        if self._open is None:
             # Most slots are not partial, and the ring thread does not need to wake up for them.
             return
         with self._lock:
-            self._slot = None
-            self._sum = None
+            self._open = None
             self._signal()
 
     def close(self) -> None:
@@ -139,22 +145,25 @@ class PartialSlot:
     def partial(self) -> bool:
         """Whether a micro-batch is in progress whose chunks may become ready before it is done."""
         with self._lock:
-            return self._slot is not None and self._step == self._protocol.log.step
+            return self._usable_slot() is not None
 
-    def ready(self, end: int) -> Sequence[SlotSum] | None:
-        """Return the sums of this worker's micro-batches, or None until `end` bytes are ready."""
+    def take_ready_sums(self, num_bytes: int) -> Sequence[SlotSum] | None:
+        """Hand out the sums of this worker's micro-batches, or None until `num_bytes` are ready.
+
+        This resets the readiness of `fileno`. See `_claim_sums` for the errors.
+        """
         with self._lock:
             if self._signaled and self._eventfd is not None:
                 with contextlib.suppress(BlockingIOError):
                     os.eventfd_read(self._eventfd.fileno())
                 self._signaled = False
-            return self._ready(end)
+            return self._claim_sums(num_bytes)
 
-    def wait(self, end: int) -> None:
-        """Block until `end` bytes of the gradients are ready, or until `partial` changes."""
+    def wait(self, num_bytes: int) -> None:
+        """Block until `num_bytes` are ready and count as handed out, or `partial` changes."""
         with self._lock:
             before = self.partial
-            while self._ready(end) is None and self.partial == before:
+            while self._claim_sums(num_bytes) is None and self.partial == before:
                 self._lock.wait()
 
     def fileno(self) -> int:
@@ -162,8 +171,15 @@ class PartialSlot:
         assert self._eventfd is not None
         return self._eventfd.fileno()
 
-    def _ready(self, end: int) -> Sequence[SlotSum] | None:
-        """Implement `ready` with the lock held, and record whether partial data was handed out.
+    def _usable_slot(self) -> _OpenSlot | None:
+        """Return the open slot, unless it was retracted or belongs to a different step."""
+        current = self._open
+        if current is None or current.is_retracted or current.step != self._protocol.log.step:
+            return None
+        return current
+
+    def _claim_sums(self, num_bytes: int) -> Sequence[SlotSum] | None:
+        """Return the sums if `num_bytes` are ready, and record whether they are partial.
 
         Raises `MembershipChangedError` or `LinkBroken` if the all-reduce must be abandoned.
         """
@@ -176,17 +192,17 @@ class PartialSlot:
         if (buffers := protocol.stepping.computed_slots()) is not None:
             return buffers
 
-        if self._step != log.step or not protocol.joining.training_at_step:
+        current = self._usable_slot()
+        if current is None or not protocol.joining.training_at_step:
             return None
-        if end > self._ready_bytes or not self._is_computed_except(self._slot):
+        if num_bytes > current.ready_bytes or not self._is_computed_except(current.slot_sum.first):
             return None
 
-        assert self._sum is not None
         self._handed_out = True
-        sums = [log.computed.get(slot, self._sum) for slot in log.own_slots()]
+        sums = [log.computed.get(slot, current.slot_sum) for slot in log.own_slots()]
         return list(dict.fromkeys(sums))  # Several slots can share one sum.
 
-    def _is_computed_except(self, partial_slot: int | None) -> bool:
+    def _is_computed_except(self, partial_slot: int) -> bool:
         """Return whether all of this worker's other slots of the current step are computed."""
         log = self._protocol.log
         return all(slot in log.computed for slot in log.own_slots() if slot != partial_slot)

@@ -1,28 +1,25 @@
-"""The thread that performs the protocol's network operations, and the servers for its peers."""
+"""The thread that performs the protocol's network operations.
+
+The *owners* of a step are the workers that have slots in it. A *chain* is the rolling hash of all
+results so far. A *ticket* is the sequence number of the last frame that reads a buffer on a link.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import functools
-import socket
 import threading
 import time
 from collections.abc import Callable
 from typing import Any, assert_never
 
 from reknit._utils import msgpack_codec
-from reknit._utils.errors import ReknitError, WireError
+from reknit._utils.errors import ReknitError
 from reknit._utils.large_buffers import Buffer
 from reknit.events import Range, WorldChanged
-from reknit.job.run.ring_repair_without_broker import PURPOSE, ConfirmedExit
-from reknit.network.links import peer_connection
 from reknit.network.links.connect_neighbors import MembershipChangedError, Neighbors
 from reknit.network.links.link import Link, LinkBroken
-from reknit.network.links.listener import Listener
-from reknit.network.links.mutual_tls import MutualTls
-from reknit.network.links.peer_connection import SideServer
 from reknit.network.reduction.block_sum import Blocks
-from reknit.worker.leases.file_cache.peer_files import FileServer
 from reknit.worker.process import cpu_priority
 from reknit.worker.ring.collective import all_reduce, recovery_collectives
 from reknit.worker.ring.collective.step_agreement import StepRequests
@@ -35,8 +32,8 @@ from reknit.worker.ring.protocol.tasks import Result
 from .buffer_pool import host_buffer
 from .driver import Network, RingDriver
 from .joining.catch_up_client import CatchUpClient
-from .joining.catch_up_server import CatchUpServer
-from .joining.state_transfer import StateFetcher, StateServer
+from .joining.state_transfer import StateFetcher
+from .peer_servers import PeerServers
 
 LEDGER_TIMEOUT = 120.0
 """Seconds to wait at the end of a run for the broker to store the last sample ledger records."""
@@ -44,7 +41,6 @@ _OFFLINE_GRACE_FRACTION = 0.1
 """The fraction of its grace period that a leaving worker waits for an unreachable broker before it
 saves.
 """
-_MAX_NOTICE_BYTES = 1 << 16
 _LEDGER_POLL_INTERVAL = 0.25
 
 _route = functools.lru_cache(maxsize=16)(all_reduce.route)
@@ -81,26 +77,11 @@ class RingThread(Network):
         self._find_checkpoint = find_checkpoint
         self._script_handles_signals = script_handles_signals
 
-        self.catch_up_server = CatchUpServer(driver)
         self.catch_up_client = CatchUpClient(driver)
-        self._state_server = StateServer(driver, prepare_copy)
         self._state_fetcher = StateFetcher(driver)
-        self._notice_server = SideServer(PURPOSE, self._receive_death_notice)
-        self._file_server: FileServer | None = None
-        self.listener: Listener | None = None
-        if not context.alone:
-            if context.data_dir:
-                self._file_server = FileServer(context)
-            self.listener = Listener(
-                context.job,
-                context.worker,
-                context.secret,
-                context.host,
-                self._on_connection,
-                share_memory=context.shared_memory,
-                tls=MutualTls.of(context),
-            )
-
+        self._servers = PeerServers(driver, prepare_copy)
+        self.catch_up_server = self._servers.catch_up_server
+        self.listener = self._servers.listener
         self.links = Neighbors(
             context, listener=self.listener, wait=driver.wait, membership_changed=driver.interrupted
         )
@@ -109,7 +90,6 @@ class RingThread(Network):
         # The incoming link and the owners of the latest all-reduce, if it was committed.
         self._last_commit: tuple[Link | None, tuple[Range, ...]] | None = None
         self._thread = threading.Thread(target=self._run, name="ring", daemon=True)
-        driver.network = self
 
     # -------------------------------------------------------------------- Called from other threads
 
@@ -119,9 +99,7 @@ class RingThread(Network):
 
     def on_world(self, world: WorldChanged, trace: str = "") -> None:
         """Pass a membership change to the protocol and to the file server."""
-        is_running = world.run == self._driver.context.run and world.status == "running"
-        if is_running and self._file_server is not None:
-            self._file_server.serving(world.members)
+        self._servers.on_world(world)
         self._driver.send(ev.MembershipChanged(world, trace))
 
     def hand_over(self, timeout: float) -> None:
@@ -144,12 +122,7 @@ class RingThread(Network):
         self._transport.close()
         self._close_links()
         self._driver.partial_slot.close()
-        self._state_server.close()
-        self._notice_server.close()
-        if self._file_server is not None:
-            self._file_server.close()
-        if self.listener is not None:
-            self.listener.close()
+        self._servers.close()
 
     def abort_links(self, before: int | None) -> None:
         """Abort the ring links of the generations earlier than `before`, or all if it is None."""
@@ -182,26 +155,6 @@ class RingThread(Network):
         reply = self._reply_to(operation)
         assert reply is not None
         return reply
-
-    def _on_connection(self) -> None:
-        if self.listener is not None:
-            self._state_server.arrived(self.listener)
-            self.catch_up_server.arrived(self.listener)
-            self._notice_server.arrived(self.listener)
-            if self._file_server is not None:
-                self._file_server.arrived(self.listener)
-        self._driver.notify()
-
-    def _receive_death_notice(self, sock: socket.socket) -> None:
-        payload = peer_connection.receive(sock, _MAX_NOTICE_BYTES)["deaths"]
-        try:
-            deaths: tuple[ConfirmedExit, ...] = msgpack_codec.decode(
-                payload, tuple[ConfirmedExit, ...]
-            )
-        except WireError:
-            return
-        self._driver.send(ev.DeathsReported(deaths))
-        peer_connection.send(sock, {"ok": True})
 
     # ----------------------------------------------------------------------------------- Operations
 
@@ -241,12 +194,10 @@ class RingThread(Network):
             queued = [result for result in self._driver.state.results.values() if result.holds]
             # The extra hold keeps the buffer out of the pool while the lock is released.
             for result in queued:
-                result.holds += 1
+                self._driver.pool.hold(result)
         for result in queued:
             host_buffer(result)
-            with self._driver.lock:
-                result.holds -= 1
-                self._driver.pool.sent(result)
+            self._driver.pool.drop_hold(result)
 
     def _perform(self, operation: op.Operation) -> ev.ProtocolEvent | None:  # noqa: C901, PLR0911, PLR0912 - One case each.
         match operation:
@@ -339,13 +290,16 @@ class RingThread(Network):
             ]
             raise
 
-        # The next worker has received the open block, because the result exists.
+        # The open block is the partial sum of a block of slots that the next worker continues. That
+        # worker has received it, because the result exists.
         if work.open_block is not None:
             driver.pool.give(work.open_block)
+        # A short step may use only slots 0 to 2 of 8. An owner of slots 4 to 7 then computes
+        # nothing, so it has not shown that it has the state.
+        have_all_owners_computed = operation.owners[-1].first < work.blocks.used
         if not decision.commits:
             self._uncommitted_buffers.append(work.result)
-        elif operation.owners[-1].first < work.blocks.used:
-            # This excludes owners of empty slots, which have not shown that they have the state.
+        elif have_all_owners_computed:
             self._last_commit = work.previous, operation.owners
 
         ticket = following.issued if following is not None else 0
@@ -359,7 +313,7 @@ class RingThread(Network):
 
         def requests() -> StepRequests | None:
             observations = ev.Observations(
-                last_stored_step=driver.ledger.stored,
+                last_stored_step=driver.ledger.last_stored_step,
                 saving=driver.save_activity(),
                 open_streams=len(server.clients),
                 interrupted_streams=server.interrupted_streams,
@@ -374,12 +328,14 @@ class RingThread(Network):
         )
 
     def _prepare_restore(self, operation: op.PrepareRestore) -> ev.RestorePrepared:
+        """Report the latest checkpoint, or None if none was requested, exists or is reachable."""
         self._state_fetcher.cancel()
         if operation.list_checkpoints:
             # Unreachable storage is no reason to lose the state in memory.
             with contextlib.suppress(ReknitError):
-                return ev.RestorePrepared(self._find_checkpoint())
-        return ev.RestorePrepared(-1)
+                if (step := self._find_checkpoint()) >= 0:
+                    return ev.RestorePrepared(step)
+        return ev.RestorePrepared(None)
 
     def _send_result(self, result: Result) -> ev.ResultSent | ev.ResultCorrupted:
         chain = self._driver.rolling_hash(

@@ -50,7 +50,9 @@ class StepTrace:
     step: int
     generation: int
     started: int  # Slightly before the previous result arrived, in nanoseconds since the epoch.
-    opens: bool  # This worker records the root span, because it had the previous result first.
+    records_root: (
+        bool  # This worker records the root span, because it had the previous result first.
+    )
     phases: tuple[TimedPhase, ...]
 
 
@@ -59,8 +61,8 @@ class StepTimeline:
 
     Other steps have almost no overhead.
 
-    The training thread calls `fetched` and `computed` around each micro-batch, and `result` once
-    per step, which also decides whether the next step is traced.
+    The training thread calls `on_fetched` and `on_computed` around each micro-batch, and
+    `finish_step` once per step, which also decides whether the next step is traced.
     """
 
     def __init__(self, record: Callable[[StepTrace], None], optimizers: Iterable[Any] = ()) -> None:
@@ -71,6 +73,7 @@ class StepTimeline:
         self._started = 0
         self._last = 0  # The end of the previous phase.
         self._optimizer_start = 0
+        optimizers = tuple(optimizers)
         self._hooks = [
             optimizer.register_step_pre_hook(self._before_optimizer) for optimizer in optimizers
         ]
@@ -85,12 +88,12 @@ class StepTimeline:
             self._phases.append(TimedPhase(name, self._last, now, self._slot))
             self._last = now
 
-    def fetched(self, slot: int) -> None:
+    def on_fetched(self, slot: int) -> None:
         """Record the end of the data loading phase of a micro-batch, if this step is traced."""
         self._slot = slot
         self.mark("step.data")
 
-    def computed(self) -> None:
+    def on_computed(self) -> None:
         """Record the end of a micro-batch.
 
         Without `step.backward`, its forward and backward passes form one phase.
@@ -99,7 +102,7 @@ class StepTimeline:
             self.mark("step.compute")
         self._slot = None
 
-    def result(self, step: int, generation: int, *, opens: bool) -> None:
+    def finish_step(self, step: int, generation: int, *, records_root: bool) -> None:
         """Finish the trace of a step whose result has arrived, and start the next one if due."""
         if self._step == step and any(phase.slot is not None for phase in self._phases):
             self.mark("step.reduce")
@@ -107,7 +110,9 @@ class StepTimeline:
             # the root.
             margin = (self._last - self._started) // _MARGIN_DIVISOR
             self._record(
-                StepTrace(step, generation, self._started - margin, opens, tuple(self._phases))
+                StepTrace(
+                    step, generation, self._started - margin, records_root, tuple(self._phases)
+                )
             )
 
         self._step = None

@@ -40,7 +40,7 @@ from reknit.worker.ring.runtime.driver import RingDriver
 from .evaluation_scores import ScoreTable, WorkSplit, pack
 from .score_exchange import ScoreExchange
 from .slot_recorder import to_sums
-from .step_loop import RunPosition, StepLoop
+from .step_loop import ScriptPosition, StepLoop
 
 _PUBLISH_INTERVAL = 0.2
 _MAX_SCORES_PER_EVENT = 500
@@ -64,8 +64,8 @@ class Evaluator:
     def __init__(self, loop: StepLoop) -> None:
         self._loop = loop
         self._context = loop.job.context
-        self._scores: ScoreExchange | None = None
-        self._position: RunPosition | None = None
+        self._exchange: ScoreExchange | None = None
+        self._position: ScriptPosition | None = None
         # The number of evaluations at `_position`, by name.
         self._evaluations_by_name: dict[str, int] = {}
 
@@ -99,14 +99,14 @@ class Evaluator:
                 f"--keep-best has no effect: the evaluation returned {returned}, but not {wanted}",
             )
 
-    def _next_number(self, position: RunPosition, name: str) -> int:
+    def _next_ordinal(self, position: ScriptPosition, name: str) -> int:
         """Count an evaluation, and return how many of that name preceded it at this position."""
         if position != self._position:
             self._position = position
             self._evaluations_by_name = {}
-        number = self._evaluations_by_name.get(name, 0)
-        self._evaluations_by_name[name] = number + 1
-        return number
+        ordinal = self._evaluations_by_name.get(name, 0)
+        self._evaluations_by_name[name] = ordinal + 1
+        return ordinal
 
     def _compute_means(
         self, dataset: Any, measure: Measure, micro_batch: int, name: str, collate: Collate | None
@@ -122,21 +122,23 @@ class Evaluator:
                 hint="set micro_batch to the number of samples to evaluate at a time",
             )
 
-        number = self._next_number(position, name)
+        ordinal = self._next_ordinal(position, name)
         # All workers derive the same key for this call, and exchange their scores under it.
         key = (
-            f"{position.stage}/{position.step}/{name}/{number}/"
+            f"{position.stage}/{position.step}/{name}/{ordinal}/"
             f"{position.chain:016x}/{samples}/{micro_batch}"
         )
         started = time.monotonic()
-        if self._scores is None and loop.job.bus is not None:
-            self._scores = ScoreExchange(loop.job.bus, context, position.step, loop.raise_if_ended)
+        if self._exchange is None and loop.job.bus is not None:
+            self._exchange = ScoreExchange(
+                loop.job.bus, context, position.step, loop.raise_if_ended
+            )
         fetch = Fetch(dataset, collate)
 
         def score(batch: int) -> Sums:
             ids = range(batch * micro_batch, min((batch + 1) * micro_batch, samples))
             loop.report_busy(tuple(ids))
-            seed_all(batch_seed(loop.batches.schedule.seed, name, number, position.step, batch))
+            seed_all(batch_seed(loop.batches.schedule.seed, name, ordinal, position.step, batch))
             fetched = fetch(ids)
             if not fetched.size:
                 return {}
@@ -144,13 +146,13 @@ class Evaluator:
 
         count = math.ceil(samples / micro_batch)
         with preserve_buffers_and_rng(loop.replica.tracked), torch.no_grad():
-            if self._scores is None:
+            if self._exchange is None:
                 return ordered_means(score(batch) for batch in range(count))
-            self._scores.discard_before(position.step)
-            means = _Evaluation(key, position, self._scores, loop, context).run(count, score)
+            self._exchange.discard_before(position.step)
+            means = _Evaluation(key, position, self._exchange, loop, context).run(count, score)
 
         if context.worker in _members(loop)[:_RESULT_PUBLISHERS]:
-            self._scores.finish(
+            self._exchange.finish(
                 EvaluationFinished(
                     run=context.run,
                     evaluation=key,
@@ -180,15 +182,15 @@ class _Evaluation:
     def __init__(
         self,
         key: str,
-        position: RunPosition,
-        scores: ScoreExchange,
+        position: ScriptPosition,
+        exchange: ScoreExchange,
         loop: StepLoop,
         context: WorkerContext,
     ) -> None:
         self._key = key
         self._step = position.step
         self._after_last_step = position.stage == "end"
-        self._scores = scores
+        self._exchange = exchange
         self._loop = loop
         self._context = context
         self._started_at = time.monotonic()
@@ -200,16 +202,16 @@ class _Evaluation:
 
     def run(self, count: int, score: Callable[[int], Sums]) -> dict[str, float]:
         """Score micro-batches until all of them are covered, and return each metric's mean."""
-        limit = self._scores.hang_timeout
+        limit = self._exchange.hang_timeout
         if limit is None or not self._after_last_step:
             # The membership service detects a hang in the next step.
             return self._score_all(count, score)
 
         watchdog = HangWatchdog(limit, self._is_scored, self._on_hang)
 
-        def watched(number: int) -> Sums:
-            watchdog.start_batch(number)
-            scored = score(number)
+        def watched(batch_index: int) -> Sums:
+            watchdog.start_batch(batch_index)
+            scored = score(batch_index)
             watchdog.end_batch()
             return scored
 
@@ -218,29 +220,30 @@ class _Evaluation:
         finally:
             watchdog.close()
 
-    def _on_hang(self, number: int) -> None:
+    def _on_hang(self, batch_index: int) -> None:
         reason = (
-            f"ring.evaluate is stuck after the last step: micro-batch {number} has taken more than "
-            f"{self._scores.hang_timeout:g} s, and the other workers have already finished it"
+            f"ring.evaluate is stuck after the last step: micro-batch {batch_index} has taken "
+            f"more than {self._exchange.hang_timeout:g} s, and the other workers have already "
+            "finished it"
         )
         assert self._loop.job.bus is not None
         assert self._loop.index is not None
         _exit_after_hang(self._loop.job.bus, self._loop.driver, self._loop.index, reason)
 
-    def _is_scored(self, number: int) -> bool:
-        with self._scores.condition:
-            return number in self._scores.table(self._key)
+    def _is_scored(self, batch_index: int) -> bool:
+        with self._exchange.condition:
+            return batch_index in self._exchange.table(self._key)
 
     def _score_all(self, count: int, score: Callable[[int], Sums]) -> dict[str, float]:
         """Score this worker's share, and then steal or wait until the table is complete."""
-        scores = self._scores
+        exchange = self._exchange
         split: WorkSplit | None = None
         split_version: tuple[int, int] | None = None
         while True:
             generation = self._loop.job.generation
             members = _members(self._loop)
-            with scores.condition:
-                table = scores.table(self._key)
+            with exchange.condition:
+                table = exchange.table(self._key)
                 if len(table) >= count:
                     return table.means(count)
 
@@ -250,21 +253,24 @@ class _Evaluation:
                     split_version = version
                     missing = [batch for batch in range(count) if batch not in table]
                     split = WorkSplit(missing, members, self._context.worker)
-                number = split.next(_EvaluatedBatches(table, self._local_scores), self._is_late)
+                batch_index = split.next(
+                    _EvaluatedBatches(table, self._local_scores), self._is_late
+                )
 
-            if number is None:
+            if batch_index is None:
                 self._publish()
                 self._loop.raise_if_ended()
                 self._wait(len(table))
+                self._requeue_unacknowledged()
             else:
-                self._score_batch(number, score)
+                self._score_batch(batch_index, score)
 
-    def _score_batch(self, number: int, score: Callable[[int], Sums]) -> None:
+    def _score_batch(self, batch_index: int, score: Callable[[int], Sums]) -> None:
         started = time.monotonic()
-        sums = score(number)
+        sums = score(batch_index)
         duration = time.monotonic() - started
-        self._local_scores[number] = sums
-        self._unpublished[number] = sums
+        self._local_scores[batch_index] = sums
+        self._unpublished[batch_index] = sums
         self._slowest_batch_seconds = max(self._slowest_batch_seconds, duration)
 
         is_event_full = len(self._unpublished) >= _MAX_SCORES_PER_EVENT
@@ -274,14 +280,14 @@ class _Evaluation:
 
     def _is_late(self, member: str) -> bool:
         """Return whether a peer has published no score for so long that it may have failed."""
-        last_seen = max(self._started_at, self._scores.last_seen(self._key, member))
+        last_seen = max(self._started_at, self._exchange.last_seen(self._key, member))
         delay = max(_MIN_STEAL_DELAY, _STEAL_DELAY_FACTOR * self._slowest_batch_seconds)
         return time.monotonic() - last_seen > delay
 
     def _publish(self) -> None:
         if not self._unpublished:
             return
-        self._scores.post(
+        self._exchange.post(
             EvaluationPart(
                 run=self._context.run,
                 evaluation=self._key,
@@ -295,16 +301,21 @@ class _Evaluation:
         self._published_at = time.monotonic()
 
     def _wait(self, num_known: int) -> None:
-        """Wait for more scores, and queue this worker's unacknowledged ones for republishing."""
-        scores = self._scores
-        with scores.condition:
-            latest = scores.table(self._key)
+        """Wait for more scores, and forget the local ones that have reached the event log."""
+        exchange = self._exchange
+        with exchange.condition:
+            latest = exchange.table(self._key)
             if len(latest) == num_known:
-                scores.condition.wait(_POLL_SECONDS)
+                exchange.condition.wait(_POLL_SECONDS)
             self._local_scores = {
-                number: sums for number, sums in self._local_scores.items() if number not in latest
+                batch_index: sums
+                for batch_index, sums in self._local_scores.items()
+                if batch_index not in latest
             }
-        if scores.connected and time.monotonic() - self._published_at > _REPUBLISH_AFTER:
+
+    def _requeue_unacknowledged(self) -> None:
+        """Queue this worker's scores again if they have not reached the event log in time."""
+        if self._exchange.connected and time.monotonic() - self._published_at > _REPUBLISH_AFTER:
             self._unpublished = dict(self._local_scores)
 
 
@@ -315,18 +326,18 @@ class _EvaluatedBatches(Container[int]):
         self._table = table
         self._local_scores = measured
 
-    def __contains__(self, number: object) -> bool:
-        return number in self._local_scores or number in self._table
+    def __contains__(self, batch_index: object) -> bool:
+        return batch_index in self._local_scores or batch_index in self._table
 
 
-def batch_seed(seed: int, name: str, number: int, step: int, batch: int) -> int:
+def batch_seed(seed: int, name: str, ordinal: int, step: int, batch: int) -> int:
     """Return the 63-bit seed of an evaluation's micro-batch."""
-    key = f"evaluation/{seed}/{name}/{number}/{step}/{batch}"
+    key = f"evaluation/{seed}/{name}/{ordinal}/{step}/{batch}"
     return xxhash.xxh3_64_intdigest(key.encode()) >> 1
 
 
 class _RunningBatch(NamedTuple):
-    number: int
+    batch_index: int
     started_at: float
 
 
@@ -354,9 +365,9 @@ class HangWatchdog:
         self._thread = threading.Thread(target=self._run, name="overdue", daemon=True)
         self._thread.start()
 
-    def start_batch(self, number: int) -> None:
+    def start_batch(self, batch_index: int) -> None:
         """Start timing a micro-batch."""
-        self._current = _RunningBatch(number, time.monotonic())
+        self._current = _RunningBatch(batch_index, time.monotonic())
 
     def end_batch(self) -> None:
         """Stop timing the micro-batch."""
@@ -373,8 +384,8 @@ class HangWatchdog:
             if current is None:
                 continue
             is_overdue = time.monotonic() - current.started_at > self._limit
-            if is_overdue and self._is_scored(current.number):
-                self._on_hang(current.number)
+            if is_overdue and self._is_scored(current.batch_index):
+                self._on_hang(current.batch_index)
                 return
 
 

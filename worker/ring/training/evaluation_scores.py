@@ -82,10 +82,12 @@ class WorkSplit:
         """Take an unevaluated micro-batch from a peer's share.
 
         The choice depends on the peer's ``distance`` in the ring, so that several workers take
-        different micro-batches from the same share.
+        different micro-batches from the same share. In a share of 4, the distances 0, 1, 2 and 3
+        give the offsets 3, 2, 1 and 3. This avoids offset 0, which the peer is probably scoring.
         """
         last = len(share) - 1
         offset = last - distance % max(1, last)
+        # The loop ends at offset 0 at the latest, because `_drop_done` has left that one unscored.
         while share[offset] in done:
             offset -= 1
         number = share[offset]

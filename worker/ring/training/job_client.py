@@ -47,8 +47,8 @@ class JobEventListener:
 
     Attributes:
         generation: The generation of the latest running membership.
-        event_log: The latest event log that has listed this worker as a member, and in whose term
-            it commits.
+        event_log: The ID of the latest event log that has listed this worker as a member. Each
+            checkpoint commit names it, so that a worker of a superseded log is fenced.
     """
 
     def __init__(
@@ -115,6 +115,10 @@ class JobEventListener:
         driver = self._driver
         return subject.worker == driver.worker and subject.incarnation == driver.state.incarnation
 
+    def _is_predecessor(self, member: Member) -> bool:
+        """Return whether a member is a different incarnation with this worker's name."""
+        return member.worker == self._driver.worker and not self._is_this_worker(member)
+
     def _caught_up(self) -> WorkerCaughtUp | None:
         """Return the event that shows this worker's progress when it registers again, if any."""
         worker = self._driver.worker
@@ -131,12 +135,10 @@ class JobEventListener:
     def _on_membership(self, world: WorldChanged, trace: str) -> None:
         is_running = world.status == "running" and world.run == self._driver.context.run
         if is_running and world.generation >= self.generation:
-            # A replacement has the name of the dead worker, but it must not inherit its role as the
-            # main process.
+            # The first member is the main process. A replacement has the name of the dead worker,
+            # but it must not inherit that role.
             self._members = tuple(
-                member.worker
-                for member in world.members
-                if member.worker != self._driver.worker or self._is_this_worker(member)
+                member.worker for member in world.members if not self._is_predecessor(member)
             )
             self.generation = world.generation
         self._ring_thread.on_world(world, trace)

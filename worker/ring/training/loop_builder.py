@@ -31,7 +31,8 @@ from reknit.worker.ring.replica.background_snapshots import host_copies
 from reknit.worker.ring.replica.checkpointing import Checkpointer
 from reknit.worker.ring.replica.serializability_check import SerializabilityCheck
 from reknit.worker.ring.replica.snapshotter import Snapshotter
-from reknit.worker.ring.replica.tracked import ROUNDS, Tracked
+from reknit.worker.ring.replica.tracked import Tracked
+from reknit.worker.ring.replica.untracked_optimizers import UntrackedOptimizerCheck
 from reknit.worker.ring.runtime.driver import RingDriver
 from reknit.worker.ring.runtime.event_sink import EventSink
 from reknit.worker.ring.runtime.heartbeat import HeartbeatMeter
@@ -42,11 +43,13 @@ from reknit.worker.state.snapshots.store import memory_budget
 from .fault_injection import FaultInjector
 from .hooks import NonFiniteReporter, SampleOrderReporter, StepHook
 from .job_client import JobClient, JobEventListener
-from .registration import Registration, has_deterministic_kernels
-from .replica_manager import ReplicaManager, ScriptState, StateDigests
+from .numerics import has_deterministic_kernels
+from .registration import Registration
+from .replica_manager import ReplicaManager, ScriptState
 from .restore import ReplicaRestorer
-from .script_checks import ScriptChecks
+from .script_checks import create_script_checks
 from .slot_runner import SlotRunner
+from .state_digests import StateDigests
 from .step_loop import StepLoop
 
 _SCRIPT_SIGNALS = (
@@ -88,6 +91,7 @@ class LoopBuilder:
         self._batches = batches
         self._accumulation = accumulation
 
+        # This must be first, because the components below read the tracked objects.
         self._prepare_tracked()
         self._script_state = ScriptState(batches)
         self._flat = FlatPacker(
@@ -95,23 +99,25 @@ class LoopBuilder:
         )
         self._digests = StateDigests(tracked, self._flat)
         bytes_per_copy = memory_budget(context.snapshot_memory) // host_copies(context)
-        self._snapshotter = Snapshotter(tracked, warm_up_to=bytes_per_copy)
+        self._snapshotter = Snapshotter(tracked, max_cached_bytes=bytes_per_copy)
         self._faults = FaultInjector(context.worker, tracked, allowed=context.chaos)
 
         trained = [parameter for _, parameter in tracked.trained()]
         self._transport = TransportChoice(context.transport, trained)
         self._shared_buffers = self._build_shared_buffers()
         self._driver = self._build_driver(block_size)
+        # The driver needs the batches, so they can only learn this worker's slots afterward.
         batches.prefetch_slots(self._driver.state.slots_of)
 
-    def build(self, done: int) -> StepLoop:
-        """Return the loop for a script whose own state has already completed ``done`` steps."""
+    def build(self, preloaded_steps: int) -> StepLoop:
+        """Return the loop for a script whose own state already has ``preloaded_steps`` steps."""
         # The checkpointer and the job client need each other, so `job` is looked up late.
-        checkpointer = self._build_checkpointer(done, event_log=lambda: job.event_log)
-        restorer = self._build_restorer(checkpointer, done)
+        # The callback runs only in a commit, which cannot start before this method has returned.
+        checkpointer = self._build_checkpointer(preloaded_steps, event_log=lambda: job.event_log)
+        restorer = self._build_restorer(checkpointer, preloaded_steps)
         self._driver.send(ev.Initialized(self._initial_digest(), restorer.restorable_step()))
-        if done:
-            self._driver.send(ev.ResumeStepDeclared(done))
+        if preloaded_steps:
+            self._driver.send(ev.ResumeStepDeclared(preloaded_steps))
 
         meter = HeartbeatMeter(self._driver, self._batches.schedule, lambda: restorer.store_error)
         job: JobClient = self._build_job_client(checkpointer, restorer, meter)
@@ -130,8 +136,7 @@ class LoopBuilder:
         tracked = self._tracked
         self._accumulation.lr_scaler.register_hooks(list(tracked.optimizers().values()))
         if self._accumulation.is_enabled:
-            tracked.items.values[ROUNDS] = self._accumulation
-            tracked.refresh()
+            tracked.track_accumulation(self._accumulation)
 
         tracked.initialize_scalers()
         tracked.record_initial_setup()
@@ -179,7 +184,9 @@ class LoopBuilder:
             shared=self._shared_buffers,
         )
 
-    def _build_checkpointer(self, done: int, event_log: Callable[[], str]) -> Checkpointer:
+    def _build_checkpointer(
+        self, preloaded_steps: int, event_log: Callable[[], str]
+    ) -> Checkpointer:
         verified_digests = None
         if self._context.verify_weights:
             verified_digests = (self._digests.weights, self._digests.optimizers)
@@ -191,10 +198,10 @@ class LoopBuilder:
             export_script=self._script_state.export,
             export_ledger=self._driver.ledger.export,
             event_log=event_log,
-            preloaded_steps=done,
+            preloaded_steps=preloaded_steps,
         )
 
-    def _build_restorer(self, checkpointer: Checkpointer, done: int) -> ReplicaRestorer:
+    def _build_restorer(self, checkpointer: Checkpointer, preloaded_steps: int) -> ReplicaRestorer:
         return ReplicaRestorer(
             self._driver,
             self._tracked,
@@ -202,7 +209,7 @@ class LoopBuilder:
             self._batches.schedule,
             memory_snapshots=checkpointer.memory,
             bus=self._bus,
-            done=done,
+            preloaded_steps=preloaded_steps,
         )
 
     def _build_job_client(
@@ -215,14 +222,16 @@ class LoopBuilder:
             self._bus,
             self._accumulation.encode_schedule(),
         )
+        registration.record_code_and_data()
         servers = self._build_server_pool()
         ring_thread = RingThread(
             self._driver,
             transport=self._build_transport(servers),
-            prepare_copy=self._snapshotter.ready,
+            prepare_copy=self._snapshotter.reserve_for_joining_worker,
             find_checkpoint=restorer.restorable_step,
             script_handles_signals=_script_handles_signals,
         )
+        self._driver.attach_network(ring_thread)
         return JobClient(
             driver=self._driver,
             ring_thread=ring_thread,
@@ -253,16 +262,15 @@ class LoopBuilder:
         self, job: JobClient, checkpointer: Checkpointer, restorer: ReplicaRestorer
     ) -> ReplicaManager:
         serializability = SerializabilityCheck(self._tracked, job.print_on_main_process)
-        serializability.listen()
         return ReplicaManager(
             driver=self._driver,
             tracked=self._tracked,
             batches=self._batches,
             flat=self._flat,
-            ledger=self._driver.ledger,
             digests=self._digests,
             script_state=self._script_state,
             serializability=serializability,
+            untracked_optimizers=UntrackedOptimizerCheck(self._tracked, job.print_on_main_process),
             checkpointer=checkpointer,
             restorer=restorer,
         )
@@ -293,7 +301,7 @@ class LoopBuilder:
 
     def _build_hooks(self) -> list[StepHook]:
         hooks: list[StepHook] = [
-            ScriptChecks(self._tracked, self._flat),
+            *create_script_checks(self._tracked, self._flat),
             SampleOrderReporter(self._driver, self._batches, self._driver.ledger),
             NonFiniteReporter(self._driver),
         ]

@@ -11,6 +11,7 @@ import dataclasses
 import functools
 import time
 from collections.abc import Callable
+from typing import NamedTuple
 
 import msgspec
 from torch.optim.lr_scheduler import LRScheduler
@@ -36,7 +37,7 @@ from reknit.worker.process import script_misuse
 from reknit.worker.ring.gradients.flat_buffer import FlatPacker
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.replica import serialization
-from reknit.worker.ring.replica.background_snapshots import BackgroundSnapshots
+from reknit.worker.ring.replica.background_snapshots import BackgroundSnapshots, UnusableSnapshot
 from reknit.worker.ring.replica.tracked import Tracked
 from reknit.worker.ring.runtime.driver import RingDriver
 from reknit.worker.ring.runtime.ledger_queue import LedgerQueue
@@ -45,9 +46,18 @@ from reknit.worker.state.restore_order import position_in, restore_order
 from reknit.worker.state.snapshots.parts import Part
 
 _NO_SAVED_STATE = -1  # The step that the ring protocol exchanges if nothing can be restored.
+_UNKNOWN_SAVED_STEP = 0  # Assumed during an outage: the lowest step that a checkpoint can have.
 _STORE_TIMEOUT = 3.0  # Seconds to wait for the storage while other workers may have the state.
 _RETRY_PAUSE = 10.0  # Seconds between attempts to download a checkpoint.
 _log = log.get("checkpoint")
+
+
+class RestoredState(NamedTuple):
+    """The position of a state that was loaded into the tracked objects."""
+
+    step: int  # The number of committed steps.
+    chain: int  # The rolling hash of their results.
+    script: bytes = b""  # The serialized ``ScriptState``.
 
 
 class ReplicaRestorer:
@@ -60,10 +70,9 @@ class ReplicaRestorer:
         schedule: The sample schedule of this run.
         memory_snapshots: The snapshots on this node.
         bus: The connection to the broker, or None without a launcher.
-        done: The number of completed steps in a state that the script has loaded itself.
+        preloaded_steps: The number of completed steps in a state that the script has loaded itself.
 
     Attributes:
-        script: The serialized ``ScriptState`` that was saved with the restored state.
         store_error: The latest error of the object store while ``restore`` waits for a checkpoint,
             and otherwise None.
     """
@@ -77,7 +86,7 @@ class ReplicaRestorer:
         *,
         memory_snapshots: BackgroundSnapshots,
         bus: BusThread | None,
-        done: int,
+        preloaded_steps: int,
     ) -> None:
         self._memory_snapshots = memory_snapshots
         self._bus = bus
@@ -85,9 +94,8 @@ class ReplicaRestorer:
         self._tracked = tracked
         self._flat = flat
         self._schedule = schedule
-        self.script = b""
         self.store_error: str | None = None
-        self._preloaded_steps = done
+        self._preloaded_steps = preloaded_steps
 
     def restorable_step(self) -> int:
         """Return the step of the latest state that this worker can restore, or -1 for none.
@@ -99,7 +107,7 @@ class ReplicaRestorer:
             saved = self._latest_checkpoint()
         except StoreUnreachable:
             snapshots = self._usable_snapshots(None)
-            return snapshots[0].step if snapshots else 0
+            return snapshots[0].step if snapshots else _UNKNOWN_SAVED_STEP
         if snapshots := self._usable_snapshots(saved):
             return snapshots[0].step
         if saved is not None:
@@ -142,8 +150,8 @@ class ReplicaRestorer:
         run = self._driver.context.run
         return restore_order(headers, position_in(run, saved), restored=position_in(run, last))
 
-    def restore(self, position: int, ledger: LedgerQueue) -> tuple[int, int]:
-        """Restore the latest valid state, and return its step count and its rolling hash.
+    def restore(self, position: int, ledger: LedgerQueue) -> RestoredState:
+        """Restore the latest valid state, and return its position.
 
         Args:
             position: The number of committed steps in this worker's current weights.
@@ -166,7 +174,7 @@ class ReplicaRestorer:
         # A state that the script has loaded counts only while it is unchanged. Saved states from
         # before its step are then ignored.
         has_initial_weights = position == 0 and not driver.state.weights_corrupted
-        done = self._preloaded_steps if has_initial_weights else 0
+        preloaded_steps = self._preloaded_steps if has_initial_weights else 0
         saved = None
         store_error = None
         try:
@@ -176,17 +184,17 @@ class ReplicaRestorer:
             store_error = str(error)
 
         skipped: tuple[str, ...] = ()
-        snapshots = [part for part in self._usable_snapshots(saved) if part.step >= done]
+        snapshots = [part for part in self._usable_snapshots(saved) if part.step >= preloaded_steps]
         for part in snapshots:
             try:
                 return self._restore_snapshot(part, ledger, skipped)
-            except LookupError as error:
+            except UnusableSnapshot as error:
                 skipped += (str(error),)
 
         if driver.context.checkpoint_dir:
             checkpoint, skipped_checkpoints = self._wait_for_checkpoint(store_error)
             skipped += skipped_checkpoints
-            if checkpoint is not None and self._resume_step(checkpoint.manifest) >= done:
+            if checkpoint is not None and self._resume_step(checkpoint.manifest) >= preloaded_steps:
                 return self._restore_checkpoint(checkpoint, skipped)
 
         if position > 0 or driver.state.weights_corrupted:
@@ -198,16 +206,15 @@ class ReplicaRestorer:
                     "checkpoints to avoid this"
                 ),
             )
-        return self._use_initial_state(done, skipped)
+        return self._use_initial_state(preloaded_steps, skipped)
 
     def _restore_checkpoint(
         self, checkpoint: CheckpointReader, skipped: tuple[str, ...]
-    ) -> tuple[int, int]:
+    ) -> RestoredState:
         manifest = checkpoint.manifest
         step = self._resume_step(manifest)
         read = functools.partial(self._read, checkpoint)
         serialization.load(self._tracked, checkpoint.index.layout, read)
-        self.script = checkpoint.index.script
         self._warn_if_schedule_is_outdated(manifest, step)
         self._flat.commit_buffers()
 
@@ -219,15 +226,15 @@ class ReplicaRestorer:
         if manifest.step != step:
             announcement = msgspec.structs.replace(announcement, counted=manifest.step)
         self._driver.send(ev.StateRestored(step, manifest.chain, announcement=announcement))
-        return step, manifest.chain
+        return RestoredState(step, manifest.chain, checkpoint.index.script)
 
-    def _use_initial_state(self, done: int, skipped: tuple[str, ...]) -> tuple[int, int]:
+    def _use_initial_state(self, preloaded_steps: int, skipped: tuple[str, ...]) -> RestoredState:
         """Start from the state that the script has created, or from ``--init-from``."""
         context = self._driver.context
-        if context.init_from and done:
+        if context.init_from and preloaded_steps:
             script_misuse.print_notice(
-                f"the script resumes from its own state at step {done}, so {context.init_from} is "
-                "ignored"
+                f"the script resumes from its own state at step {preloaded_steps}, so "
+                f"{context.init_from} is ignored"
             )
         elif context.init_from:
             message = initialize(self._tracked.items, context.init_from, context.init_digest)
@@ -240,10 +247,10 @@ class ReplicaRestorer:
         is_restart = state.world is None or state.generation > state.world.first_generation
         chain = 0
         announcement = None
-        if done or is_restart:
-            announcement = self._announcement(done, chain, skipped)
-        self._driver.send(ev.StateRestored(done, chain, announcement=announcement))
-        return done, chain
+        if preloaded_steps or is_restart:
+            announcement = self._announcement(preloaded_steps, chain, skipped)
+        self._driver.send(ev.StateRestored(preloaded_steps, chain, announcement=announcement))
+        return RestoredState(preloaded_steps, chain)
 
     def _announcement(
         self, step: int, chain: int, skipped: tuple[str, ...], *, memory: bool = False
@@ -322,10 +329,9 @@ class ReplicaRestorer:
 
     def _restore_snapshot(
         self, part: Part, ledger: LedgerQueue, skipped: tuple[str, ...]
-    ) -> tuple[int, int]:
-        """Load the memory snapshot, or raise a ``LookupError`` that explains why it is unusable."""
+    ) -> RestoredState:
+        """Load a memory snapshot, or raise ``UnusableSnapshot``."""
         snapshot, records = self._memory_snapshots.load(part)
-        self.script = snapshot.script
         self._flat.commit_buffers()
         # The previous workers may have died before they published these records.
         ledger.merge(records)
@@ -334,7 +340,7 @@ class ReplicaRestorer:
         self._driver.send(
             ev.StateRestored(snapshot.step, snapshot.chain, saved=False, announcement=announcement)
         )
-        return snapshot.step, snapshot.chain
+        return RestoredState(snapshot.step, snapshot.chain, snapshot.script)
 
     def _resume_step(self, manifest: Manifest) -> int:
         """Return the step of this run's schedule at which training resumes from a checkpoint."""

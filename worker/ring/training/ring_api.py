@@ -399,10 +399,7 @@ class Ring:
 
         It is 0 before the first step.
         """
-        loop = self._session.loop
-        if loop is None:
-            return 0
-        return loop.driver.state.generation
+        return self._session.generation
 
     @property
     def is_main_process(self) -> bool:
@@ -410,6 +407,10 @@ class Ring:
 
         It is true on exactly one worker at a time. The main process can change when the membership
         changes, so do not cache this value. After training it reflects the final membership.
+
+        After a ``break`` in the training loop, the first access blocks until the workers have
+        agreed whether the run ends, because only a worker that has ended it can be the main
+        process.
 
         Raises:
             UsageError: If accessed before the first step, when no main process has been chosen.

@@ -7,7 +7,6 @@ mistakes are errors in the first steps of a run and warnings later (see ``script
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 import torch
@@ -19,10 +18,11 @@ from reknit._utils.errors import UsageError
 from reknit.worker.process import script_misuse
 from reknit.worker.process.object_walker import walk
 from reknit.worker.ring.gradients.flat_buffer import FlatPacker, StepSummary
-from reknit.worker.ring.replica.serializability_check import is_tracked
 from reknit.worker.ring.replica.tracked import Tracked
+from reknit.worker.ring.replica.untracked_optimizers import is_tracked
 
 from .hooks import StepHook
+from .lost_gradients import LostGradientCheck, first_nonzero_gradient, parameters_of
 from .step_api import Step
 
 _SCHEDULER_SEARCH_DEPTH = 4
@@ -35,73 +35,37 @@ class _GradientVersion(NamedTuple):
     version: int | None
 
 
-class ScriptChecks(StepHook):
-    """Checks what the script does with the parameters, gradients and optimizers in each step.
+def create_script_checks(tracked: Tracked, flat: FlatPacker) -> list[StepHook]:
+    """Warn about untracked schedulers, and return the checks that run in each step."""
+    for name, optimizer in tracked.optimizers().items():
+        _warn_about_untracked_scheduler(name, optimizer, tracked)
 
-    Each check records something in one hook, and compares it in a later one (see `StepHook` for
-    their order):
+    checks = [
+        MicroBatchCheck(tracked, flat),
+        UntrackedParameterCheck(tracked),
+        GradientUseCheck(tracked, flat),
+    ]
+    if len(tracked.optimizers()) > 1:
+        checks.append(LostGradientCheck(tracked))
+    return checks
 
-    * Parameters changed in a micro-batch: from `before_slot` to `after_slot`.
-    * Gradients changed in a micro-batch: from `after_backward` to `after_slot`.
-    * An untracked parameter is trained: from `before_micro_batches` to `after_micro_batches`.
-    * A gradient is unused, or weights change without one: from `after_micro_batches` to
-      `after_step`.
-    * One of several optimizers skips a gradient: from `before_micro_batches` to that optimizer's
-      next step.
 
-    Most values are recorded only in the first ``script_misuse.EARLY`` steps. An empty list means
-    that there is nothing to compare.
+class UntrackedParameterCheck(StepHook):
+    """In the first steps, rejects a script that trains a parameter outside the tracked modules."""
 
-    Args:
-        tracked: The tracked objects.
-        flat: The layout of the trained parameters.
-    """
-
-    def __init__(self, tracked: Tracked, flat: FlatPacker) -> None:
+    def __init__(self, tracked: Tracked) -> None:
         self._tracked = tracked
-        self._flat = flat
         self._optimizers = tracked.optimizers()
-        self._hooks = []
-        for optimizer in self._optimizers.values():
-            self._hooks.append(optimizer.register_step_post_hook(self._after_optimizer_step))
-            self._hooks.append(optimizer.register_step_pre_hook(self._before_optimizer_step))
         self._global_hook = register_optimizer_step_post_hook(self._note_untracked_parameters)
-
         # The latest step whose gradient was written to `.grad`.
         self._applied_step: int | None = None
-        self._entered_step: int | None = None
-        # The IDs of the optimizers that have stepped since the last gradient was applied.
-        self._stepped_optimizers: set[int] = set()
-        # By optimizer ID: the first step whose gradient was neither used nor cleared by the script.
-        self._unused_since: dict[int, int] = {}
-        # By optimizer ID: that step, and the later step in which the optimizer stepped without that
-        # gradient.
-        self._missed_gradient_steps: dict[int, tuple[int, int]] = {}
-        # The IDs of the optimizers whose gradients the script clears after their step.
-        self._clears_gradients: set[int] = set()
-        self._optimizer_ever_stepped = False
-        # Whether no micro-batch of the applied step produced a gradient, a loss or a metric.
-        self._no_contribution = False
-        self._is_step_nonfinite = False
-
-        self._named_parameters: list[tuple[str, torch.nn.Parameter]] = []
-        # One element of each of `_named_parameters`, from before the micro-batch.
-        self._probed_elements: list[bytes] = []
-        # The parameters' version counters from before the optimizer step.
-        self._versions_before_update: list[int] = []
-        self._versions_after_backward: list[int | None] = []
         # The parameters that only untracked optimizers hold, with their descriptions, by ID.
         self._untracked_parameters: dict[int, tuple[str, torch.Tensor]] = {}
         # The versions of their gradients before the micro-batches.
-        self._untracked_gradients: list[_GradientVersion] = []
-
-        for name, optimizer in self._optimizers.items():
-            _warn_about_untracked_scheduler(name, optimizer, tracked)
+        self._untracked_gradients: list[_GradientVersion] | None = None
 
     def close(self) -> None:
-        """Remove the hooks from the optimizers."""
-        while self._hooks:
-            self._hooks.pop().remove()
+        """Remove the global optimizer hook."""
         self._global_hook.remove()
 
     def _note_untracked_parameters(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
@@ -112,84 +76,16 @@ class ScriptChecks(StepHook):
             return
 
         tracked_ids = {id(parameter) for _, parameter in self._tracked.parameters()}
-        for number, parameter in enumerate(_parameters(optimizer)):
+        for number, parameter in enumerate(parameters_of(optimizer)):
             if id(parameter) not in tracked_ids:
                 description = f"parameter {number} of the {type(optimizer).__name__}"
                 self._untracked_parameters[id(parameter)] = (description, parameter)
 
-    def _after_optimizer_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
-        self._optimizer_ever_stepped = True
-        self._stepped_optimizers.add(id(optimizer))
-
-    def _before_optimizer_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
-        """Record that an optimizer steps without a gradient that it left unused earlier."""
-        since = self._unused_since.pop(id(optimizer), None)
-        if since is not None:
-            assert self._applied_step is not None
-            self._missed_gradient_steps[id(optimizer)] = since, self._applied_step
-            self._check_lost_gradients(optimizer)
-
-    def _on_gradients_cleared(self, optimizer: torch.optim.Optimizer) -> None:
-        self._unused_since.pop(id(optimizer), None)
-        self._clears_gradients.add(id(optimizer))
-        self._check_lost_gradients(optimizer)
-
-    def _check_lost_gradients(self, optimizer: torch.optim.Optimizer) -> None:
-        """Reject a script that skips optimizer steps and expects the gradients to accumulate.
-
-        A script that clears the gradients after the optimizer's step assumes that they are kept
-        until then.
-        """
-        key = id(optimizer)
-        if key not in self._clears_gradients or key not in self._missed_gradient_steps:
-            return
-
-        since, step = self._missed_gradient_steps.pop(key)
-        name = next(name for name, candidate in self._optimizers.items() if candidate is optimizer)
-        script_misuse.refuse(
-            step,
-            f"lost gradient of {name}",
-            f"{name} did not step in step {since}, and that gradient is not included in step "
-            f"{step}: ring mode does not accumulate gradients across steps",
-            hint=(
-                f"call {name}.step() in every step, or call {name}.zero_grad() to discard the "
-                "gradient"
-            ),
-        )
-
     def before_micro_batches(self, step: int) -> None:
-        """Record which optimizers have not used the gradients that this step will overwrite."""
-        self._untracked_gradients = []
+        """Record the versions of the untracked parameters' gradients."""
+        self._untracked_gradients = None
         if step < script_misuse.EARLY:
             self._untracked_gradients = self._untracked_gradient_versions()
-        if step == self._entered_step or self._applied_step is None or len(self._optimizers) < 2:
-            return
-        self._entered_step = step
-
-        stepped = []
-        idle = []
-        for optimizer in self._optimizers.values():
-            if id(optimizer) in self._stepped_optimizers:
-                stepped.append(optimizer)
-            else:
-                idle.append(optimizer)
-        if not stepped:
-            return  # `after_step` has checked this case.
-
-        used = {id(p) for optimizer in stepped for p in _parameters(optimizer)}
-        for optimizer in idle:
-            gradient = _first_nonzero_gradient(
-                p for p in _parameters(optimizer) if id(p) not in used
-            )
-            if gradient is None:
-                self._unused_since.pop(id(optimizer), None)
-            elif bool(torch.isfinite(gradient).all()):
-                self._unused_since.setdefault(id(optimizer), self._applied_step)
-
-        for optimizer in stepped:
-            is_relevant = step < script_misuse.EARLY or id(optimizer) in self._missed_gradient_steps
-            if is_relevant and _first_nonzero_gradient(_parameters(optimizer)) is None:
-                self._on_gradients_cleared(optimizer)
 
     def _untracked_gradient_versions(self) -> list[_GradientVersion]:
         return [
@@ -197,18 +93,20 @@ class ScriptChecks(StepHook):
             for _, p in self._untracked_parameters.values()
         ]
 
-    def _check_untracked(self, step: int) -> None:
+    def after_micro_batches(self, complete_step: Step, _summary: StepSummary) -> None:
         """Reject the script if the micro-batches left a gradient in an untracked parameter."""
+        step = complete_step.index
+        self._applied_step = step
         before = self._untracked_gradients
-        self._untracked_gradients = []
-        if not before:
+        self._untracked_gradients = None
+        if before is None:
             return
 
         now = self._untracked_gradient_versions()
         for (name, parameter), old, new in zip(
             self._untracked_parameters.values(), before, now, strict=False
         ):
-            if old != new and _first_nonzero_gradient([parameter]) is not None:
+            if old != new and first_nonzero_gradient([parameter]) is not None:
                 script_misuse.refuse(
                     step,
                     f"untracked {name}",
@@ -217,10 +115,26 @@ class ScriptChecks(StepHook):
                     hint="track the module that contains it, and its optimizer",
                 )
 
+
+class MicroBatchCheck(StepHook):
+    """In the first steps, detects changes of parameters or gradients inside a micro-batch."""
+
+    def __init__(self, tracked: Tracked, flat: FlatPacker) -> None:
+        self._tracked = tracked
+        self._flat = flat
+        self._named_parameters: list[tuple[str, torch.nn.Parameter]] = []
+        # One element of each of `_named_parameters`, from before the micro-batch.
+        self._probed_elements: list[bytes] | None = None
+        self._versions_after_backward: list[int | None] | None = None
+
     def before_slot(self, step: int) -> None:
         """In the first steps, sample each parameter to detect changes during a micro-batch."""
-        self._named_parameters = self._tracked.parameters() if step < script_misuse.EARLY else []
-        self._probed_elements = self._probe()
+        self._probed_elements = None
+        if step < script_misuse.EARLY:
+            self._named_parameters = self._tracked.parameters()
+            self._probed_elements = self._probe()
+        else:
+            self._named_parameters.clear()
 
     def after_backward(self, step: int, scaler: torch.amp.GradScaler | None) -> None:
         """In the first steps, check the scaler, and record the gradients' version counters."""
@@ -243,8 +157,8 @@ class ScriptChecks(StepHook):
 
     def _reject_changed_parameters(self) -> None:
         before = self._probed_elements
-        self._probed_elements = []
-        if not before:
+        self._probed_elements = None
+        if before is None:
             return
 
         for (name, _), old, now in zip(self._named_parameters, before, self._probe(), strict=False):
@@ -259,8 +173,8 @@ class ScriptChecks(StepHook):
 
     def _warn_about_changed_gradients(self) -> None:
         before = self._versions_after_backward
-        self._versions_after_backward = []
-        if not before:
+        self._versions_after_backward = None
+        if before is None:
             return
 
         pairs = zip(before, self._grad_versions(), strict=False)
@@ -276,24 +190,51 @@ class ScriptChecks(StepHook):
         """Return one element of each parameter. Version counters miss changes through ``.data``."""
         return [_middle_element(parameter.detach()) for _, parameter in self._named_parameters]
 
-    def _parameter_versions(self) -> list[int]:
-        return [torch_internals.tensor_version(p) for p in self._flat.parameters]
-
     def _grad_versions(self) -> list[int | None]:
         return [_version(p.grad) for p in self._flat.parameters]
+
+
+class GradientUseCheck(StepHook):
+    """Rejects a step whose gradient is missing or unused, or whose weights change without one."""
+
+    def __init__(self, tracked: Tracked, flat: FlatPacker) -> None:
+        self._flat = flat
+        self._optimizers = tracked.optimizers()
+        self._hooks = [
+            optimizer.register_step_post_hook(self._after_optimizer_step)
+            for optimizer in self._optimizers.values()
+        ]
+        # Whether an optimizer has stepped since the latest gradient was applied.
+        self._has_stepped = False
+        self._optimizer_ever_stepped = False
+        # Whether no micro-batch of the applied step produced a gradient, a loss or a metric.
+        self._no_contribution = False
+        self._is_step_nonfinite = False
+        # The parameters' version counters from before the optimizer step, if they were recorded.
+        self._versions_before_update: list[int] | None = None
+
+    def close(self) -> None:
+        """Remove the hooks from the optimizers."""
+        while self._hooks:
+            self._hooks.pop().remove()
+
+    def _after_optimizer_step(self, *_: object) -> None:
+        self._optimizer_ever_stepped = True
+        self._has_stepped = True
+
+    def _parameter_versions(self) -> list[int]:
+        return [torch_internals.tensor_version(p) for p in self._flat.parameters]
 
     def after_micro_batches(self, complete_step: Step, summary: StepSummary) -> None:
         """Report a script error if a step has a loss but no tracked parameter has a gradient."""
         step = complete_step.index
-        self._check_untracked(step)
-        self._applied_step = step
-        self._stepped_optimizers.clear()
+        self._has_stepped = False
         self._is_step_nonfinite = bool(complete_step.nonfinite)
         # A script can also train on metrics.
         self._no_contribution = not summary.weight and not complete_step.metrics
 
         is_early = step < script_misuse.EARLY
-        self._versions_before_update = []
+        self._versions_before_update = None
         if is_early or self._no_contribution:
             self._versions_before_update = self._parameter_versions()
 
@@ -340,7 +281,7 @@ class ScriptChecks(StepHook):
 
     def _has_unused_gradient(self) -> bool:
         """Return whether the step has a finite, nonzero gradient that no optimizer has used."""
-        if not self._hooks or self._stepped_optimizers or self._is_step_nonfinite:
+        if not self._optimizers or self._has_stepped or self._is_step_nonfinite:
             return False
         if not self._versions_before_update and not self._optimizer_ever_stepped:
             return False  # The script may be updating the weights by hand.
@@ -386,17 +327,6 @@ def _middle_element(values: torch.Tensor) -> bytes:
         return b""
     element = values.reshape(-1)[values.numel() // 2].cpu()
     return element.reshape(1).view(torch.uint8).numpy().tobytes()
-
-
-def _parameters(optimizer: torch.optim.Optimizer) -> Iterator[torch.Tensor]:
-    return (parameter for group in optimizer.param_groups for parameter in group["params"])
-
-
-def _first_nonzero_gradient(parameters: Iterable[torch.Tensor]) -> torch.Tensor | None:
-    for parameter in parameters:
-        if parameter.grad is not None and parameter.grad.any():
-            return parameter.grad
-    return None
 
 
 def _version(gradient: torch.Tensor | None) -> int | None:

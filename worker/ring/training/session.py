@@ -21,9 +21,10 @@ from reknit.worker.process.failure import Left, failure
 from reknit.worker.ring.data.batches import Batches
 from reknit.worker.ring.gradients.accumulation import Accumulation
 from reknit.worker.ring.protocol.verification import Diverged
-from reknit.worker.ring.replica.tracked import ROUNDS, Merge, Tracked
+from reknit.worker.ring.replica.merge_rules import Merge
+from reknit.worker.ring.replica.tracked import Tracked
 from reknit.worker.ring.runtime.event_sink import BusEventSink, EventSink
-from reknit.worker.state.api import State, items_for_ring
+from reknit.worker.state.api import State, enter_ring_mode
 
 from .evaluation import Evaluator
 from .loop_builder import LoopBuilder
@@ -63,7 +64,7 @@ class Session:
         self.slots = self.context.slots
         self.run_name = _run_name(context)
         self.state = state
-        self.tracked = Tracked() if state is None else Tracked(items_for_ring(state))
+        self.tracked = Tracked() if state is None else Tracked(enter_ring_mode(state))
         self.loop: StepLoop | None = None
         self.evaluator: Evaluator | None = None
         self.bus: BusThread | None = None
@@ -71,6 +72,7 @@ class Session:
         self.leave_reason: str | None = None
         # The number of running lease loops, which check `leave_reason` between shards.
         self.open_leases = 0
+        # Set by a lease client whose loop has ended. `close` calls it to give up its shards.
         self.return_shards: Callable[[], None] | None = None
         self._reported_error: BaseException | None = None
         self._sink: EventSink = EventSink()
@@ -101,6 +103,13 @@ class Session:
         return self.loop.job.members
 
     @property
+    def generation(self) -> int:
+        """The generation of the current ring, or 0 before the first step."""
+        if self.loop is None:
+            return 0
+        return self.loop.driver.state.generation
+
+    @property
     def main_worker(self) -> str | None:
         """The ID of the main process, which is the first worker in the ring.
 
@@ -125,7 +134,7 @@ class Session:
                 hint="call it before the training loop",
             )
         self.tracked.refresh()
-        self.tracked.merge(name, how)
+        self.tracked.set_merge_rule(name, how)
 
     def run(
         self, batches: Batches, *, done: int, block_size: int, accumulation: Accumulation
@@ -177,7 +186,7 @@ class Session:
             block_size=block_size,
         )
         self.loop = builder.build(done)
-        self.tracked.items.freeze()
+        self.tracked.start_training()
         self.evaluator = Evaluator(self.loop)
         current_session.mark_training_started()
         self.loop.job.start()
@@ -186,7 +195,10 @@ class Session:
         return self.loop.steps()
 
     def report_failure(self, error: BaseException) -> None:
-        """Publish the script's exception once, with the step and slot in which it occurred."""
+        """Publish the script's exception once, with the step and slot in which it occurred.
+
+        After a divergence, also delete this node's in-memory snapshots.
+        """
         if self._reported_error is error:
             return
         self._reported_error = error
@@ -196,16 +208,15 @@ class Session:
         if loop is None:
             event = failure(error, worker=worker, incarnation=self.context.incarnation)
         else:
-            # Clear the in-memory snapshots after a divergence. Unlike checkpoints, they were not
-            # compared in full, so they may contain the wrong state.
+            # Unlike checkpoints, snapshots are not compared in full, so they may be wrong.
             if isinstance(error, Diverged):
-                loop.replica.checkpointer.memory.clear()
+                loop.replica.checkpointer.memory.invalidate()
             event = failure(
                 error,
                 worker=worker,
                 incarnation=loop.driver.state.incarnation,
                 step=loop.index,
-                slot=loop.slots.failed,
+                slot=loop.slots.failed_slot,
                 samples=loop.slots.samples,
             )
         self._sink.post(event)
@@ -245,8 +256,7 @@ class Session:
         """
         if self.loop is not None:
             self.loop.close()
-            self.tracked.items.unfreeze()
-            self.tracked.items.values.pop(ROUNDS, None)
+            self.tracked.end_training()
             is_leaving = self.leave_reason is not None or self.loop.driver.state.stopping
             if is_leaving and not failed:
                 current_session.mark_left()

@@ -41,6 +41,10 @@ class SlotRecorder:
 
     Values on an accelerator are downloaded in the background, so that the script does not wait for
     the device.
+
+    The gradients are kept relative to the first weight, so that a single loss needs no scaling. For
+    two losses with the weights 10 and 30, `add_loss` returns the factors 1 and 3, so ``.grad`` is
+    ``g1 + 3 * g2``. Multiplied by the `scale` of 10, that is the sum over a `weight` of 40 items.
     """
 
     def __init__(self, size: int, downloads: Downloads) -> None:
@@ -55,13 +59,23 @@ class SlotRecorder:
         # Whether the script has passed a loss with `weight=0`.
         self._zero_weight = False
         # A backward pass raised, so nothing from this micro-batch may be used.
-        self.broken = False
+        self.backward_failed = False
         self.skipped = False
         # The exception that has prevented a gradient.
         self.error: str | None = None
 
-    def skip(self) -> None:
-        """Discard the losses that were recorded, and ignore further ones."""
+    def fail(self, error: str) -> None:
+        """Record that a backward pass has raised, which excludes the whole micro-batch."""
+        self.backward_failed = True
+        self.error = error
+
+    def skip(self, error: str | None = None) -> None:
+        """Discard the losses, and ignore further ones. ``error`` is the cause, if there is one.
+
+        `weight` remains the number of samples, because the metrics still count.
+        """
+        if error is not None:
+            self.error = error
         self.skipped = True
         self._zero_weight = False
         self._summed_losses.clear()
@@ -140,7 +154,7 @@ class SlotRecorder:
     @property
     def weight(self) -> float:
         """The number of items that the loss is a mean over. 0 excludes the micro-batch."""
-        if self.broken:
+        if self.backward_failed:
             return 0.0
         if self._weighted_losses:
             return _ordered_sum(part.weight for part in self._weighted_losses)
@@ -151,16 +165,16 @@ class SlotRecorder:
     @property
     def scale(self) -> float:
         """The factor for the gradient: the first loss's weight, to which later ones are scaled."""
-        if self._weighted_losses and not self.broken:
+        if self._weighted_losses and not self.backward_failed:
             return self._weighted_losses[0].weight
         return self.weight
 
     def report(self) -> SlotReport:
         """Return the loss and the metrics, combined over all calls that reported them.
 
-        Wait for the downloads first.
+        The caller must have waited for the downloads.
         """
-        if self.broken:
+        if self.backward_failed:
             return SlotReport(loss=None, weight=0.0, metrics={})
 
         weight = self.weight
@@ -209,7 +223,8 @@ def is_sum_reduction(loss: torch.Tensor) -> bool:
         if torch_internals.loss_reduction(node) == _SUM_REDUCTION:
             return True
         if type(node).__name__ in {"AddBackward0", "SubBackward0"}:
-            pending += [operand for operand, _ in node.next_functions]
+            # A constant operand has no node.
+            pending += [operand for operand, _ in node.next_functions if operand is not None]
     return False
 
 

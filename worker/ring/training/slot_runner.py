@@ -17,7 +17,6 @@ from reknit._utils.errors import UnsupportedInRingMode, UsageError
 from reknit.network.reduction.block_sum import Blocks
 from reknit.worker.process.accelerator import Downloads
 from reknit.worker.reduction import flat_layout
-from reknit.worker.ring.collective.means import ordered_means
 from reknit.worker.ring.collective.redundant_computation import NO_GRADIENT
 from reknit.worker.ring.collective.step_agreement import SlotNote
 from reknit.worker.ring.collective.transport import TransportChoice
@@ -45,12 +44,12 @@ _WAKE_BYTES = 8 << 20
 class SlotRunner:
     """Yields micro-batches to the script, and passes the sums of their gradients to the ring.
 
-    There are three ways to run a slot, and each yields the micro-batch between `_begin_slot` and
-    `_end_slot`:
+    Each slot passes through `begin_slot`, the script, `take_back_slot` and `end_slot`.
 
     * `compute` adds the gradients to this worker's sums, which `submit_sums` later passes on.
     * `compute_redundantly` only reports digests, and discards the gradients.
-    * `further_pass` runs all slots of a complete step, and applies their sum without the ring.
+
+    The module ``further_pass`` uses the same methods to run all slots without the ring.
 
     Attributes:
         current: The slot that the script is computing, or None between micro-batches.
@@ -103,7 +102,7 @@ class SlotRunner:
         self._batch_digest: int | None = None
 
     @property
-    def failed(self) -> int | None:
+    def failed_slot(self) -> int | None:
         """The slot to name in the report of an exception that the script has raised, if any."""
         if self.current is not None:
             return self.current
@@ -118,6 +117,16 @@ class SlotRunner:
         """Record that the script is no longer computing a micro-batch."""
         self.current = None
         self.samples = ()
+
+    def abandon_slot(self) -> None:
+        """Leave the current slot, if any, but still attribute an exception to it."""
+        self._abandoned_slot = self.current
+        self.current = None
+
+    def discard_sums(self) -> None:
+        """Discard the slots that were added but not submitted."""
+        self._sums.discard()
+        self._notes.clear()
 
     def submit_empty(self, index: int, slot: int) -> None:
         """Pass a zero gradient to the ring in place of a micro-batch."""
@@ -142,13 +151,13 @@ class SlotRunner:
 
     def _run_slot(self, step: Step, index: int, slot: int) -> Generator[Any]:
         """Yield one micro-batch to the script, which runs the forward and backward passes."""
-        batch = self._begin_slot(step, index, slot)
+        batch = self.begin_slot(step, index, slot)
         self._follow_layout(index)
         is_last = self.overlap.enabled and not self.driver.has_free_slot()
         if is_last:
             self.submit_sums()
         self.overlap.begin(index, slot, full=self.batches.size == self._micro_batch, last=is_last)
-        self.timeline.fetched(slot)
+        self.timeline.on_fetched(slot)
         for hook in self.hooks:
             hook.before_slot(index)
 
@@ -162,13 +171,14 @@ class SlotRunner:
 
         for hook in self.hooks:
             hook.after_slot()
-        if not self._take_back_slot(step):
-            raise _unprocessed_slot_error(index)
-        self.timeline.computed()
+        self.take_back_slot(step)
+        if not self.is_processed(step):
+            raise unprocessed_slot_error(index)
+        self.timeline.on_computed()
 
     def _finish_slot(self, step: Step, index: int, slot: int) -> None:
         """Add a micro-batch's gradients to this worker's sums, and report any digests of it."""
-        recorder = self._end_slot(step, index)
+        recorder = self.end_slot(step, index)
 
         if recorder.error and not self._is_standalone:
             # The peers must confirm that they cannot compute this micro-batch either.
@@ -181,32 +191,41 @@ class SlotRunner:
 
         note = self._make_note(index, slot, recorder)
         buffer, copied = self.overlap.end(scaled=recorder.scale != self._micro_batch)
-        self._add_slot(index, recorder, note, buffer, copied)
+        self.add_slot(index, recorder, note, buffer, copied)
         self.leave_slot()
 
     def _make_note(self, index: int, slot: int, recorder: SlotRecorder) -> SlotNote:
-        """Return what the peers need to know about a micro-batch, apart from its gradient."""
+        """Return what the peers need to know about a micro-batch, apart from its gradient.
+
+        The note's ``lane`` is the slot's position in an iterable dataset.
+        """
         ends_epoch = index + 1 >= self.driver.state.total or self.batches.ends_epoch(index)
         accumulates = not ends_epoch and self._accumulation.continues_after(index)
         note = SlotNote(
             slot, lane=self.batches.position_after(index, slot), accumulates=accumulates
         )
-        if self._accumulation.measures_noise and self._has_contributed(recorder):
+        if self._accumulation.measures_noise and self.has_contributed(recorder):
             gradients = scaled_gradients(
                 self._flat.gradient_layout, recorder.scale / self._micro_batch
             )
+            # These are the gradients of the mean loss, multiplied by `weight / micro_batch`.
+            # Dividing by the square of that factor gives the squared norm of the mean's gradient.
             norm = squared_norm(gradients) * (self._micro_batch / recorder.weight) ** 2
             note = dataclasses.replace(note, metrics={SQUARED_NORM: (norm, 1.0)})
         return note
 
-    def _has_contributed(self, recorder: SlotRecorder) -> bool:
+    def has_contributed(self, recorder: SlotRecorder) -> bool:
         """Return whether the current micro-batch counts toward the step's gradient."""
         if not recorder.weight:
             return False
         return recorder.has_loss or any(self._flat.has_gradients())
 
     def submit_sums(self, *, digest_follows: bool = False) -> None:
-        """Wait for the device, and pass the computed sums and their notes to the ring thread."""
+        """Wait for the device, and pass the computed sums and their notes to the ring thread.
+
+        Args:
+            digest_follows: The digest of the weights is reported next, which wakes that thread.
+        """
         if not self._sums:
             self.downloads.wait()
             return
@@ -225,7 +244,7 @@ class SlotRunner:
         urgent = shape.nbytes > _WAKE_BYTES or not digest_follows
         for partial_sum in sums:
             notes = [self._notes.pop(slot) for slot in partial_sum.slots]
-            nonempty = tuple(note for note in notes if note != SlotNote(note.slot))
+            nonempty = tuple(note for note in notes if not _is_empty(note))
             self.driver.send(
                 ev.SlotsComputed(self._sums_step, partial_sum, nonempty, urgent=urgent)
             )
@@ -234,7 +253,7 @@ class SlotRunner:
 
     # The parts that all kinds of slots share.
 
-    def _begin_slot(self, step: Step, index: int, slot: int) -> Any:
+    def begin_slot(self, step: Step, index: int, slot: int) -> Any:
         """Reset the gradients and buffers, seed the generators, and return a micro-batch."""
         self._flat.begin_slot()
         self.samples = self.batches.samples(index, slot)
@@ -257,25 +276,23 @@ class SlotRunner:
         step.begin_slot(self.batches.size, self.batches.size_warning)
         return batch
 
-    def _take_back_slot(self, step: Step) -> bool:
-        """Return whether the script has processed or skipped the current micro-batch.
-
-        The gradients of a skipped micro-batch are discarded.
-        """
+    def take_back_slot(self, step: Step) -> None:
+        """Continue after the script's code, and discard the gradients if it skipped the slot."""
         self.check_thread()
         # The layout does not yet contain the parameters that the script has just unfrozen, and may
         # have frozen again.
-        trainable = self._tracked.trainable
         if step.has_skipped_slot():
-            for _, parameter in trainable():
+            for _, parameter in self._tracked.trainable():
                 parameter.grad = None
-            return True
-        if not self.batches.size or step.backward_called:
+
+    def is_processed(self, step: Step) -> bool:
+        """Return whether the script has processed or skipped the current micro-batch."""
+        if step.has_skipped_slot() or not self.batches.size or step.backward_called:
             return True
         # This is faster than `trainable`, which visits all modules.
         if any(self._flat.has_gradients()):
             return True
-        return any(parameter.grad is not None for _, parameter in trainable())
+        return any(parameter.grad is not None for _, parameter in self._tracked.trainable())
 
     def check_thread(self) -> None:
         """Raise ``UsageError`` unless this is the thread that called ``Ring.steps``."""
@@ -290,7 +307,8 @@ class SlotRunner:
                 ),
             )
 
-    def _end_slot(self, step: Step, index: int) -> SlotRecorder:
+    def end_slot(self, step: Step, index: int) -> SlotRecorder:
+        """Adopt any change of the trained parameters, and return the slot's losses and metrics."""
         recorder = step.end_slot()
         self._flat.check_unchanged()
         self._flat.update_layout()
@@ -324,7 +342,7 @@ class SlotRunner:
                 ),
             )
 
-    def _add_slot(
+    def add_slot(
         self,
         index: int,
         recorder: SlotRecorder,
@@ -376,15 +394,16 @@ class SlotRunner:
 
     def compute_redundantly(self, step: Step, index: int, slot: int) -> Generator[Any]:
         """Compute a micro-batch only to compare its digests and detect silent data corruption."""
-        batch = self._begin_slot(step, index, slot)
-        self.timeline.fetched(slot)
+        batch = self.begin_slot(step, index, slot)
+        self.timeline.on_fetched(slot)
         if self.batches.size:
             yield batch
-        if not self._take_back_slot(step):
-            raise _unprocessed_slot_error(index)
-        self.timeline.computed()
+        self.take_back_slot(step)
+        if not self.is_processed(step):
+            raise unprocessed_slot_error(index)
+        self.timeline.on_computed()
 
-        recorder = self._end_slot(step, index)
+        recorder = self.end_slot(step, index)
         if self._batch_digest is not None:
             self._submit_digests(index, slot, recorder)
         self._flat.drop_gradients()
@@ -401,75 +420,7 @@ class SlotRunner:
             )
         self.driver.send(ev.SlotAudited(index, slot, self._batch_digest or 0, gradient, caught))
 
-    # Further passes over a complete step.
-
-    def further_pass(self, step: Step) -> Generator[Any]:
-        """Yield a complete step's micro-batches again, and replace its gradients, loss and metrics.
-
-        Only the script knows how many passes follow, and no worker can join in the middle of a
-        step. Each worker therefore computes all slots itself and sums them in the canonical order,
-        which is bitwise identical on all workers. A pass without any loss or gradient leaves the
-        step's gradient in place.
-        """
-        if step.rounds > 1:
-            raise UsageError(
-                f"cannot iterate over step {step.index} again, because it accumulated "
-                f"{step.rounds} rounds",
-                hint=(
-                    "do not use accumulate with optimizers that evaluate a step several times, "
-                    "such as L-BFGS or SAM"
-                ),
-            )
-
-        index = step.index
-        flat = self._flat
-        used = self.batches.schedule.used_slots(step.index)
-        step.broken = False
-        previous = [(parameter, parameter.grad) for parameter in flat.parameters]
-        flat.commit_buffers()
-
-        contributed = False
-        all_processed = True
-        try:
-            for slot in range(used):
-                self.driver.enter("evaluate")
-                batch = self._begin_slot(step, index, slot)
-                if self.batches.size:
-                    yield batch
-                all_processed &= self._take_back_slot(step)
-                recorder = self._end_slot(step, index)
-                contributed |= self._has_contributed(recorder)
-                # A pass that only inspects the micro-batches is harmless.
-                if contributed and not all_processed:
-                    raise _unprocessed_slot_error(index)
-                self._add_slot(index, recorder, SlotNote(slot))
-        except BaseException:
-            self._sums.discard()
-            self._notes.clear()
-            step.broken = contributed or any(p.grad is not None for p in flat.parameters)
-            flat.set_gradients(previous)
-            raise
-        finally:
-            # An exception ends this generator before it is reported, and looks the same as a
-            # harmless `break`.
-            self._abandoned_slot = self.current
-            self.current = None
-
-        summary, notes = self._apply_local_sum(index, used)
-        metrics = [note.metrics for note in notes]
-        nonfinite = [(note.slot, note.nonfinite) for note in notes if note.nonfinite]
-        if contributed:
-            step.set_result(summary, ordered_means(metrics), tuple(nonfinite))
-        else:
-            flat.set_gradients(previous)
-            step.set_result(None, ordered_means(metrics), step.nonfinite)
-
-        self.reset_failure_context()
-        self.driver.enter("user")
-        step.passes += 1
-        self.batches.seed_after_micro_batches(index, step.passes)
-
-    def _apply_local_sum(self, index: int, used: int) -> tuple[StepSummary, list[SlotNote]]:
+    def apply_local_sum(self, index: int, used: int) -> tuple[StepSummary, list[SlotNote]]:
         """Write the mean gradient of this worker's slots to ``.grad``, without an all-reduce."""
         (total,) = self._sums.finish(self._blocks(index), self.driver.state.slot_shape)
         notes = [self._notes.pop(slot) for slot in total.slots]
@@ -485,7 +436,12 @@ class SlotRunner:
         return summary, notes
 
 
-def _unprocessed_slot_error(index: int) -> UsageError:
+def _is_empty(note: SlotNote) -> bool:
+    """Return whether all fields but the slot have their defaults."""
+    return note == SlotNote(note.slot)
+
+
+def unprocessed_slot_error(index: int) -> UsageError:
     """Return the error for a micro-batch that the script has neither processed nor skipped.
 
     A script that reads ahead looks like one that leaves out a micro-batch, but its gradients would

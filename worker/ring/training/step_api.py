@@ -58,6 +58,8 @@ class Step:
     Iterating again starts a *further pass* with the current weights, as L-BFGS and SAM need. In a
     further pass, every worker computes all micro-batches of the step.
 
+    A *round* is one all-reduce of ``slots`` micro-batches. With ``accumulate``, a step has several.
+
     Attributes:
         index: The number of the step, counted from 0 over all epochs. It jumps forward when the
             worker syncs its state from a peer. With ``accumulate`` it counts rounds, and is that of
@@ -208,9 +210,7 @@ class Step:
                 scaled = scaler.scale(scaled)
             scaled.backward(**options)
         except Exception as error:
-            recorder = self._recorder("step.backward")
-            recorder.broken = True
-            recorder.error = one_line(error)
+            self._recorder("step.backward").fail(one_line(error))
             raise
         timeline.mark("step.backward")
         self._loop.after_backward(self.index, scaler)
@@ -257,9 +257,8 @@ class Step:
                     step.skip()
         """
         recorder = self._recorder("step.skip")
-        recorder.skip()
-        if (error := sys.exception()) is not None:
-            recorder.error = one_line(error)
+        error = sys.exception()
+        recorder.skip(None if error is None else one_line(error))
 
     def _recorder(self, call: str) -> SlotRecorder:
         if self._slot is None:
@@ -295,7 +294,7 @@ class Step:
         """Return whether the current micro-batch was skipped, or its backward pass raised."""
         if self._slot is None:
             return False
-        return self._slot.skipped or self._slot.broken
+        return self._slot.skipped or self._slot.backward_failed
 
     @property
     def backward_called(self) -> bool:
@@ -315,6 +314,14 @@ class Step:
         slot = self._slot
         self._slot = None
         return slot
+
+    def mark_complete(self, *, rounds: int, batch: int, noise: float, generation: int) -> None:
+        """Record that the gradient of the last round is in place."""
+        self.rounds = rounds
+        self.batch = batch
+        self.noise = noise
+        self.generation = generation
+        self.complete = True
 
     def set_result(
         self,

@@ -31,25 +31,25 @@ Optional features attach at these points:
 * Evaluation runs between steps, and uses ``position`` and ``report_busy``.
 
 ``index`` always means the ring's step number. With gradient accumulation, one ``Step`` spans
-several of them.
+several of them, called *rounds*. For example, a ``Step`` with the rounds 8 to 11 starts with a
+``step.index`` of 8, which follows the round in progress and remains 11 when the step is complete.
+``replica.position`` counts the applied rounds, so it is then 12.
+
+Single values of ``driver.state`` are read without the driver's lock. Only values that must be
+consistent with each other need it.
 """
 
 from __future__ import annotations
 
 import dataclasses
-import inspect
-import os
-import signal
 from collections.abc import Generator, Iterable, Iterator
 from typing import Any, Literal, assert_never
 
 import torch
 
 from reknit._utils.errors import UsageError
-from reknit.events import WorkerFinished
 from reknit.worker.process import sigterm
-from reknit.worker.process.failure import Interrupted, Left
-from reknit.worker.process.script_misuse import print_notice
+from reknit.worker.process.failure import Left
 from reknit.worker.ring.gradients.accumulation import Accumulation
 from reknit.worker.ring.gradients.flat_buffer import FlatPacker
 from reknit.worker.ring.protocol import events as ev
@@ -72,20 +72,19 @@ from reknit.worker.ring.protocol.tasks import (
 from reknit.worker.ring.runtime.driver import RingDriver
 from reknit.worker.ring.runtime.heartbeat import HeartbeatMeter
 
+from .further_pass import further_pass
 from .job_client import JobClient
 from .replica_manager import ReplicaManager
+from .run_exit import RunExit
 from .slot_runner import SlotRunner
 from .step_api import Step
-
-_LEAVE_TIMEOUT = 5.0
-"""Seconds that a leaving worker waits to be released, and again for its pending data to be sent."""
 
 Stage = Literal["before", "after", "end"]
 """Whether the script is before or after a step's micro-batch loop, or at the end of the run."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class RunPosition:
+class ScriptPosition:
     """A point in the script between two micro-batch loops. It is the same on all workers."""
 
     stage: Stage
@@ -100,9 +99,7 @@ class StepLoop:
         current: The step that the script received last, or None before the first and after the last
             step.
         index: The step that this worker is computing, or None before the first step.
-        stage: Where the script is in the current step, or None before the first step.
         left_early: Whether the script has left the loop through ``break`` or an exception.
-        ended: Whether this worker's part in the run is over, so that nothing remains to agree on.
     """
 
     def __init__(
@@ -129,13 +126,18 @@ class StepLoop:
         self._meter = meter
 
         self.current: Step | None = None
-        self.stage: Stage | None = None
         self.index: int | None = None
         self.left_early = False
-        self.ended = False
+        self._stage: Stage | None = None
+        self._exit = RunExit(driver, job, replica)
         self._has_applied = False
         # A peer's state that arrived before the script started the step.
         self._received_state: StateCopy | None = None
+
+    @property
+    def stage(self) -> Stage | None:
+        """Where the script is in the current step, or None before the first step."""
+        return "end" if self._exit.has_finished else self._stage
 
     # The outer loop.
 
@@ -157,7 +159,7 @@ class StepLoop:
 
             step = Step(self, first_round)
             self.current = step
-            self.stage = "before"
+            self._stage = "before"
             try:
                 yield step  # The script runs `micro_batches`, and then steps its optimizer.
             except GeneratorExit:  # Whether this was a `break` or an exception is only known later.
@@ -172,7 +174,7 @@ class StepLoop:
             self.index = step.index + 1
 
         self.current = None
-        self._begin_finishing(self.index)
+        self._exit.begin_finishing(self.index)
         self._finish_after_last_step()
 
     # The inner loop.
@@ -188,7 +190,7 @@ class StepLoop:
             )
         if step.complete:
             self.index = step.index
-            yield from self.slots.further_pass(step)
+            yield from further_pass(step, self.slots, self._flat)
             return
 
         self._before_micro_batches(step)
@@ -208,7 +210,7 @@ class StepLoop:
                         self.driver.send(ev.LoopEntered(index))
                     step.index = index
                 case Done():
-                    raise self._finish_with_peers()
+                    raise self._exit.finish_with_peers()
                 case never:
                     assert_never(never)
 
@@ -220,7 +222,7 @@ class StepLoop:
         if self._received_state is not None and self._received_state.step == step.index:
             # The peer copied its state at this point of its script, so this script has just applied
             # its changes twice.
-            self.replica.reload(self._received_state)
+            self.replica.reload_peer_state(self._received_state)
         self._received_state = None
         self.replica.before_micro_batches(step.index)
         self.timeline.mark("step.script")
@@ -230,9 +232,9 @@ class StepLoop:
         while True:
             match self._wait_for_task():
                 case Restore():
-                    self.replica.restore()
+                    self.replica.restore_saved_state()
                 case Load(copy):
-                    self.replica.load(copy)
+                    self.replica.load_peer_state(copy)
                     if step is None:
                         self._received_state = copy
                     else:
@@ -247,7 +249,7 @@ class StepLoop:
                         self.replica.start_catching_up()
                     self.job.register(last_step)
                 case Leave(reason):
-                    self.ended = True
+                    self._exit.mark_left()
                     raise Left(reason)
                 case Compute() | Audit() | Apply() | Begin() | Done() as task:
                     return task
@@ -263,15 +265,22 @@ class StepLoop:
         if task is None:
             self.slots.submit_sums()
             task = self.driver.next_task()
+        self._prepare_for(task)
+        return task
+
+    def _prepare_for(self, task: Task) -> None:
+        """Complete the work on the device that must precede a task."""
+        if isinstance(task, Compute):
+            return  # The slot is added to the same sums.
         if isinstance(task, Verify):
             # The digest and the sums share one wait for the device.
-            self.replica.start_digest(self.downloads)
+            self.replica.digests.start(self.downloads)
         if isinstance(task, Copy | Verify) and self.driver.has_free_slot():
-            # The sums stay open, because each remaining slot would need a buffer otherwise.
+            # More slots follow. They could not be added to a submitted sum, and would need further
+            # buffers.
             self.downloads.wait()
-        elif not isinstance(task, Compute):
+        else:
             self.slots.submit_sums(digest_follows=isinstance(task, Verify))
-        return task
 
     def after_backward(self, index: int, scaler: torch.amp.GradScaler | None) -> None:
         """Notify the hooks that a backward pass of the script has ended."""
@@ -283,8 +292,10 @@ class StepLoop:
         committed = result.commit
         decision = result.commit.decision
         accumulation = self._accumulation
-        self.timeline.result(
-            index, committed.generation, opens=committed.owners[-1].worker == self.driver.worker
+        self.timeline.finish_step(
+            index,
+            committed.generation,
+            records_root=committed.owners[-1].worker == self.driver.worker,
         )
         self.batches.advance_after_commit(index, decision.lanes)
         samples = self.batches.count(index)
@@ -310,12 +321,13 @@ class StepLoop:
 
         total = accumulation.end()
         step.set_result(summary, total.metrics, total.nonfinite)
-        step.rounds = total.rounds
-        step.batch = total.samples
-        step.noise = total.noise
-        step.generation = committed.generation
-        step.complete = True
-        self.stage = "after"
+        step.mark_complete(
+            rounds=total.rounds,
+            batch=total.samples,
+            noise=total.noise,
+            generation=committed.generation,
+        )
+        self._stage = "after"
         for hook in self.hooks:
             hook.after_micro_batches(step, summary)
         self.driver.enter("user")
@@ -332,17 +344,8 @@ class StepLoop:
             # state.
             assert isinstance(task, Begin), f"{task} after the last step"
             self.replica.begin_step(task.step)
-        self._finish()
-        if self._was_stopped_early():
-            _interrupt_script()
-
-    def _was_stopped_early(self) -> bool:
-        """Return whether the run was cut short other than by a ``break`` or the end of its data."""
-        state = self.driver.state
-        if state.total >= self.batches.schedule.steps:
-            return False
-        ended_by_itself = state.ended_by or state.data_exhausted
-        return state.stopping or not ended_by_itself
+        self._exit.finish()
+        self._exit.interrupt_if_stopped_early(self.batches.schedule.steps)
 
     def leave_loop(self, leave_reason: str | None) -> None:
         """After a ``break``, agree with the peers whether the run continues without this worker.
@@ -352,13 +355,12 @@ class StepLoop:
                 was not.
         """
         driver = self.driver
-        if self.ended:
+        if self._exit.has_ended:
             return
         if self.job.bus is None or self.current is None:
             if self.current is None:
                 self.job.request_leave("its script did not start a step")
-            self.job.flush(_LEAVE_TIMEOUT)
-            self.ended = True
+            self._exit.flush_and_leave()
             return
 
         if leave_reason is not None:
@@ -374,7 +376,7 @@ class StepLoop:
         if self.current.complete:
             self.index += 1
         driver.send(ev.LoopLeft())
-        self._begin_finishing(self.index)
+        self._exit.begin_finishing(self.index)
         try:
             # A step with these empty slots is never committed. It only signals to the peers that
             # this script has left.
@@ -383,72 +385,9 @@ class StepLoop:
         except Left:
             return
         if isinstance(task, Done):
-            self._finish()
+            self._exit.finish()
         else:
-            self._leave_running_job(last_step=self.index - 1)
-
-    def _leave_running_job(self, last_step: int) -> None:
-        """Leave a run in which the peers have already committed further steps."""
-        if self.driver.state.leave_reason is None:
-            reason = (
-                f"the script left its training loop after step {last_step} on this worker, "
-                "but continues on other workers"
-            )
-            print_notice(reason)
-            self.job.request_leave(reason)
-        self.job.wait_until_released(_LEAVE_TIMEOUT)
-        self.job.flush(_LEAVE_TIMEOUT)
-        self.ended = True
-
-    def _finish_with_peers(self) -> Left | Interrupted:
-        """Finish a run that the peers ended before this step, and return the exception to raise."""
-        workers = self.driver.state.ended_by
-        total = self.driver.state.total
-        self._finish()
-        if self.driver.state.stopping:
-            return Interrupted("the run was stopped")
-        if self.driver.state.run_interrupted and not workers:
-            return Interrupted("all workers were asked to leave")
-        reason = (
-            f"the run ended after step {total - 1}, because the script left its training loop on "
-            f"{', '.join(sorted(workers))}. This worker exits without running the code after the "
-            "loop"
-        )
-        print_notice(reason)
-        return Left(reason)
-
-    def _begin_finishing(self, index: int) -> None:
-        self.replica.begin_step(index)
-        self.replica.before_micro_batches(index)
-        self.driver.enter("finish")
-
-    def _finish(self) -> None:
-        """Save the final checkpoint, and publish ``worker.finished``.
-
-        Exit instead if this worker must resume.
-        """
-        driver = self.driver
-        save_error = self.replica.finish()
-        self.ended = True
-        self.stage = "end"
-        if driver.state.must_resume:
-            print_notice(
-                f"the other workers left after step {driver.state.total - 1}, before this worker "
-                "could take over; it restarts to resume the run"
-            )
-            raise SystemExit(os.EX_TEMPFAIL)
-        driver.sink.post(
-            WorkerFinished(
-                worker=driver.worker,
-                incarnation=driver.state.incarnation,
-                generation=driver.state.generation,
-                step=driver.state.total,
-                state_hash=f"{self.replica.final_digest():016x}",
-                nan_parameter=self.replica.find_nan_parameter(),
-                interrupted=driver.state.run_interrupted,
-                save_error=save_error,
-            )
-        )
+            self._exit.leave_running_job(last_step=self.index - 1)
 
     def close(self) -> None:
         """Stop all threads, close all sockets and remove all hooks."""
@@ -477,7 +416,7 @@ class StepLoop:
             parameters = self._flat.parameters
         return [parameter for parameter in parameters if parameter.grad is not None]
 
-    def position(self) -> RunPosition:
+    def position(self) -> ScriptPosition:
         """Return the script's position in the run.
 
         Raise ``UsageError`` before the first step or in a micro-batch.
@@ -500,7 +439,7 @@ class StepLoop:
                 ),
             )
         committed = self.driver.state.total if self.stage == "end" else self.replica.position
-        return RunPosition(self.stage, committed, self.replica.chain)
+        return ScriptPosition(self.stage, committed, self.replica.chain)
 
     def report_busy(self, samples: tuple[int, ...] = ()) -> None:
         """Make heartbeats and failure reports show that this worker is evaluating ``samples``."""
@@ -524,16 +463,5 @@ class StepLoop:
         if error is not None:
             raise error
         if exit_reason is not None:
-            self.ended = True
+            self._exit.mark_left()
             raise Left(exit_reason)
-
-
-def _interrupt_script() -> None:
-    """Emulate Ctrl-C: call the script's SIGINT handler, or raise ``Interrupted`` if it has none."""
-    handler = signal.getsignal(signal.SIGINT)
-    if not callable(handler):
-        raise Interrupted("the run was stopped")
-    try:
-        handler(signal.SIGINT, inspect.currentframe())
-    except KeyboardInterrupt as error:
-        raise Interrupted("the run was stopped") from error

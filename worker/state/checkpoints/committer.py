@@ -13,25 +13,20 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextlib import closing, suppress
 from functools import partial
-from pathlib import Path
 
 import msgspec
 
 from reknit._utils import log
-from reknit._utils.atomic_file import TEMP_SUFFIX, temporary_path
 from reknit._utils.errors import CheckpointError, ReknitError
 from reknit._utils.formatting import format_names
 from reknit.checkpoint.commit import Superseded, commit
 from reknit.checkpoint.deadline import RETRY_PAUSE, in_background
-from reknit.checkpoint.delete import has_manifest, remove_directory
+from reknit.checkpoint.delete import has_manifest
 from reknit.checkpoint.latest import candidates
 from reknit.checkpoint.local_cache import commit_locally, list_checkpoints, mark_uploaded
 from reknit.checkpoint.manifest import (
-    MANIFEST,
     Manifest,
-    chunk_file,
     is_saver_checkpoint,
-    read_manifest,
 )
 from reknit.checkpoint.object_store import storage_path
 from reknit.checkpoint.policy import metric_of
@@ -39,7 +34,6 @@ from reknit.checkpoint.reports import (
     Report,
     list_reports,
     read_report,
-    remove_reports,
     write_report,
 )
 from reknit.checkpoint.run_record import RunRecords
@@ -48,7 +42,9 @@ from reknit.config.child_process_env import RunContext
 from reknit.events import CheckpointCommitted, CheckpointFailed
 from reknit.worker.state import schedule
 
-from .pending import DirectoryProgress, PendingCheckpoint, Stage
+from .directory import measure_progress, remove_share, withdraw_if_incomplete
+from .pending import PendingCheckpoint, Stage
+from .watchdog import BlockedOperationWatchdog
 from .writer import MAX_OBJECT_BYTES, MAX_THREADS, Writer, map_concurrently
 
 _MIN_POLL_INTERVAL = 0.01
@@ -70,6 +66,11 @@ _log = log.get("checkpoint")
 
 class _Cancelled(Exception):
     """The checkpoint has ended while its thread was still working on it."""
+
+
+def no_event_log() -> str:
+    """Return the ID that stands for an unknown event log."""
+    return ""
 
 
 class Committer:
@@ -107,7 +108,7 @@ class Committer:
         context: RunContext,
         *,
         announce: Callable[[CheckpointCommitted | CheckpointFailed], None],
-        event_log: Callable[[], str] = str,
+        event_log: Callable[[], str] = no_event_log,
         local_writers: int = 1,
         threads: int = MAX_THREADS,
     ) -> None:
@@ -133,10 +134,9 @@ class Committer:
         self._event_log = event_log
         # Guards changes of `unfinished` and of each checkpoint's stage, and wakes their waiters.
         self._state_changed = threading.Condition()
-        # Whether a blocked operation has failed a checkpoint since the latest success.
-        self._was_blocked = False
+        self._watchdog = BlockedOperationWatchdog(self.wait_for)
         # The directories in which the progress of other writers counts. There are two, because a
-        # slower writer may still work on the previous checkpoint when this one awaits the last.
+        # slower writer may still work on the checkpoint that precedes the final one.
         self._recent_paths: collections.deque[StoragePath] = collections.deque(maxlen=2)
 
     def start(self, pending: PendingCheckpoint) -> None:
@@ -151,6 +151,25 @@ class Committer:
         # saver.
         if self.writer.uploads is None and not is_saver_checkpoint(pending.checkpoint):
             in_background(lambda: self._fail_if_blocked(pending))
+
+    def start_final(self, pending: PendingCheckpoint) -> None:
+        """Start a checkpoint that is retried after errors, and whose commit this process awaits."""
+        pending.is_final = True
+        pending.awaits_commit = True
+        self.start(pending)
+
+    def reset_stall_timer(self) -> None:
+        """Count the time without progress from now on."""
+        self.progress_at = time.monotonic()
+
+    def record_resume(self, checkpoint: str) -> None:
+        """Record the ID of the checkpoint that another process has restored for this run."""
+        self.resumed_from = checkpoint
+
+    def record_peer_error(self, pending: PendingCheckpoint, reason: str) -> None:
+        """Discard a checkpoint whose failure has already been announced."""
+        pending.error = reason
+        self.discard(pending)
 
     def mark_verified(self, pending: PendingCheckpoint) -> None:
         """Allow this process to report its files, because its snapshot is known to be valid."""
@@ -170,7 +189,7 @@ class Committer:
         A commit in progress continues, without retries.
         """
         with self._state_changed:
-            pending.is_final = False
+            pending.stop_retrying()
             if pending.stage is not Stage.COMMITTING:
                 self._end(pending)
 
@@ -208,7 +227,7 @@ class Committer:
         """Cancel a checkpoint that can no longer be committed, and remove this process's files."""
         self.cancel(pending)
         if pending.has_ended:
-            in_background(lambda: self._remove_own_files(pending))
+            in_background(lambda: remove_share(self._path(pending), self.name, pending))
 
     def check_unshared(self) -> Future[bool]:
         """Start to check whether this node does not share the run's checkpoint directory.
@@ -231,6 +250,7 @@ class Committer:
         has_failed = any(pending.error is not None for pending in self.unfinished)
         if self.writer.uploads is None or has_failed:
             return self._throttle_seconds
+        # The allowance is added to `OUTAGE_TIMEOUT`, so an upload gets `_UPLOAD_TIMEOUT` in total.
         return self._throttle_seconds + _UPLOAD_TIMEOUT - schedule.OUTAGE_TIMEOUT
 
     def seconds_until_outage(self) -> float:
@@ -246,33 +266,17 @@ class Committer:
     # The remaining methods run on background threads. Only `_path` and `_end` have other callers.
 
     def _fail_if_blocked(self, pending: PendingCheckpoint) -> None:
-        """Fail a checkpoint that hangs although the storage works, because later ones wait for it.
-
-        A blocked thread keeps its snapshot in memory, so this never happens twice in a row.
-        """
-        while not pending.has_ended:
-            since = pending.busy_since
-            if not self._stays_busy(pending, since) or self._was_blocked:
-                continue
-            if self.writer.can_write_chunk() and self._stays_busy(pending, since):
-                self._was_blocked = True
-                self._fail(
-                    pending, f"an operation of {self.name} in {self._path(pending)} is unresponsive"
-                )
-                return
-
-    def _stays_busy(self, pending: PendingCheckpoint, since: float | None) -> bool:
-        """Wait for the timeout, and return whether the operation from ``since`` still runs."""
-        if self.wait_for(lambda: pending.has_ended, _BLOCKED_TIMEOUT):
-            return False
-        return since is not None and pending.busy_since == since
+        if self._watchdog.wait_until_blocked(pending, self.writer, _BLOCKED_TIMEOUT):
+            self._fail(
+                pending, f"an operation of {self.name} in {self._path(pending)} is unresponsive"
+            )
 
     def _fail(self, pending: PendingCheckpoint, reason: str) -> None:
         """Record an error, after leaving ``COMMITTING`` so that the checkpoint can be cancelled."""
         with self._state_changed:
             if pending.has_ended:
                 return
-            pending.stage = min(pending.stage, Stage.REPORTED)
+            pending.abort_commit()
         self.record_error(pending, reason)
 
     def _run(self, pending: PendingCheckpoint, earlier: Sequence[PendingCheckpoint]) -> None:
@@ -299,7 +303,7 @@ class Committer:
                 self._fail(pending, self._describe_error(pending, error))
                 self.wait_for(lambda: pending.has_ended, RETRY_PAUSE)
             else:
-                self._was_blocked = False
+                self._watchdog.record_success()
                 break
         self._end(pending)
 
@@ -340,12 +344,12 @@ class Committer:
             is_cancelled = partial(self.wait_for, lambda: pending.has_ended)
             for name in uploads.send(self.writer.root / pending.directory, names, is_cancelled):
                 pending.uploaded_files.add(name)
-                self._record_progress(pending, f"uploaded {name}")
+                self._count_progress_once(pending, key=f"uploaded {name}")
         self._advance(pending, Stage.STORED)
 
         self._wait(pending, lambda: pending.is_verified)
         write_report(self._path(pending), report)
-        self._record_progress(pending, "reported")
+        self._count_progress_once(pending, key="reported")
 
     def _write(self, pending: PendingCheckpoint) -> Report:
         """Write the files that are not on the disk yet, and return a report of all files."""
@@ -355,7 +359,7 @@ class Committer:
             # name.
             if pending.has_ended:
                 raise _Cancelled
-            self._record_progress(pending, f"wrote {piece}")
+            self._count_progress_once(pending, key=f"wrote {piece}")
 
         directory = self.writer.root / pending.directory
         pending.files = {
@@ -373,7 +377,7 @@ class Committer:
             with closing(written):
                 for stored in written:
                     pending.files[stored.number] = stored
-                    self._record_progress(pending, f"synced {stored.file}")
+                    self._count_progress_once(pending, key=f"synced {stored.file}")
         finite = all(share.is_finite() for share in shares)
         return Report(self.name, tuple(pending.files.values()), finite, pending.fingerprint)
 
@@ -422,11 +426,9 @@ class Committer:
         """Count the growth of other writers' files as progress, so that slowness is no outage."""
         for path in tuple(self._recent_paths):
             with suppress(OSError):
-                current = _measure_progress(path)
                 # Retries that keep failing must not count as progress.
-                highest = max(current, pending.directory_progress.get(path.name, current))
-                pending.directory_progress[path.name] = highest
-                self._record_progress(pending, f"found {highest} in {path.name}")
+                highest = pending.observe_directory(path.name, measure_progress(path))
+                self._count_progress_once(pending, key=f"found {highest} in {path.name}")
 
     def _read_reports(self, pending: PendingCheckpoint, path: StoragePath) -> list[Report]:
         """Return the reports of all writers, or raise ``CheckpointError`` if one is missing."""
@@ -435,7 +437,7 @@ class Committer:
         for report in map_concurrently(pending.writers, read, _REPORT_READERS):
             if report is not None:
                 reports[report.writer] = report
-                self._record_progress(pending, f"read the report of {report.writer}")
+                self._count_progress_once(pending, key=f"read the report of {report.writer}")
 
         missing = [writer for writer in pending.writers if writer not in reports]
         if missing:
@@ -461,9 +463,9 @@ class Committer:
             self._root,
             draft,
             self._event_log(),
-            lambda name: self._record_progress(pending, f"checked {name}"),
+            lambda name: self._count_progress_once(pending, key=f"checked {name}"),
         )
-        _withdraw_if_incomplete(path, manifest)
+        withdraw_if_incomplete(path, manifest)
         if pending.has_ended:  # The commit was blocked, and later ones may have overtaken it.
             raise _Cancelled
 
@@ -511,21 +513,6 @@ class Committer:
             return self.parent
         return manifests[0] if manifests else None
 
-    def _remove_own_files(self, pending: PendingCheckpoint) -> None:
-        """Remove this process's files, which the service cannot see in an unshared directory."""
-        path = self._path(pending)
-        with suppress(OSError):
-            if isinstance(path, Path) and not has_manifest(path):
-                remove_reports(path, self.name)
-                for number in pending.assigned_files:
-                    file = path / chunk_file(number, self.name)
-                    temporary_path(file).unlink(missing_ok=True)
-                    file.unlink(missing_ok=True)
-                if has_manifest(path):  # The first writer had already read this process's report.
-                    with suppress(CheckpointError):
-                        _withdraw_if_incomplete(path, read_manifest(path))
-                remove_directory(path)
-
     def _path(self, pending: PendingCheckpoint) -> StoragePath:
         return self._root / self._context.job / pending.directory
 
@@ -546,23 +533,20 @@ class Committer:
         with self._state_changed:
             if pending.has_ended:
                 raise _Cancelled
-            pending.stage = max(pending.stage, stage)
+            pending.advance_to(stage)
             self._state_changed.notify_all()
 
     def _end(self, pending: PendingCheckpoint) -> None:
         """Remove a checkpoint from :attr:`unfinished`, and release its snapshot's memory."""
         with self._state_changed:
-            pending.stage = Stage.ENDED
-            pending.shares = ()
+            pending.end()
             self.unfinished = tuple(other for other in self.unfinished if other is not pending)
             self._state_changed.notify_all()
 
-    def _record_progress(self, pending: PendingCheckpoint, operation: str) -> None:
-        """Count each operation once, so that failing retries cannot extend a wait forever."""
-        pending.busy_since = time.monotonic()
-        if operation not in pending.operations:
-            pending.operations.add(operation)
-            self.progress_at = time.monotonic()
+    def _count_progress_once(self, pending: PendingCheckpoint, *, key: str) -> None:
+        """Count each ``key`` once, so that failing retries cannot extend a wait forever."""
+        if pending.complete_operation(key, time.monotonic()):
+            self.reset_stall_timer()
 
     def _describe_error(self, pending: PendingCheckpoint, error: Exception) -> str:
         if isinstance(error, ReknitError):
@@ -572,23 +556,3 @@ class Committer:
             return f"{self.name} cannot write to {self.writer.root / pending.directory}: {cause}"
         _log.error("failed to save a checkpoint", checkpoint=pending.checkpoint, exc_info=error)
         return f"{self.name}: {error!r}"
-
-
-def _measure_progress(path: StoragePath) -> DirectoryProgress:
-    files = list(path.iterdir())
-    complete = [file for file in files if not file.name.startswith(".")]
-    incomplete = [file for file in files if file.name.endswith(TEMP_SUFFIX)]
-    return DirectoryProgress(len(complete), sum(file.stat().st_size for file in incomplete))
-
-
-def _withdraw_if_incomplete(path: StoragePath, manifest: Manifest) -> None:
-    """Undo a commit during which a writer or the checkpoint service has removed files.
-
-    A process that removes files only after this check removes the manifest too.
-    """
-    unlisted = {stored.file for stored in manifest.files}
-    with suppress(FileNotFoundError):
-        unlisted -= {file.name for file in path.iterdir()}
-    if not all(exists(path / name) for name in unlisted):  # A listing may omit recent files.
-        (path / MANIFEST).unlink(missing_ok=True)
-        raise CheckpointError("its files were removed during the commit")

@@ -129,6 +129,36 @@ class PendingCheckpoint:
         """Whether the checkpoint has ended without a commit that this process knows of."""
         return self.has_ended and not self.is_committed
 
+    def advance_to(self, stage: Stage) -> None:
+        """Move to a stage, unless an earlier attempt has passed it."""
+        self.stage = max(self.stage, stage)
+
+    def abort_commit(self) -> None:
+        """Leave ``COMMITTING`` after an error, so that the checkpoint can be cancelled."""
+        self.stage = min(self.stage, Stage.REPORTED)
+
+    def stop_retrying(self) -> None:
+        """Treat a final checkpoint like a periodic one, which ends at its first error."""
+        self.is_final = False
+
+    def end(self) -> None:
+        """Move to ``ENDED``, and release the snapshot's memory."""
+        self.stage = Stage.ENDED
+        self.shares = ()
+
+    def complete_operation(self, key: str, now: float) -> bool:
+        """Record the end of a storage operation, and return whether its ``key`` is new."""
+        self.busy_since = now
+        is_new = key not in self.operations
+        self.operations.add(key)
+        return is_new
+
+    def observe_directory(self, name: str, current: DirectoryProgress) -> DirectoryProgress:
+        """Record the progress in a directory, and return the highest that was ever seen there."""
+        highest = max(current, self.directory_progress.get(name, current))
+        self.directory_progress[name] = highest
+        return highest
+
     def is_before(self, stage: Stage) -> bool:
         """Return whether this process has neither reached a stage nor failed."""
         return self.stage < stage and self.error is None

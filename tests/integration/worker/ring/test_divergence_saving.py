@@ -46,7 +46,7 @@ class Harness:
             tracked.parameters(), names, lambda: [t for _, t in tracked.buffers()]
         )
         self.optimizers = OptimizerDigest(tracked)
-        self.agreed = (self.weights.take(), self.optimizers.take())
+        self.agreed = (self.weights.compute(), self.optimizers.compute())
         sink = Memory()
         self.published = sink.events
         self.driver = driver = exchange(
@@ -131,7 +131,7 @@ def test_checkpoint_fails_when_copy_differs_from_agreed_state(harness: Harness, 
     flip(held[what])
     harness.take()
     flip(held[what])  # Repair the live tensor. The check must apply to the copy.
-    assert (harness.weights.take(), harness.optimizers.take()) == harness.agreed
+    assert (harness.weights.compute(), harness.optimizers.compute()) == harness.agreed
     harness.saving.confirm(1, *harness.agreed)
     wait_until(harness.failed, what="the checkpoint has failed")
     assert "does not match the digest" in harness.failed()[0].reason
@@ -149,12 +149,12 @@ def test_resync_discards_pending_checkpoint(harness: Harness) -> None:
 
 
 def test_optimizer_digest_covers_every_state_tensor(harness: Harness) -> None:
-    digests = {harness.optimizers.take()}
+    digests = {harness.optimizers.compute()}
     for state in harness.optimizer.state.values():
         for tensor in state.values():
             raw = tensor.numpy().reshape(-1).view("uint8")
             raw[-1] ^= 1
-            digests.add(harness.optimizers.take())
+            digests.add(harness.optimizers.compute())
             raw[-1] ^= 1
     assert len(digests) == 1 + 3 * len(harness.optimizer.state)
 
@@ -177,7 +177,7 @@ def test_parts_of_two_writers_form_the_state(tmp_path: Path, finite: bool) -> No
         harness.use_small_chunks()
         harness.model[1].running_var[0] = 1.0 if finite else float("nan")
         harness.take()
-        harness.saving.confirm(1, harness.weights.take(), harness.optimizers.take())
+        harness.saving.confirm(1, harness.weights.compute(), harness.optimizers.compute())
     wait_until(first.written, what="the checkpoint is committed")
     assert first.written()[0].finite is finite
     assert_files_hold_state(Path(first.written()[0].path), first)

@@ -35,7 +35,7 @@ def saved_steps(
             update_interval=accumulation if step >= 2 * accumulation else 1,
             **{"postpone": 0, "stop_requested": 0} | flags,
         )
-        if not wait.postpones(measured, is_due=True):
+        if not wait.advance(measured, is_due=True):
             saved.append(step)
     return saved[1:]
 
@@ -70,7 +70,7 @@ def test_non_finite_gradients_of_idle_optimizer_do_not_prevent_saves() -> None:
     wait = AccumulationWait()
     saved = [0]
     for step in range(1, 14):
-        if not wait.awaits_update(
+        if not wait.record_non_finite(
             replace(IDLE, step=step, update_step=step - step % 4), snapshot_step=saved[-1]
         ):
             saved.append(step)

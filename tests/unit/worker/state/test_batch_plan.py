@@ -74,9 +74,9 @@ def test_tensor_parallel_ranks_share_their_samples() -> None:
     ("constraints", "script", "expected"),
     [
         (Constraints(epoch_samples=80), PLAN, (1, 2, 4)),
-        (Constraints(fixed_accumulation="manual"), PLAN.at(4), (2,)),
-        (Constraints(fixed_accumulation="manual"), BatchPlan(4, 2, 4), (2, 4)),
-        (Constraints(fixed_size="sampler"), BatchPlan(4, 2, 4), (2,)),
+        (Constraints(fixed_accumulation_reason="manual"), PLAN.at(4), (2,)),
+        (Constraints(fixed_accumulation_reason="manual"), BatchPlan(4, 2, 4), (2, 4)),
+        (Constraints(fixed_size_reason="sampler"), BatchPlan(4, 2, 4), (2,)),
     ],
 )
 def test_constraints_restrict_the_sizes(

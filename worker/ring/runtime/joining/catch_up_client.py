@@ -15,20 +15,18 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
-from reknit._utils import log, msgpack_codec
+from reknit._utils import log
 from reknit._utils.errors import WireError
 from reknit.events import Member
 from reknit.network.links import peer_connection
 from reknit.network.links.mutual_tls import MutualTls
 from reknit.network.links.peer_authentication import Hello, Refused
 from reknit.worker.process.cpu_priority import lower_thread_priority
-from reknit.worker.reduction.flat_layout import Shape
-from reknit.worker.ring.collective.step_agreement import Committed
 from reknit.worker.ring.protocol import events as ev
-from reknit.worker.ring.protocol.tasks import Result
 from reknit.worker.ring.runtime.driver import RingDriver
 
 from .catch_up_server import BacklogLimit, default_backlog_limit
+from .result_reader import ResultReader
 from .state_transfer import MAX_FAILURES_KEPT, MAX_REQUEST_BYTES, StateFetcher
 
 # Generations are numbered from 1.
@@ -59,9 +57,32 @@ class _BacklogExceeded(peer_connection.Broken):
 class _StreamTask(NamedTuple):
     """The parameters of the next attempt to read a catch-up stream."""
 
-    sources: list[Member]  # In order of preference. Empty if the previous attempts were abandoned.
+    sources: list[Member]  # In order of preference.
     generation: int
     is_admitted: bool  # This worker is already a member, and only needs the remaining results.
+
+
+class _RestartBackoff:
+    """Delays restarts of the catch-up exponentially if they recur."""
+
+    def __init__(self) -> None:
+        self._restart_times: list[float] = []
+
+    def record_restart(self, reason: str) -> float:
+        """Count a restart, warn if it is a repeated one, and return the seconds to wait."""
+        now = time.monotonic()
+        recent = [moment for moment in self._restart_times if moment > now - _BACKOFF_RESET_SECONDS]
+        self._restart_times = [*recent, now]
+        seconds = 0.0
+        if recent:
+            seconds = min(_MAX_BACKOFF, _MIN_BACKOFF * 2 ** (len(recent) - 1))
+            _log.warning(
+                "cannot keep up with the run",
+                why=reason,
+                times=len(self._restart_times),
+                again_in=seconds,
+            )
+        return seconds
 
 
 class CatchUpClient:
@@ -88,12 +109,8 @@ class CatchUpClient:
         self._condition = threading.Condition()
         self._members: tuple[Member, ...] = ()
         self._generation = 0
-        # The step of the latest result, or None if a new copy of the state is needed.
-        self._last_step: int | None = None
-
-        self._shape = driver.state.shape
-        # The rolling hash after `_last_step`.
-        self._chain = 0
+        # While the client thread runs, only that thread uses the reader.
+        self._reader = ResultReader(driver)
         # The step of the first result since the latest restart.
         self._first_step = 0
 
@@ -113,7 +130,9 @@ class CatchUpClient:
         # Rotates the order in which the members are contacted.
         self._source_rotation = 0
 
-        self._restart_times: list[float] = []
+        self._backoff = _RestartBackoff()
+        # The number of consecutive attempts that have failed.
+        self._failure_count = 0
         # The latest errors, for diagnostics.
         self.failures: list[str] = []
         # How often the client has started with a new copy of the state.
@@ -145,14 +164,16 @@ class CatchUpClient:
 
     def _start(self, last_step: int | None) -> None:
         self._running = True
-        self._last_step = last_step
-        self._chain = self._driver.state.chain
         self._first_step = 0 if last_step is None else last_step + 1
+        if last_step is None:
+            self._reader.forget_position()
+        else:
+            self._reader.move_to(self._first_step, self._driver.state.chain)
         self._update_limit()
         self._complete_before = _NO_GENERATION
         self._unavailable_before = _NO_GENERATION
         self._source_rotation = 0
-        self._restart_times = []
+        self._backoff = _RestartBackoff()
         self._state_invalid = False
 
         self._thread = threading.Thread(target=self._run, name="candidate", daemon=True)
@@ -234,24 +255,20 @@ class CatchUpClient:
         is invalid, or if several members cannot continue the stream before this worker is admitted.
         """
         lower_thread_priority()
-        failure_count = 0
+        self._failure_count = 0
         gap_count = 0
-        while (task := self._next_task(failure_count)) is not None:
-            if not task.sources:
-                failure_count = 0
-                continue
-
+        while (task := self._next_task()) is not None:
             source = task.sources[0]
             try:
                 self._read_stream(source, task.generation, is_admitted=task.is_admitted)
-                failure_count = 0
+                self._failure_count = 0
                 gap_count = 0
             except _BacklogExceeded as error:
                 self._record_failure(source, error)
                 self._restart(str(error))
             except _StreamGap as error:
                 self._record_failure(source, error)
-                failure_count += 1
+                self._failure_count += 1
                 gap_count += 1
                 self._source_rotation += 1
                 if gap_count >= min(len(task.sources), _MAX_GAPS) and not task.is_admitted:
@@ -267,42 +284,44 @@ class CatchUpClient:
                 ValueError,
             ) as error:
                 self._record_failure(source, error)
-                failure_count += 1
+                self._failure_count += 1
                 self._source_rotation += 1
                 if self._state_invalid:
                     self._restart(
                         "the received state does not match the results from the catch-up source"
                     )
-                elif failure_count % len(task.sources) == 0:
+                elif self._failure_count % len(task.sources) == 0:
                     self._pause(_RETRY_DELAY)
 
-    def _next_task(self, failure_count: int) -> _StreamTask | None:
-        """Wait until this worker needs results from a peer. Return None if the client is stopped.
-
-        Args:
-            failure_count: The number of consecutive attempts that have failed.
-        """
+    def _next_task(self) -> _StreamTask | None:
+        """Wait until this worker needs results from a peer. Return None if the client stops."""
         with self._condition:
-            while self._running and self._is_idle():
-                self._condition.wait()
-            if not self._running:
-                return None
-            admitting_generation = self._admitting_generation
-            cannot_resume = failure_count >= len(self._members) or self._last_step is None
-            if admitting_generation and cannot_resume:
-                self._unavailable_before = admitting_generation
-                self._condition.notify_all()
-                self._condition.wait_for(
-                    lambda: self._is_stopped() or self._admitting_generation != admitting_generation
-                )
-                return _StreamTask([], self._generation, is_admitted=False)
+            while self._running:
+                is_admitted = self._admitting_generation != _NO_GENERATION
+                if self._is_idle():
+                    self._condition.wait()
+                elif is_admitted and not self._can_resume():
+                    self._give_up_on_generation()
+                else:
+                    sources = peer_connection.spread(
+                        self._members, self._driver.worker, self._source_rotation
+                    )
+                    return _StreamTask(sources, self._generation, is_admitted)
+            return None
 
-            sources = peer_connection.spread(
-                self._members, self._driver.worker, self._source_rotation
-            )
-            return _StreamTask(
-                sources, self._generation, is_admitted=admitting_generation > _NO_GENERATION
-            )
+    def _can_resume(self) -> bool:
+        """Return whether a member that was not tried yet could continue the stream."""
+        return self._failure_count < len(self._members) and self._reader.next_step is not None
+
+    def _give_up_on_generation(self) -> None:
+        """Make `wait_for_end` return False, and wait for a different generation."""
+        admitting_generation = self._admitting_generation
+        self._unavailable_before = admitting_generation
+        self._condition.notify_all()
+        self._condition.wait_for(
+            lambda: self._is_stopped() or self._admitting_generation != admitting_generation
+        )
+        self._failure_count = 0
 
     def _is_idle(self) -> bool:
         """Return whether there is no member to contact, or all needed results have arrived."""
@@ -351,21 +370,18 @@ class CatchUpClient:
 
     def _request_stream(self, sock: socket.socket, *, is_admitted: bool) -> None:
         """Agree with the source on the first step of the stream."""
-        peer_connection.send(sock, {"after": self._last_step})
+        peer_connection.send(sock, {"after": self._reader.last_step})
         reply = peer_connection.receive(sock, MAX_REQUEST_BYTES)
         first = int(reply["from"])
         chain = int(reply["chain"])
 
-        if self._last_step is None and not is_admitted:
+        if self._reader.last_step is None and not is_admitted:
             self._adopt_new_stream(first, chain)
-        elif not self._is_next_step(first) or chain != self._chain:
+        elif first != self._reader.next_step or chain != self._reader.chain:
             raise _StreamGap(
                 f"continues at step {first} with rolling hash {chain:016x}, which does "
-                f"not follow step {self._last_step} of this worker"
+                f"not follow step {self._reader.last_step} of this worker"
             )
-
-    def _is_next_step(self, step: int) -> bool:
-        return self._last_step == step - 1
 
     def _on_connected(self, sock: socket.socket) -> None:
         with self._condition:
@@ -376,8 +392,7 @@ class CatchUpClient:
     def _adopt_new_stream(self, first: int, chain: int) -> None:
         """Adopt the start of a new stream, and fetch a state from step `first` or later."""
         with self._condition:
-            self._last_step = first - 1
-            self._chain = chain
+            self._reader.move_to(first, chain)
             self._first_step = first
             self._update_limit()
             self.restarts += 1
@@ -395,10 +410,10 @@ class CatchUpClient:
         if "result" in message:
             self._receive_result(sock, message)
         elif "end" in message:
-            if int(message["end"]) != self._last_step:
+            if int(message["end"]) != self._reader.last_step:
                 raise peer_connection.Broken(
                     f"ended after step {message['end']}, but the last received step is "
-                    f"{self._last_step}"
+                    f"{self._reader.last_step}"
                 )
             with self._condition:
                 self._complete_before = int(message["generation"])
@@ -411,34 +426,10 @@ class CatchUpClient:
         return True
 
     def _receive_result(self, sock: socket.socket, message: dict[str, Any]) -> None:
-        committed: Committed = msgpack_codec.decode(message["result"], Committed)
-        if "shape" in message:
-            self._shape = Shape.decode(bytes(message["shape"]))
-        size = self._shape.nbytes
-        if not self._is_next_step(committed.step) or int(message["bytes"]) != size:
-            raise peer_connection.Broken(
-                f"received {message['bytes']} bytes for step {committed.step}, expected {size} "
-                f"bytes for the step after {self._last_step}"
-            )
-
-        buffer = self._driver.pool.take(self._shape)
-        try:
-            peer_connection.receive_into(sock, buffer.data)
-            chain = self._driver.rolling_hash(self._chain, self._shape, buffer)
-            if committed.decision.chain != self._chain or committed.chain != chain:
-                raise peer_connection.Broken(
-                    f"the result of step {committed.step} does not match the rolling hash"
-                )
-        except BaseException:
-            self._driver.pool.give(buffer)
-            raise
-
-        with self._condition:
-            self._last_step = committed.step
-            self._chain = committed.chain
-        self._fetcher.record_chain_after(committed.step, committed.chain)
-        self._driver.send(ev.CatchUpResultReceived(Result(buffer, committed, self._shape)))
-        self._check_backlog(size)
+        result = self._reader.receive(sock, message)
+        self._fetcher.record_chain_after(result.commit.step, result.commit.chain)
+        self._driver.send(ev.CatchUpResultReceived(result))
+        self._check_backlog(result.shape.nbytes)
 
     def _check_backlog(self, size: int) -> None:
         """Raise `_BacklogExceeded` if too many results of `size` bytes wait to be applied."""
@@ -465,21 +456,9 @@ class CatchUpClient:
     def _restart(self, reason: str) -> None:
         """Restart with a new copy of the training state, with exponential backoff if it recurs."""
         self._fetcher.cancel()
-        now = time.monotonic()
-        recent = [moment for moment in self._restart_times if moment > now - _BACKOFF_RESET_SECONDS]
-        self._restart_times = [*recent, now]
-        seconds = 0.0
-        if recent:
-            seconds = min(_MAX_BACKOFF, _MIN_BACKOFF * 2 ** (len(recent) - 1))
-            _log.warning(
-                "cannot keep up with the run",
-                why=reason,
-                times=len(self._restart_times),
-                again_in=seconds,
-            )
-
+        seconds = self._backoff.record_restart(reason)
         with self._condition:
-            self._last_step = None
+            self._reader.forget_position()
             self._state_invalid = False
         # This releases the queued results.
         self._driver.send(ev.CatchUpRestarted(self._driver.state.step, self._driver.state.chain))
@@ -501,7 +480,9 @@ class CatchUpClient:
     def invalidate_state(self) -> None:
         """Restart the catch-up because this worker's weights are wrong.
 
-        This is thread-safe and takes no lock.
+        This is thread-safe and takes no lock. It breaks the current or the next connection, after
+        which `_run` restarts. If the stream has already ended, this worker has been admitted, and
+        the ring's handshake makes it sync instead.
         """
         self._state_invalid = True
         peer_connection.shutdown(self._sock)

@@ -18,6 +18,7 @@ from __future__ import annotations
 import collections
 import contextlib
 import dataclasses
+import enum
 import socket
 import threading
 import time
@@ -176,6 +177,8 @@ class CatchUpServer:
             except MemoryError:
                 # The backlog is bounded. The training thread gets its own error if it needs a
                 # buffer.
+                with self._driver.lock:
+                    self._preallocator = None  # The next stream tries again.
                 return
             time.sleep(_PREALLOCATE_INTERVAL)
 
@@ -186,15 +189,21 @@ class CatchUpServer:
             self._streams.remove(stream)
 
 
+class _Phase(enum.Enum):
+    """The life cycle of a stream. `terminate` leads to `TERMINATED` from any phase."""
+
+    OPENING = enum.auto()  # `_choose_first_step` has not run yet.
+    STREAMING = enum.auto()  # New results are queued.
+    ENDING = enum.auto()  # The client was admitted. The queued results are still sent.
+    TERMINATED = enum.auto()  # The queued results were dropped.
+
+
 class _Stream:
     """The stream of all-reduce results to one joining worker.
 
     The driver's lock guards the queue and the end of the stream. Only the stream's thread sends.
 
-    The stream accepts results once `_choose_first_step` has chosen its first step. It ends normally
-    through `end_if_member`, after which the queued results are still sent, or prematurely through
-    `terminate`, which drops them. Each queued result counts in `Result.holds` until it is sent or
-    dropped.
+    The buffer pool holds each queued result until it is sent or dropped.
     """
 
     def __init__(
@@ -207,8 +216,7 @@ class _Stream:
         self._limit = limit
         self._queue: collections.deque[Result] = collections.deque()
         self._changed = threading.Event()
-        # The first step of the stream has been chosen.
-        self._has_started = False
+        self._phase = _Phase.OPENING
         # The step of the next result to queue.
         self._next_step = 0
         # The last queued result, which `offer` must not queue twice.
@@ -219,7 +227,7 @@ class _Stream:
         self._end: tuple[int, int] | None = None
         # The reason why the stream was terminated.
         self._termination_reason: str | None = None
-
+        # The end of the stream was sent, or the client has announced that it will not reconnect.
         self._ended_cleanly = False
         # After a termination, the time at which a send in progress is abandoned.
         self._send_deadline = float("inf")
@@ -241,11 +249,7 @@ class _Stream:
     @property
     def will_reconnect(self) -> bool:
         """Whether the stream ended prematurely, so that the joining worker will reconnect."""
-        return self._termination_reason is not None and not self._ended_cleanly
-
-    @property
-    def _accepts_results(self) -> bool:
-        return self._has_started and self._termination_reason is None and self._end is None
+        return self._phase is _Phase.TERMINATED and not self._ended_cleanly
 
     def join(self) -> None:
         """Wait until the thread that sends results to the joining worker has exited."""
@@ -257,13 +261,19 @@ class _Stream:
     def offer(self, result: Result) -> None:
         """Queue a result for the joining worker, or disconnect it if it is too far behind."""
         step = result.commit.step
-        if not self._accepts_results or result is self._last_queued:
+        if self._phase is not _Phase.STREAMING or result is self._last_queued:
             return
         if step != self._next_step:
             self.terminate(
                 f"the results are not consecutive: step {step} follows step {self._next_step - 1}"
             )
-        elif self._hold(result) and self._limit.exceeded(len(self._queue), result.buffer.nbytes):
+            return
+        if self._driver.state.results.get(step) is not result:  # Its buffer may have been reused.
+            self.terminate(f"the result of step {step} is no longer available")
+            return
+
+        self._enqueue(result)
+        if self._limit.exceeded(len(self._queue), result.buffer.nbytes):
             waiting = len(self._queue) * result.buffer.nbytes
             self.terminate(
                 f"the joining worker is too far behind: {len(self._queue)} results are queued "
@@ -278,39 +288,30 @@ class _Stream:
             member.worker == self.worker and member.incarnation >= self._incarnation
             for member in world.members
         )
-        if is_member and self._accepts_results:
+        if is_member and self._phase is _Phase.STREAMING:
+            self._phase = _Phase.ENDING
             self._end = (self._next_step - 1, world.generation)
             self._changed.set()
 
     def terminate(self, reason: str, *, immediately: bool = False) -> None:
-        """Stop sending results to the joining worker, and release those that are still queued."""
-        if self._termination_reason is None:
+        """Stop sending, and release the queued results. This also cleans up after a normal end."""
+        if self._phase is not _Phase.TERMINATED:
+            self._phase = _Phase.TERMINATED
             self._termination_reason = reason
             self._send_deadline = time.monotonic() + _CLOSE_TIMEOUT
             while self._queue:
-                self._release(self._queue.pop())
+                self._driver.pool.drop_hold(self._queue.pop())
             self._changed.set()
         if immediately:
             peer_connection.shutdown(self._sock)
 
-    def _hold(self, result: Result) -> bool:
-        """Queue a result and pin its buffer, or terminate the stream and return False.
-
-        A result that the protocol no longer stores may already have had its buffer reused.
-        """
-        if self._driver.state.results.get(result.commit.step) is not result:
-            self.terminate(f"the result of step {result.commit.step} is no longer available")
-            return False
-        result.holds += 1
+    def _enqueue(self, result: Result) -> None:
+        """Queue a result that the protocol still stores, and pin its buffer."""
+        self._driver.pool.hold(result)
         self._queue.append(result)
         self._last_queued = result
         self._next_step = result.commit.step + 1
         self._changed.set()
-        return True
-
-    def _release(self, result: Result) -> None:
-        result.holds -= 1
-        self._driver.pool.sent(result)
 
     # -------------------------------------------------------------------------------- Stream thread
 
@@ -318,12 +319,10 @@ class _Stream:
         lower_thread_priority()
         try:
             with self._sock:
-                with contextlib.suppress(
-                    OSError, peer_connection.Broken, KeyError, TypeError, ValueError
-                ):
+                with contextlib.suppress(OSError, peer_connection.Broken):
                     self._sock.settimeout(peer_connection.IDLE_TIMEOUT)
-                    request = peer_connection.receive(self._sock, MAX_REQUEST_BYTES)
-                    peer_connection.send(self._sock, self._choose_first_step(request["after"]))
+                    after = self._receive_request()
+                    peer_connection.send(self._sock, self._choose_first_step(after))
                     while self._send_next():
                         pass
                 if not self._ended_cleanly:
@@ -332,6 +331,14 @@ class _Stream:
             with self._driver.lock:
                 self.terminate("the stream has ended")
                 on_end(self)
+
+    def _receive_request(self) -> int | None:
+        """Return the step after which the client wants to continue, if it names one."""
+        try:
+            after = peer_connection.receive(self._sock, MAX_REQUEST_BYTES)["after"]
+            return None if after is None else int(after)
+        except (KeyError, TypeError, ValueError) as error:
+            raise peer_connection.Broken("the request is malformed") from error
 
     def _received_goodbye(self) -> bool:
         """Return whether the joining worker has announced that it will not reconnect."""
@@ -344,7 +351,7 @@ class _Stream:
         """Choose the first step of the stream, and queue the stored results from that step on."""
         driver = self._driver
         with driver.lock:
-            if not driver.state.can_serve_catch_up or self._termination_reason:
+            if not driver.state.can_serve_catch_up or self._phase is _Phase.TERMINATED:
                 raise peer_connection.Broken("this worker has no state")
 
             missed = self._stored_results_after(after)
@@ -354,12 +361,11 @@ class _Stream:
             else:
                 self._next_step = driver.state.step
                 chain = driver.state.chain
-            self._has_started = True
+            self._phase = _Phase.STREAMING
             reply = {"from": self._next_step, "chain": chain}
 
-            # `_hold` cannot fail, because the lock has been held since the results were found.
             for result in missed:
-                self._hold(result)
+                self._enqueue(result)
             if self._world is not None:
                 self.end_if_member(self._world)
             return reply
@@ -369,7 +375,7 @@ class _Stream:
         if after is None:
             return []
         state = self._driver.state
-        first = int(after) + 1
+        first = after + 1
         if state.step - first >= _MAX_RESUME_RESULTS:
             return []
 
@@ -399,7 +405,7 @@ class _Stream:
                 self._send_result(result)
             finally:
                 with driver.lock:
-                    self._release(result)
+                    self._driver.pool.drop_hold(result)
             return True
         if termination:
             peer_connection.send(sock, {"cut": termination})

@@ -6,12 +6,13 @@
            or {never}       The reason why no member can, because the state cannot be serialized.
            or {step, chain, layout, ledger, script, size}, the bytes, {hash}
 
-`hash` is the xxh3-128 of the encoded layout and the bytes. Clients that ask at the same time share
-one copy.
+`chain` is the rolling hash of all results before `step`. `hash` is the xxh3-128 of the encoded
+layout and the bytes. Clients that ask at the same time share one copy.
 """
 
 from __future__ import annotations
 
+import dataclasses
 import socket
 import threading
 import time
@@ -117,7 +118,9 @@ class StateServer(SideServer):
             return
         if driver.state.training_step is None or driver.state.syncing:
             raise _Unavailable({"cannot": "this worker has no training state to send"})
-        if driver.state.total <= driver.state.training_step < request.min_step:
+        has_finished = driver.state.training_step >= driver.state.total
+        is_too_old = driver.state.training_step < request.min_step
+        if has_finished and is_too_old:
             raise _Unavailable({"cannot": f"stopped training at step {driver.state.training_step}"})
 
 
@@ -179,17 +182,27 @@ class StateNotSerializable(Broken):
     """Raised when the training state cannot be serialized, so that no worker can send it."""
 
 
+@dataclasses.dataclass(slots=True)
+class _FetchRequest:
+    """The state that a `StateFetcher` is looking for."""
+
+    min_step: int
+    verify: bool  # Whether a copy must match `chains`.
+    chains: dict[int, int]  # The expected rolling hash before each step.
+    early_copy: StateCopy | None = None  # A copy that is ahead of `chains`.
+
+
 class StateFetcher:
     """Fetches the training state in the background, trying each peer until a copy is accepted.
 
     The thread works from `fetch` until a copy is accepted or `cancel` is called. If `fetch` was
     given a rolling hash, the copy must match the hashes that `record_chain_after` supplies. A copy
-    that is ahead of them waits in `_early_copy`. `_condition` guards the state, and is acquired
+    that is ahead of them waits for its hash. `_condition` guards the state, and is acquired
     before the driver's lock.
 
     Args:
-        on_mismatch: Called if a copy does not match the rolling hash. Locks are held, so it must
-            not block.
+        on_mismatch: Called if a copy does not match the rolling hash. It must cause a new `fetch`
+            or a `cancel`. Locks are held, so it must not block.
     """
 
     def __init__(
@@ -200,12 +213,10 @@ class StateFetcher:
         self._condition = threading.Condition()
         self._sources: tuple[Member, ...] = ()
         self._generation = 0
-        self._min_step: int | None = None  # None while no state is needed.
-        self._chains: dict[int, int] = {}  # The expected rolling hash before each step.
-        self._early_copy: StateCopy | None = None  # A copy that is ahead of the catch-up stream.
+        self._request: _FetchRequest | None = None  # None while no state is needed.
         self._sock: socket.socket | None = None
         self._thread: threading.Thread | None = None
-        self._closed = False
+        self._is_stopped = False
         self.failures: list[str] = []  # The latest errors, for diagnostics.
 
     def set_sources(self, members: Sequence[Member], generation: int) -> None:
@@ -224,33 +235,33 @@ class StateFetcher:
         `chain` is the rolling hash before that step, if known.
         """
         with self._condition:
-            self._closed = False
-            self._min_step = min_step
-            self._chains = {} if chain is None else {min_step: chain}
-            self._early_copy = None
+            self._is_stopped = False
+            chains = {} if chain is None else {min_step: chain}
+            self._request = _FetchRequest(min_step, verify=chain is not None, chains=chains)
             if self._thread is None:
-                self._thread = threading.Thread(target=self._run, name="ring-learn", daemon=True)
+                self._thread = threading.Thread(target=self._run, name="state-fetch", daemon=True)
                 self._thread.start()
             self._condition.notify_all()
 
     def cancel(self) -> None:
         """Cancel the transfer of the training state that is in progress, if any."""
         with self._condition:
-            self._min_step = None
-            self._early_copy = None
-            self._chains = {}
+            self._request = None
             peer_connection.shutdown(self._sock)
             self._condition.notify_all()
 
     def record_chain_after(self, step: int, chain: int) -> None:
         """Record the rolling hash after `step`, against which a fetched state is verified."""
         with self._condition:
-            if self._min_step is None:
+            request = self._request
+            if request is None:
                 return
-            self._chains[step + 1] = chain
-            copy = self._early_copy
+            request.chains[step + 1] = chain
+            copy = request.early_copy
             if copy is not None and copy.step <= step + 1:
-                self._early_copy = None
+                # The thread need not wake up: a rejected copy is either no longer needed, or is
+                # followed by a new `fetch`.
+                request.early_copy = None
                 self._accept(copy)
 
     def stop(self) -> None:
@@ -259,7 +270,7 @@ class StateFetcher:
         `fetch` can be called again afterwards.
         """
         with self._condition:
-            self._closed = True
+            self._is_stopped = True
             thread = self._thread
             self._thread = None
             self.cancel()
@@ -273,18 +284,18 @@ class StateFetcher:
         turn = 1  # Start with another member than the one that serves the catch-up stream.
         while True:
             with self._condition:
-                while not self._closed and self._is_idle():
+                while not self._is_stopped and self._is_idle():
                     self._condition.wait()
-                if self._closed or self._min_step is None:
+                if self._is_stopped or self._request is None:
                     return
                 source = peer_connection.spread(self._sources, self._driver.worker, turn)[0]
-                min_step = self._min_step
+                min_step = self._request.min_step
                 generation = self._generation
             try:
                 self._receive(source, generation, min_step)
             except StateNotSerializable as error:
                 self._driver.refuse(f"failed to fetch the training state: {error}")
-                return
+                return  # The refusal ends this worker, so no further fetch is needed.
             except (
                 Refused,
                 OSError,
@@ -302,7 +313,7 @@ class StateFetcher:
                         self._condition.wait(_RETRY_DELAY)
 
     def _is_idle(self) -> bool:
-        return self._min_step is None or self._early_copy is not None or not self._sources
+        return self._request is None or self._request.early_copy is not None or not self._sources
 
     def _receive(self, source: Member, generation: int, min_step: int) -> None:
         copy = self._request_copy(source, generation, min_step)
@@ -337,7 +348,7 @@ class StateFetcher:
             return _receive_copy(sock, reply)
 
     def _cancelled(self) -> bool:
-        return self._closed or self._min_step is None
+        return self._is_stopped or self._request is None
 
     def _on_connected(self, sock: socket.socket) -> None:
         with self._condition:
@@ -350,12 +361,13 @@ class StateFetcher:
 
         `_condition` must be held.
         """
-        if self._min_step is None or copy.step < self._min_step:
+        request = self._request
+        if request is None or copy.step < request.min_step:
             return
 
-        chain = self._chains.get(copy.step)
-        if self._chains and chain is None:
-            self._early_copy = copy  # The catch-up stream has not reached that step yet.
+        chain = request.chains.get(copy.step)
+        if request.verify and chain is None:
+            request.early_copy = copy  # The catch-up stream has not reached that step yet.
         elif chain is not None and chain != copy.chain:
             self._record_failure(
                 f"the rolling hash before step {copy.step} is {copy.chain:016x}, expected "
@@ -363,8 +375,7 @@ class StateFetcher:
             )
             self._on_mismatch()
         elif self._driver.offer_state(copy):
-            self._min_step = None
-            self._chains = {}
+            self._request = None
             _log.debug("state received", step=copy.step, mb=len(copy.memory) // 10**6)
 
     def _record_failure(self, reason: str) -> None:

@@ -54,7 +54,7 @@ class Worker:
         self.model(torch.randn(4, 50)).square().sum().backward()
         self.snapshots.wait()
         if commits:
-            self.snapshots.committed(step)
+            self.snapshots.seal_async(step)
             self.optimizer.step()
 
     def die(self) -> None:
@@ -106,7 +106,8 @@ def test_snapshot_of_uncommitted_step_is_ignored(memory: SnapshotStore) -> None:
     before = memory.latest()
     one.train(step, commits=False)
     assert memory.latest() == before
-    one.snapshots.discard()  # A worker discards its snapshots when it loads a different state.
+    # A worker discards its snapshots when it loads a different state.
+    one.snapshots.invalidate_if_writer()
     assert memory.latest() is None
 
 
@@ -116,7 +117,7 @@ def test_only_one_worker_per_node_takes_snapshots(memory: SnapshotStore) -> None
     for step in range(5):
         other.train(step)
     assert other.snapshots._pending is None
-    other.snapshots.discard()
+    other.snapshots.invalidate_if_writer()
     assert memory.latest() is not None, "a worker must not discard another worker's snapshots"
 
 
@@ -128,7 +129,7 @@ def test_worker_remains_sole_writer_after_loading_its_snapshot(memory: SnapshotS
     for later in range(step, step + 5):
         other.train(later)
     assert other.snapshots._pending is None
-    assert other.snapshots._preparing is None
+    assert other.snapshots._role is background_snapshots._Role.READER
 
 
 def test_snapshots_with_nan_are_skipped(memory: SnapshotStore) -> None:

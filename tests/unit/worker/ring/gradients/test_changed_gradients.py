@@ -106,7 +106,7 @@ def test_change_after_early_chunks_breaks_ring_and_disables_overlap(script):
             plain(model, step)
 
     def take_first_chunk(_parameter: torch.Tensor) -> None:
-        taken.extend(harness.shared.partial_slot.ready(1))
+        taken.extend(harness.shared.partial_slot.take_ready_sums(1))
 
     changes: list[bool] = []
     taken: list[SlotSum] = []
@@ -125,7 +125,7 @@ def test_change_after_early_chunks_breaks_ring_and_disables_overlap(script):
         assert harness.broken == [7], "the links of the reduction's generation must be aborted"
         assert "after backward has finished it" in harness.shared.partial_slot.invalidated
         with pytest.raises(LinkBroken, match="without overlap"):
-            harness.shared.partial_slot.ready(1)
+            harness.shared.partial_slot.take_ready_sums(1)
     assert harness.early_chunks[WARMUP_SLOTS] > 0
     assert harness.early_chunks[changed + 1 :] == [0] * (steps - changed - 1)
     assert not harness.overlap.enabled

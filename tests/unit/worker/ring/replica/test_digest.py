@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from reknit._utils.errors import StateError
 from reknit.worker.ring.protocol.verification import Ballot, majority_vote
 from reknit.worker.ring.replica.digest import SPOTS, WeightsDigest
-from reknit.worker.ring.replica.flat_state import as_copied, views, write
+from reknit.worker.ring.replica.flat_state import verify_and_view_copy, views, write
 from reknit.worker.ring.replica.serialization import capture
 from reknit.worker.ring.replica.tracked import Tracked
 from support.worker import flat_state
@@ -67,22 +67,22 @@ def flip(tensor: torch.Tensor, index: int, bit: int) -> None:
 
 def test_equal_weights_have_equal_digests() -> None:
     a, b = digest_of(Tracked(model=MixedTensors())), digest_of(Tracked(model=MixedTensors()))
-    assert a.take() == a.take() == b.take() != 0
+    assert a.compute() == a.compute() == b.compute() != 0
 
 
 def test_digest_covers_every_element() -> None:
     model = MixedTensors()
     weights = digest_of(Tracked(model=model))
-    expected = weights.take()
+    expected = weights.compute()
     seen = {expected}
     tensors = [*model.parameters(), *(b for _, b in model.named_buffers())]
     for tensor in tensors:
         for index in range(tensor.numel()):
             for bit in (0, 7, 8 * tensor.element_size() - 1):
                 flip(tensor, index, bit)
-                seen.add(weights.take())
+                seen.add(weights.compute())
                 flip(tensor, index, bit)
-        assert weights.take() == expected
+        assert weights.compute() == expected
     assert len(seen) > sum(t.numel() for t in tensors)
 
 
@@ -103,7 +103,8 @@ def test_sketch_distinguishes_a_flipped_bit_from_a_different_update(
     )
 
     def ballot(worker: str) -> Ballot:
-        return Ballot(worker, weights.take(), sketch=weights.sketch())
+        digest, sketch = weights.compute_with_sketch()
+        return Ballot(worker, digest, sketch=sketch)
 
     majority = [ballot("a"), ballot("b")]
     flip(parameters[0], 0, 0)
@@ -120,26 +121,26 @@ def test_serialized_state_has_same_digest_as_live_state() -> None:
     layout = flat_state.describe(tracked)
     memory = bytearray(layout.total)
     flat_state.copy_out(tracked, layout, memory)
-    assert weights.reader()(views(layout, memory)) == weights.take()
+    assert weights.make_state_hasher()(views(layout, memory)) == weights.compute()
     entry = next(e for e in layout.entries if e.path == "model.image")
     memory[entry.offset + 17] ^= 4
-    assert weights.reader()(views(layout, memory)) != weights.take()
+    assert weights.make_state_hasher()(views(layout, memory)) != weights.compute()
 
 
 def test_digest_follows_reassigned_parameter_data() -> None:
     model = torch.nn.Linear(3, 2)
     weights = digest_of(Tracked(model=model))
-    before = weights.take()
+    before = weights.compute()
     model.weight.data = model.weight.data.clone()
-    assert weights.take() == before
+    assert weights.compute() == before
     model.weight.data = model.weight.data + 1
-    assert weights.take() != before
+    assert weights.compute() != before
 
 
 def test_tensors_are_hashed_without_copying() -> None:
     model = torch.nn.Linear(1000, 4000, bias=False)
     weights = digest_of(Tracked(model=model))
-    weights.take()
+    weights.compute()
     _, at, raw = weights._cache[0]
     assert at == model.weight.data_ptr()
     assert raw.nbytes == 16_000_000
@@ -150,9 +151,9 @@ def test_tensors_are_hashed_without_copying() -> None:
 def test_any_bit_flip_changes_digest(index: int, bit: int) -> None:
     model = torch.nn.Linear(30, 20, bias=False)
     weights = digest_of(Tracked(model=model))
-    before = weights.take()
+    before = weights.compute()
     flip(model.weight, index, bit)
-    assert weights.take() != before
+    assert weights.compute() != before
 
 
 @pytest.mark.parametrize("size", [64, 192, 4096])
@@ -166,7 +167,10 @@ def test_partial_copies_form_the_state_and_have_its_digest(size: int) -> None:
         memory = bytearray(b"\xff" * len(part))
         write(captured, memory, part)
         assert memory == whole[part.start : part.stop]
-        assert weights.reader()(as_copied(captured, memory, part)) == weights.take()
+        assert (
+            weights.make_state_hasher()(verify_and_view_copy(captured, memory, part))
+            == weights.compute()
+        )
 
 
 def test_corrupted_copy_of_part_of_a_tensor_is_detected() -> None:
@@ -174,4 +178,4 @@ def test_corrupted_copy_of_part_of_a_tensor_is_detected() -> None:
     write(captured, memory, range(64, 4160))
     memory[17] ^= 4
     with pytest.raises(StateError, match=r"model\.weight changed while"):
-        as_copied(captured, memory, range(64, 4160))
+        verify_and_view_copy(captured, memory, range(64, 4160))

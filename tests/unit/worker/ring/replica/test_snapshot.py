@@ -99,7 +99,7 @@ def address(snapshot: Snapshot) -> int:
 
 def test_memory_is_reused_only_when_unreferenced() -> None:
     model = Model(1)
-    snapshotter = Snapshotter(Tracked(model=model), warm_up_to=2**20)
+    snapshotter = Snapshotter(Tracked(model=model), max_cached_bytes=2**20)
     first = take(snapshotter, 1)
     model.set(2)
     second = take(snapshotter, 2)
@@ -118,7 +118,7 @@ def test_memory_is_reused_only_when_unreferenced() -> None:
 
 def test_memory_is_not_reused_while_slice_is_referenced() -> None:
     model = Model(1)
-    snapshotter = Snapshotter(Tracked(model=model), warm_up_to=2**20)
+    snapshotter = Snapshotter(Tracked(model=model), max_cached_bytes=2**20)
     snapshot = take(snapshotter, 1)
     place, sent = address(snapshot), snapshot.memory[10:20]
     del snapshot
@@ -132,7 +132,7 @@ def test_memory_is_not_reused_while_slice_is_referenced() -> None:
 
 
 def test_prepared_memory_is_used() -> None:
-    snapshotter = Snapshotter(Tracked(model=Model(1)), warm_up_to=2**20)
+    snapshotter = Snapshotter(Tracked(model=Model(1)), max_cached_bytes=2**20)
     snapshotter.prepare()
     snapshotter.prepare()
     snapshot = take(snapshotter, 1)
@@ -141,7 +141,7 @@ def test_prepared_memory_is_used() -> None:
 
 
 def test_no_buffer_is_kept_when_state_is_too_large() -> None:
-    snapshotter = Snapshotter(Tracked(model=Model(1)), warm_up_to=1000)
+    snapshotter = Snapshotter(Tracked(model=Model(1)), max_cached_bytes=1000)
     snapshotter.prepare()
     assert restored(take(snapshotter, 1)) == 1
     assert snapshotter._idle_buffers == []
@@ -159,7 +159,7 @@ def test_copy_for_joining_worker_uses_and_releases_reserved_memory() -> None:
     model = Model(1)
     snapshotter = Snapshotter(Tracked(model=model))
     whole = bytes(take(snapshotter, 1).memory)
-    held = snapshotter.ready()
+    held = snapshotter.reserve_for_joining_worker()
     assert isinstance(held, SnapshotMemory)
     place = torch.frombuffer(held.reserve(1), dtype=torch.uint8).data_ptr()
     future = snapshotter.begin(1, chain=1, generation=2, for_joining_workers=True)
@@ -174,7 +174,7 @@ def test_copy_for_joining_worker_uses_and_releases_reserved_memory() -> None:
 def test_unused_reserved_memory_is_freed() -> None:
     snapshotter = Snapshotter(Tracked(model=Model(1)))
     snapshotter.measure()
-    gone = weakref.ref(snapshotter.ready())
+    gone = weakref.ref(snapshotter.reserve_for_joining_worker())
     gc.collect()
     assert gone() is None
     future = snapshotter.begin(1, chain=1, generation=2, for_joining_workers=True)

@@ -10,7 +10,7 @@ from reknit.worker.ring.runtime.ledger_queue import LedgerQueue, Record
 
 def test_joining_worker_publishes_unstored_orders() -> None:
     log: list[StepsCommitted] = []
-    sink = SimpleNamespace(store=lambda record, _stored: log.append(record))
+    sink = SimpleNamespace(publish_record=lambda record, _stored: log.append(record))
     member, joining, owners = (
         LedgerQueue("r", 1, sink),
         LedgerQueue("r", 1, sink),
@@ -68,3 +68,22 @@ def test_committed_step_keeps_the_field_names_that_checkpoints_store() -> None:
         "dead",
     ]
     assert list(stored["settled"]) == ["owners", "away", "over", "goes_on"]
+
+
+def test_acknowledgment_from_before_a_rewind_keeps_the_repeated_step() -> None:
+    acknowledgments = []
+    sink = SimpleNamespace(publish_record=lambda _, on_stored: acknowledgments.append(on_stored))
+    queue = LedgerQueue("r", 1, sink)
+    owners = (Range(worker="a", first=0, end=1),)
+    decision = StepDecision(owners=owners)
+    queue.add(Record(Committed(5, 1, owners, decision, 0, 0), None), publish=False)
+    queue.flush()
+    queue.rewind(3)
+    queue.add(Record(Committed(3, 2, owners, decision, 0, 0), None), publish=False)
+
+    acknowledgments[0]()
+    assert not queue.empty
+
+    queue.flush()
+    acknowledgments[1]()
+    assert queue.empty

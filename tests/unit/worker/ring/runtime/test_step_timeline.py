@@ -22,12 +22,12 @@ def step(timeline: StepTimeline, number: int, slots: int, *, backward: bool = Tr
     """Record the phases of one step, as the training thread does."""
     timeline.mark("step.script")
     for slot in range(slots):
-        timeline.fetched(slot)
+        timeline.on_fetched(slot)
         if backward:
             timeline.mark("step.forward")
             timeline.mark("step.backward")
-        timeline.computed()
-    timeline.result(number, 1, opens=True)
+        timeline.on_computed()
+    timeline.finish_step(number, 1, records_root=True)
 
 
 def test_trace_has_consecutive_phases_with_nested_optimizer_phase() -> None:

@@ -266,7 +266,7 @@ def test_slow_joining_worker_restarts_with_backoff_and_warns(fake_run, capfd):
     stderr = capfd.readouterr().err
     assert "cannot keep up with the run" in stderr
     assert "applies results more slowly" in stderr
-    assert len(c.client._restart_times) >= 2
+    assert len(c.client._backoff._restart_times) >= 2
     c.pace = 0.0
     fake_run.halt()
     fake_run.caught_up(c)
@@ -337,7 +337,7 @@ def test_client_can_restart_after_stop_during_state_fetch(fake_run, proxies):
     c.client.follow([m.member for m in proxies.values()], 1, None)
     wait_until(lambda: c.client._fetcher._sock is not None)
     assert_stops_promptly(c)
-    assert not any(t.name in {"candidate", "ring-learn"} for t in threading.enumerate())
+    assert not any(t.name in {"candidate", "state-fetch"} for t in threading.enumerate())
     fake_run.follow(c)
     fake_run.caught_up(c)
 

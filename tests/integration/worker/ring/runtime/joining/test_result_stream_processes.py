@@ -157,7 +157,7 @@ def test_catch_up_survives_member_killed_or_stopped_mid_state_transfer(
     monkeypatch.setattr(peer_connection, "IDLE_TIMEOUT", 1.0)
     for process in processes.values():
         process.step()
-    held = PausedRead(monkeypatch, "ring-learn", FLOATS)
+    held = PausedRead(monkeypatch, "state-fetch", FLOATS)
     follow(joining_worker, processes)
     assert held.reached.wait(60)
     victim = next(p for p in processes.values() if p.name != joining_worker.client.source)

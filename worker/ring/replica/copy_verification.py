@@ -1,0 +1,139 @@
+"""Checks that a background copy of the training state is the state that the workers agreed on."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from typing import NamedTuple
+
+from reknit._compat import torch_internals
+from reknit.worker.state.snapshots.buffers import Snapshot
+
+from .digest import NO_DIGEST, Named, OptimizerDigest, Tensors, WeightsDigest
+from .flat_state import views
+from .tracked import Tracked
+
+
+class _Versions(NamedTuple):
+    """The version counters of the tracked tensors, by tensor ID."""
+
+    parameters: dict[int, int]
+    buffers: dict[int, int]
+
+
+class CopyVerifier:
+    """Compares copies with the workers' digests, and detects changes that prevent a comparison.
+
+    A copy starts before a step, and the script runs meanwhile. If it modifies the state before its
+    micro-batch loop, the step's digests describe a different state. If it modifies weights, the
+    copy may also be *torn*: partly old and partly new. That happens at most once, because the
+    script waits for all later copies.
+
+    Args:
+        digests: The digests that a copy must match, or None if the workers do not compare their
+            weights.
+
+    Attributes:
+        must_block_script: Whether the script modifies weights before its micro-batch loop.
+    """
+
+    def __init__(
+        self, tracked: Tracked, digests: tuple[WeightsDigest, OptimizerDigest] | None
+    ) -> None:
+        self.must_block_script = False
+        self._tracked = tracked
+        self._digests = digests
+        # From the start of the copy in progress.
+        self._versions_at_copy: _Versions | None = None
+        # The latest step in which the script modified the state after a copy had started.
+        self._changed_step: int | None = None
+        # The step whose copy may be inconsistent, because the weights changed while it was taken.
+        self._torn_step: int | None = None
+
+    def begin_step(self, *, is_copying: bool) -> None:
+        """Record the tensors' version counters if a copy has started for this step."""
+        self._versions_at_copy = self._tensor_versions() if is_copying else None
+
+    def detect_changes(self, step: int) -> None:
+        """Record whether the script has modified the state since `begin_step`."""
+        before = self._versions_at_copy
+        if before is None or not before.parameters:
+            return
+        current = self._tensor_versions()
+        if current == before:
+            return
+
+        self._changed_step = step
+        common = before.parameters.keys() & current.parameters.keys()
+        weights_changed = any(before.parameters[key] != current.parameters[key] for key in common)
+        if weights_changed and not self.must_block_script:
+            self.must_block_script = True
+            self._torn_step = step
+
+    def was_changed(self, step: int) -> bool:
+        """Return whether the script modified the state after the copy of ``step`` had started."""
+        return step == self._changed_step
+
+    def is_torn(self, step: int) -> bool:
+        """Return whether the copy of ``step`` may be inconsistent."""
+        return step == self._torn_step
+
+    def forget_torn_copy(self) -> None:
+        """Accept a new copy of the step whose torn copy has been discarded."""
+        self._torn_step = None
+
+    def make_hasher(self) -> Callable[[Tensors], tuple[int, int]] | None:
+        """Return a function that hashes a copy's weights and optimizers, if they are compared."""
+        if self._digests is None:
+            return None
+        weights, optimizers = self._digests
+        weights.renew()
+        return partial(_digests_of, weights.make_state_hasher(), optimizers)
+
+    def check_memory_snapshot(self, agreed: int, snapshot: Snapshot) -> str | None:
+        """Return why a snapshot is invalid, given the ``agreed`` digest of the weights, or None."""
+        actual = NO_DIGEST
+        if agreed != NO_DIGEST and self._digests is not None:
+            weights, _ = self._digests
+            # The script may have replaced layers since the copy was taken.
+            with contextlib.suppress(KeyError, ValueError):
+                digest_of = weights.make_state_hasher()
+                actual = digest_of(views(snapshot.layout, snapshot.memory))
+        return self.describe_mismatch(snapshot.step, (actual,), (agreed,))
+
+    def describe_mismatch(
+        self, step: int, actual: Sequence[int], agreed: Sequence[int]
+    ) -> str | None:
+        """Return why the snapshot of ``step`` is invalid, or None if it is valid."""
+        if self.is_torn(step):
+            return (
+                "the script modified the weights during the snapshot; later snapshots will block "
+                "the script until they are complete"
+            )
+        comparable = [pair for pair in zip(actual, agreed, strict=True) if NO_DIGEST not in pair]
+        if any(digest != expected for digest, expected in comparable):
+            return (
+                "its snapshot does not match the digest that the workers agreed on, which may "
+                "indicate faulty memory"
+            )
+        return None
+
+    def _tensor_versions(self) -> _Versions:
+        return _Versions(
+            parameters=_versions_of(self._tracked.parameters()),
+            buffers=_versions_of(self._tracked.buffers()),
+        )
+
+
+def _versions_of(tensors: Iterable[Named]) -> dict[int, int]:
+    return {id(tensor): torch_internals.tensor_version(tensor) for _, tensor in tensors}
+
+
+def _digests_of(
+    weights: Callable[[Tensors], int], optimizers: OptimizerDigest, tensors: Tensors
+) -> tuple[int, int]:
+    try:
+        return weights(tensors), optimizers.compute_for(tensors)
+    except KeyError:  # The script has replaced layers, so the names differ.
+        return NO_DIGEST, NO_DIGEST

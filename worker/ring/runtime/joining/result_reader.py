@@ -1,0 +1,69 @@
+"""Receives and verifies the results of a catch-up stream. ``catch_up_server`` has the messages."""
+
+from __future__ import annotations
+
+import socket
+from typing import Any
+
+from reknit._utils import msgpack_codec
+from reknit.network.links import peer_connection
+from reknit.worker.reduction.flat_layout import Shape
+from reknit.worker.ring.collective.step_agreement import Committed
+from reknit.worker.ring.protocol.tasks import Result
+from reknit.worker.ring.runtime.driver import RingDriver
+
+
+class ResultReader:
+    """A joining worker's position in the sequence of results, which outlasts each connection.
+
+    Attributes:
+        next_step: The step of the next result, or None if a new copy of the state is needed.
+        chain: The rolling hash before that step.
+    """
+
+    def __init__(self, driver: RingDriver) -> None:
+        self.next_step: int | None = None
+        self.chain = 0
+        self._driver = driver
+        self._shape = driver.state.shape
+
+    @property
+    def last_step(self) -> int | None:
+        """The step before `next_step`, which is how the messages express the position."""
+        return None if self.next_step is None else self.next_step - 1
+
+    def move_to(self, next_step: int, chain: int) -> None:
+        """Expect the result of `next_step`, which must extend the rolling hash `chain`."""
+        self.next_step = next_step
+        self.chain = chain
+
+    def forget_position(self) -> None:
+        """Expect no result until `move_to` is called."""
+        self.next_step = None
+
+    def receive(self, sock: socket.socket, message: dict[str, Any]) -> Result:
+        """Receive the bytes that follow a result's header. Raise `Broken` if it is not the next."""
+        committed: Committed = msgpack_codec.decode(message["result"], Committed)
+        if "shape" in message:
+            self._shape = Shape.decode(bytes(message["shape"]))
+        size = self._shape.nbytes
+        if committed.step != self.next_step or int(message["bytes"]) != size:
+            raise peer_connection.Broken(
+                f"received {message['bytes']} bytes for step {committed.step}, expected {size} "
+                f"bytes for the step after {self.last_step}"
+            )
+
+        buffer = self._driver.pool.take(self._shape)
+        try:
+            peer_connection.receive_into(sock, buffer.data)
+            chain = self._driver.rolling_hash(self.chain, self._shape, buffer)
+            if committed.decision.chain != self.chain or committed.chain != chain:
+                raise peer_connection.Broken(
+                    f"the result of step {committed.step} does not match the rolling hash"
+                )
+        except BaseException:
+            self._driver.pool.give(buffer)
+            raise
+
+        self.move_to(committed.step + 1, committed.chain)
+        return Result(buffer, committed, self._shape)

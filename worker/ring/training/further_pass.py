@@ -1,0 +1,79 @@
+"""Runs a complete step again with the current weights, as L-BFGS and SAM require."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from typing import Any
+
+from reknit._utils.errors import UsageError
+from reknit.worker.ring.collective.means import ordered_means
+from reknit.worker.ring.collective.step_agreement import SlotNote
+from reknit.worker.ring.gradients.flat_buffer import FlatPacker
+
+from .slot_runner import SlotRunner, unprocessed_slot_error
+from .step_api import Step
+
+
+def further_pass(step: Step, slots: SlotRunner, flat: FlatPacker) -> Generator[Any]:
+    """Yield a complete step's micro-batches again, and replace its gradients, loss and metrics.
+
+    Only the script knows how many passes follow, and no worker can join in the middle of a
+    step. Each worker therefore computes all slots itself and sums them in the canonical order,
+    which is bitwise identical on all workers. A pass without any loss or gradient leaves the
+    step's gradient in place.
+    """
+    if step.rounds > 1:
+        raise UsageError(
+            f"cannot iterate over step {step.index} again, because it accumulated "
+            f"{step.rounds} rounds",
+            hint=(
+                "do not use accumulate with optimizers that evaluate a step several times, "
+                "such as L-BFGS or SAM"
+            ),
+        )
+
+    index = step.index
+    used = slots.batches.schedule.used_slots(step.index)
+    step.broken = False
+    previous = [(parameter, parameter.grad) for parameter in flat.parameters]
+    flat.commit_buffers()
+
+    contributed = False
+    all_processed = True
+    try:
+        for slot in range(used):
+            slots.driver.enter("evaluate")
+            batch = slots.begin_slot(step, index, slot)
+            if slots.batches.size:
+                yield batch
+            slots.take_back_slot(step)
+            all_processed &= slots.is_processed(step)
+            recorder = slots.end_slot(step, index)
+            contributed |= slots.has_contributed(recorder)
+            # A pass that only inspects the micro-batches is harmless.
+            if contributed and not all_processed:
+                raise unprocessed_slot_error(index)
+            slots.add_slot(index, recorder, SlotNote(slot))
+    except BaseException:
+        slots.discard_sums()
+        step.broken = contributed or any(p.grad is not None for p in flat.parameters)
+        flat.set_gradients(previous)
+        raise
+    finally:
+        # An exception ends this generator before it is reported, and looks the same as a
+        # harmless `break`.
+        slots.abandon_slot()
+
+    summary, notes = slots.apply_local_sum(index, used)
+    metrics = [note.metrics for note in notes]
+    nonfinite = [(note.slot, note.nonfinite) for note in notes if note.nonfinite]
+    if contributed:
+        step.set_result(summary, ordered_means(metrics), tuple(nonfinite))
+    else:
+        flat.set_gradients(previous)
+        step.set_result(None, ordered_means(metrics), step.nonfinite)
+
+    slots.reset_failure_context()
+    slots.driver.enter("user")
+    step.passes += 1
+    slots.batches.seed_after_micro_batches(index, step.passes)

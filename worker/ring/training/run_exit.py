@@ -1,0 +1,137 @@
+"""The ways in which a worker's training thread ends its part in a run."""
+
+from __future__ import annotations
+
+import enum
+import inspect
+import os
+import signal
+
+from reknit.events import WorkerFinished
+from reknit.worker.process.failure import Interrupted, Left
+from reknit.worker.process.script_misuse import print_notice
+from reknit.worker.ring.runtime.driver import RingDriver
+
+from .job_client import JobClient
+from .replica_manager import ReplicaManager
+
+_LEAVE_TIMEOUT = 5.0
+"""Seconds that a leaving worker waits to be released, and again for its pending data to be sent."""
+
+
+class _Phase(enum.Enum):
+    TRAINING = enum.auto()
+    LEFT = enum.auto()  # The worker has left without finishing the run.
+    FINISHED = enum.auto()  # It has the state after the last committed step.
+
+
+class RunExit:
+    """Finishes the run together with the peers, or leaves it while they continue."""
+
+    def __init__(self, driver: RingDriver, job: JobClient, replica: ReplicaManager) -> None:
+        self._driver = driver
+        self._job = job
+        self._replica = replica
+        self._phase = _Phase.TRAINING
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether this worker has left or finished, so that nothing remains to agree on."""
+        return self._phase is not _Phase.TRAINING
+
+    @property
+    def has_finished(self) -> bool:
+        """Whether this worker has finished the run together with its peers."""
+        return self._phase is _Phase.FINISHED
+
+    def mark_left(self) -> None:
+        """Record that this worker has left, unless it has already finished."""
+        if self._phase is _Phase.TRAINING:
+            self._phase = _Phase.LEFT
+
+    def flush_and_leave(self) -> None:
+        """Send the pending data and ledger records, and leave without an agreement."""
+        self._job.flush(_LEAVE_TIMEOUT)
+        self.mark_left()
+
+    def leave_running_job(self, last_step: int) -> None:
+        """Leave a run in which the peers have already committed further steps."""
+        if self._driver.state.leave_reason is None:
+            reason = (
+                f"the script left its training loop after step {last_step} on this worker, "
+                "but continues on other workers"
+            )
+            print_notice(reason)
+            self._job.request_leave(reason)
+        self._job.wait_until_released(_LEAVE_TIMEOUT)
+        self.flush_and_leave()
+
+    def finish_with_peers(self) -> Left | Interrupted:
+        """Finish a run that the peers ended before this step, and return the exception to raise."""
+        workers = self._driver.state.ended_by
+        total = self._driver.state.total
+        self.finish()
+        if self._driver.state.stopping:
+            return Interrupted("the run was stopped")
+        if self._driver.state.run_interrupted and not workers:
+            return Interrupted("all workers were asked to leave")
+        reason = (
+            f"the run ended after step {total - 1}, because the script left its training loop on "
+            f"{', '.join(sorted(workers))}. This worker exits without running the code after the "
+            "loop"
+        )
+        print_notice(reason)
+        return Left(reason)
+
+    def begin_finishing(self, index: int) -> None:
+        """Notify the ring that the script will not run the step ``index``."""
+        self._replica.begin_step(index)
+        self._replica.before_micro_batches(index)
+        self._driver.enter("finish")
+
+    def finish(self) -> None:
+        """Save the final checkpoint, and publish ``worker.finished``.
+
+        Exit instead if this worker must resume.
+        """
+        driver = self._driver
+        save_error = self._replica.finish()
+        self._phase = _Phase.FINISHED
+        if driver.state.must_resume:
+            print_notice(
+                f"the other workers left after step {driver.state.total - 1}, before this worker "
+                "could take over; it restarts to resume the run"
+            )
+            raise SystemExit(os.EX_TEMPFAIL)
+        driver.sink.post(
+            WorkerFinished(
+                worker=driver.worker,
+                incarnation=driver.state.incarnation,
+                generation=driver.state.generation,
+                step=driver.state.total,
+                state_hash=f"{self._replica.digests.final_digest():016x}",
+                nan_parameter=self._replica.find_nan_parameter(),
+                interrupted=driver.state.run_interrupted,
+                save_error=save_error,
+            )
+        )
+
+    def interrupt_if_stopped_early(self, scheduled_steps: int) -> None:
+        """Emulate Ctrl-C if a run was cut short other than by a ``break`` or the end of data."""
+        state = self._driver.state
+        if state.total >= scheduled_steps:
+            return
+        ended_by_itself = state.ended_by or state.data_exhausted
+        if state.stopping or not ended_by_itself:
+            _interrupt_script()
+
+
+def _interrupt_script() -> None:
+    """Emulate Ctrl-C: call the script's SIGINT handler, or raise ``Interrupted`` if it has none."""
+    handler = signal.getsignal(signal.SIGINT)
+    if not callable(handler):
+        raise Interrupted("the run was stopped")
+    try:
+        handler(signal.SIGINT, inspect.currentframe())
+    except KeyboardInterrupt as error:
+        raise Interrupted("the run was stopped") from error

@@ -1,0 +1,63 @@
+"""Hashes a worker's training state on the training thread."""
+
+from __future__ import annotations
+
+import torch
+
+from reknit._utils.errors import StateError
+from reknit.worker.process.accelerator import Downloads
+from reknit.worker.ring.gradients.flat_buffer import FlatPacker
+from reknit.worker.ring.replica import serialization
+from reknit.worker.ring.replica.digest import NO_DIGEST, Checksums, OptimizerDigest, WeightsDigest
+from reknit.worker.ring.replica.tracked import Tracked
+
+
+class StateDigests:
+    """The digests of the weights and the optimizers, which workers compare to detect divergence."""
+
+    def __init__(self, tracked: Tracked, flat: FlatPacker) -> None:
+        self._tracked = tracked
+        self._flat = flat
+        self._version = (0, 0)
+        self._checksums: Checksums | None = None  # Set between `start` and `finish`.
+        self.weights = WeightsDigest((), (), self._buffers, self._changed_tensors)
+        self.weights.renew()
+        self.optimizers = OptimizerDigest(tracked)
+
+    def start(self, downloads: Downloads) -> None:
+        """Start to hash the weights on their device."""
+        self.weights.renew()
+        self._checksums = self.weights.start(downloads)
+
+    def finish(self) -> tuple[int, int]:
+        """Return the digest and the sketch of the weights. The downloads must be complete."""
+        checksums = self._checksums
+        self._checksums = None
+        return self.weights.compute_with_sketch(checksums)
+
+    def optimizer_digest(self) -> int:
+        """Return the digest of the optimizers, or `NO_DIGEST` if they cannot be serialized."""
+        try:
+            return self.optimizers.compute()
+        except StateError:
+            # The state is not serializable on any worker, which `SerializabilityCheck` has
+            # reported.
+            return NO_DIGEST
+
+    def final_digest(self) -> int:
+        """Return the digest of all tracked objects, without optimizers that cannot be saved."""
+        try:
+            return serialization.digest(self._tracked)
+        except StateError:
+            return serialization.digest(self._tracked, optimizers=False)
+
+    def _buffers(self) -> list[torch.Tensor]:
+        return [tensor for _, tensor in self._flat.buffers.committed]
+
+    def _changed_tensors(self) -> tuple[list[tuple[str, torch.nn.Parameter]], list[str]] | None:
+        """Return the parameters and buffer names to hash, or None if that set is unchanged."""
+        version = self._tracked.rescan_modules(), self._flat.buffers.version
+        if version == self._version:
+            return None
+        self._version = version
+        return self._tracked.parameters(), [name for name, _ in self._flat.buffers.committed]
