@@ -11,15 +11,9 @@ from reknit._utils.errors import CheckpointError
 from reknit.checkpoint.commit import make_durable
 from reknit.checkpoint.delete import delete, has_manifest, remove_directory, remove_leftover_files
 from reknit.checkpoint.lineage import ancestry
-from reknit.checkpoint.manifest import (
-    MANIFEST,
-    PIN,
-    Listed,
-    list_manifests,
-    parse_directory,
-    run_of,
-    run_of_saver_claim,
-)
+from reknit.checkpoint.listing import Listed, list_manifests
+from reknit.checkpoint.manifest import MANIFEST, PIN
+from reknit.checkpoint.naming import parse_directory, run_of, run_of_saver_claim
 from reknit.checkpoint.policy import find_deletable, find_expired_abandoned
 from reknit.checkpoint.reports import remove_reports
 from reknit.checkpoint.run_record import RunRecords

@@ -8,12 +8,7 @@ from __future__ import annotations
 import dataclasses
 
 from reknit.bus.service_runner.reducer_types import Decision, Publication, ReducerInput
-from reknit.checkpoint.manifest import (
-    generation_of,
-    is_final_checkpoint,
-    is_saver_checkpoint,
-    run_of,
-)
+from reknit.checkpoint.naming import generation_of, is_final_checkpoint, is_saver_checkpoint, run_of
 from reknit.events import (
     CheckpointCommitted,
     CheckpointDeleted,

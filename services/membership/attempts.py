@@ -7,6 +7,7 @@ what outlives it. All records are immutable: the `restart` package replaces them
 from __future__ import annotations
 
 import dataclasses
+import enum
 import functools
 from collections.abc import Mapping
 from typing import NamedTuple
@@ -81,19 +82,25 @@ class MemberIndex:
         return workers
 
 
+class AttemptPhase(enum.Enum):
+    """The phases of an attempt, in order. If all ranks succeed, it skips to `ENDED`."""
+
+    # A running `WorldChanged` has started the ranks.
+    ACTIVE = enum.auto()
+    # A stop is planned, a rank has exited unexpectedly or hangs, or a node was lost.
+    MUST_STOP = enum.auto()
+    # A paused `WorldChanged` has requested that the agents stop all ranks.
+    STOPPING = enum.auto()
+    # Each rank has exited, or was lost with its node.
+    ENDED = enum.auto()
+
+
 @dataclasses.dataclass(frozen=True, slots=True)
 class Attempt:
     """One launch of all ranks of a job in restart mode. Each restart creates a new attempt.
 
-    An attempt normally passes through these phases:
-
-    1. Running (`is_intact`). A running `WorldChanged` creates the attempt. If all ranks succeed, it
-       skips to phase 4.
-    2. About to stop (`has_reason_to_stop`). Either `planned_stop_reason` is set, or the attempt has
-       failed: a rank has exited unexpectedly or hangs, or a node was lost.
-    3. Stopping (`stopping`). A paused `WorldChanged` has requested that the agents stop all ranks.
-    4. Ended (not `is_running`). Each rank is in `exits`, or its node is in `lost`. If the attempt
-       has failed without a planned stop, `failure` and the retry fields are set next.
+    Its `phase` is derived from the fields. If it fails without a planned stop, `failure` and the
+    retry fields are set after it has ended.
 
     The ended attempt remains `Attempts.latest` until the next attempt starts.
 
@@ -107,7 +114,7 @@ class Attempt:
         stopping: Whether the request to stop the ranks has been published.
         failure: The published root cause. Only a hang is published while ranks are running.
         started_at: The start time on the broker's clock.
-        plan: The preparations for a resize, which take place in phase 1.
+        plan: The preparations for a resize, which take place while the attempt is active.
         retry_pause: The seconds to wait between the failure and the next attempt.
         retry_at: The end of `retry_pause` on the broker's clock, once it has been announced.
         fault_report: The numerical fault that ends this attempt.
@@ -145,6 +152,17 @@ class Attempt:
         # an attempt share one index. Only different members need a new one.
         if self.index.members is not self.members:
             object.__setattr__(self, "index", MemberIndex(self.members))
+
+    @property
+    def phase(self) -> AttemptPhase:
+        """How far the attempt has advanced toward its end."""
+        if not self.is_running:
+            return AttemptPhase.ENDED
+        if self.stopping:
+            return AttemptPhase.STOPPING
+        if self.has_reason_to_stop:
+            return AttemptPhase.MUST_STOP
+        return AttemptPhase.ACTIVE
 
     @property
     def has_failed(self) -> bool:
@@ -232,7 +250,8 @@ class Growth:
     Attributes:
         setup_seconds: The latest measured time from the start of the ranks until they train.
         backoff: The seconds of backoff that remained when the previous attempt ended. A negative
-            value is a credit. The initial credit is unlimited, so the first growth has no backoff.
+            value is a credit: after 100 s of training against a backoff of 60 s, it is -40. The
+            initial credit is unlimited, so the first growth has no backoff.
         rejections: The number of attempts that have rejected their size since the job last trained
             with a new node.
         new_nodes: The nodes that were admitted since the backoff last expired.
@@ -240,8 +259,8 @@ class Growth:
         stable_spares: The nodes that have been waiting since before the backoff started.
         requested: The nodes that were waiting at the latest request to scale, restart or drain.
             They are admitted despite the backoff.
-        downtime: The seconds without training before the attempt started. ``None`` if that start
-            was not a resize, and therefore adds no backoff.
+        follows_resize: Whether the attempt's start was a resize. Other starts add no backoff.
+        downtime: The seconds without training before the attempt started.
         cost_factor: The multiple of the cost of the attempt's start that counts toward the backoff.
         has_stepped: Whether the attempt has reported its first step.
         stopped_at: When the ended attempt stopped training, which precedes any hang or timeout.
@@ -262,7 +281,8 @@ class Growth:
     requested: frozenset[str] = frozenset()
 
     # These fields describe only the latest attempt, and each restart resets them.
-    downtime: float | None = None
+    follows_resize: bool = False
+    downtime: float = 0.0
     cost_factor: int = 1
     has_stepped: bool = False
     stopped_at: float | None = None

@@ -15,6 +15,7 @@ from reknit.events import Event, JobFinished, NodeHeartbeat, ServerHeartbeat, Wo
 
 from . import runs, tracing
 from .event_handlers import apply_event
+from .local_state import LocalObservations
 from .observations import apply_heartbeats, has_new_report, note_event, record_disconnect
 from .probes import probe_workers
 from .publications import finished_event, publish, world_event
@@ -23,7 +24,8 @@ from .restart import event_handlers as restart_events
 from .restart import growth
 from .ring import decide as ring_mode
 from .ring.reconfiguration import final_membership
-from .state import LocalObservations, MembershipState, update_local
+from .state import MembershipState
+from .state_updates import update_local
 
 # Seconds from an event to the decision, so that events caused by the same fault are batched.
 BATCH_DELAY = 0.001

@@ -46,11 +46,11 @@ from .ring.event_handlers import (
     on_ring_recovered,
     on_steps_committed,
 )
-from .state import (
-    LogState,
+from .state import LogState
+from .state_updates import (
     end_incarnation,
     find_live_worker,
-    live_worker,
+    live_incarnation,
     mark_node_found,
     put,
     update_node,
@@ -236,7 +236,7 @@ def _on_node_left(log_state: LogState, event: AgentLeft) -> LogState:
         process for process, where in log_state.live_process_nodes.items() if where == event.node
     ]
     has_joined = any(
-        process in log_state.leasing_workers or live_worker(log_state, *process)
+        process in log_state.leasing_workers or live_incarnation(log_state, *process)
         for process in affected
     )
     has_live_process = has_joined and log_state.mode == "ring"

@@ -1,4 +1,14 @@
-"""Deletes the events and ledger records of finished jobs. `reknit.job.run.expiry` has the rules."""
+"""Deletes the events and ledger records of finished jobs. `reknit.job.run.expiry` has the rules.
+
+An expiry is irreversible, and has three steps:
+
+1. Delete the job's ledger records. If the service dies now, the job is still due at the next check.
+2. Publish `job.expired`, which marks the job's events as obsolete.
+3. Delete the obsolete events. If the service dies first, the next check finds the mark.
+
+A user may submit the job again at any time. Both deletions are therefore bounded by a sequence
+number, and the job's lifecycle is read again before each of them.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +36,7 @@ async def expire_periodically(bus: Bus) -> None:
     while True:
         try:
             await expire_jobs(
-                bus, time.monotonic() + bus.clock_offset, may_begin=not is_first_check
+                bus, time.monotonic() + bus.clock_offset, may_start_expiry=not is_first_check
             )
         except ReknitError as error:
             _log.warning(
@@ -36,26 +46,37 @@ async def expire_periodically(bus: Bus) -> None:
         await asyncio.sleep(_CHECK_INTERVAL)
 
 
-async def expire_jobs(bus: Bus, now: float, *, may_begin: bool = True) -> None:
-    """Expire the jobs that are due at broker time `now`, and complete any interrupted expiry."""
+async def expire_jobs(bus: Bus, now: float, *, may_start_expiry: bool = True) -> None:
+    """Expire the jobs that are due, and complete any interrupted expiry.
+
+    Args:
+        bus: The connection to the broker.
+        now: The current time on the broker's clock.
+        may_start_expiry: If False, only delete the events that are already marked as obsolete (step
+            3).
+    """
     event_log = bus.event_log_id
     for job, age in (await _read_ages(bus, "*", now)).items():
         obsolete_through = age.obsolete_through
-        is_due = may_begin and expiry.is_due(age, now)
+        is_due = may_start_expiry and expiry.is_due(age, now)
         # The event log is the only store of the progress and the results of `reknit.lease`.
         if is_due and await bus.last(job, LeaseGranted) is None:
-            await _announce(bus, job, now)
+            await _delete_ledger_and_mark_expired(bus, job, now)
+            # Only the order in the log shows whether a new submission has preceded the mark.
             ages = await _read_ages(bus, job, now)
             obsolete_through = ages[job].obsolete_through
         if obsolete_through is not None:
             await bus.delete_events(job, obsolete_through, event_log)
 
 
-async def _announce(bus: Bus, job: str, now: float) -> None:
+async def _delete_ledger_and_mark_expired(bus: Bus, job: str, now: float) -> None:
+    """Perform steps 1 and 2 of an expiry, unless the job has been submitted again."""
+    # Read the record before the age. If the job is still due afterward, no new run existed when
+    # the record was read, so the deletion cannot reach the records of a new run.
     record = await bus.last(job, StepsCommitted)
     age = (await _read_ages(bus, job, now))[job]
     if not expiry.is_due(age, now):
-        return  # The job has been submitted again, so the record may belong to its new run.
+        return
     if record is not None:
         await bus.delete_records(job, record.seq)
     await bus.publish(job, JobExpired(run=age.run_state.run), id=age.run_state.run)
@@ -63,6 +84,7 @@ async def _announce(bus: Bus, job: str, now: float) -> None:
 
 
 async def _read_ages(bus: Bus, job: str, now: float) -> dict[str, expiry.JobAge]:
+    """Replay the lifecycle events of one job, or of all jobs if `job` is `*`."""
     ages: dict[str, expiry.JobAge] = defaultdict(expiry.JobAge)
     for received in await bus.backlog(job=job, areas=_LIFECYCLE):
         ages[received.job] = expiry.apply(

@@ -25,20 +25,12 @@ from reknit.events import (
 from reknit.events.heartbeats import INTERVAL, RESTART_MODE_INTERVAL
 
 from . import tracing
+from .local_state import Computation, LocalObservations, ReachabilityReport, is_node_key, node_key
 from .participants import WorkerIncarnation
 from .phi_accrual import LATE_PHI, UNRESPONSIVE_PHI, Window
 from .quarantine import Quarantine, active_quarantines
-from .state import (
-    Computation,
-    LocalObservations,
-    LogState,
-    ReachabilityReport,
-    is_node_key,
-    node_key,
-    put,
-    restrict,
-    without,
-)
+from .state import LogState
+from .state_updates import put, restrict, without
 
 # Intervals without any heartbeat after which the service assumes a local outage.
 OUTAGE_INTERVALS = 3

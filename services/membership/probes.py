@@ -8,8 +8,10 @@ from collections.abc import Collection
 from reknit.bus.service_runner.reducer_types import Publication
 from reknit.events import WorkerUnreachable
 
+from .local_state import PendingProbe, node_key
 from .participants import WorkerIncarnation
-from .state import MembershipState, PendingProbe, node_key, update_local
+from .state import MembershipState
+from .state_updates import update_local
 
 # Minimum seconds between two probes of the same worker.
 PROBE_INTERVAL = 1.0

@@ -25,10 +25,12 @@ from reknit.events import (
 )
 
 from .hosts import unlisted_nodes
+from .local_state import LocalObservations
 from .observations import is_cut_off, node_is_gone, quarantined_nodes
 from .participants import Node
 from .quarantine import Quarantine
-from .state import LocalObservations, LogState, MembershipState, update_local
+from .state import LogState, MembershipState
+from .state_updates import update_local
 
 # Seconds without agent heartbeats after which a node with no live workers is declared lost.
 LOST_AFTER = 60.0

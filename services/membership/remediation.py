@@ -13,7 +13,8 @@ import dataclasses
 from reknit.config.scaling_goal import parse
 from reknit.events import Alert, DrainRequested, JobScaled
 
-from .state import LogState, find_live_worker, put, without
+from .state import LogState
+from .state_updates import find_live_worker, put, without
 
 # Minimum seconds between two remediations.
 COOLDOWN = 5.0

@@ -30,7 +30,8 @@ from reknit.events import (
 )
 from reknit.job.run.memory import generation_of
 
-from .state import LogState, RunRequests, put
+from .state import LogState, RunRequests
+from .state_updates import put
 
 # A launcher repeats its request for as long as it waits.
 REQUEST_LIFETIME = 15.0

@@ -10,16 +10,12 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-import math
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from typing import Any, NamedTuple, TypeVar
 
-from reknit._utils import frozen
 from reknit.events import (
     AgentLeft,
     Alert,
     Content,
-    Evidence,
     JobFinished,
     JobStopRequested,
     JobSubmitted,
@@ -30,29 +26,25 @@ from reknit.events import (
     RingBroken,
     RunEndRequested,
     RunRemembered,
-    Stall,
     Terms,
     WorkerHeartbeat,
     WorldChanged,
 )
-from reknit.events.heartbeats import INTERVAL
 from reknit.job.run import lifecycle
 
-from . import quarantine
 from .attempts import Attempts, Growth
 from .failure_series import FailureSeries
 from .link_history import LinkHistory
+from .local_state import LocalObservations
 from .participants import (
     Failure,
     Node,
     StartedProcess,
     Termination,
-    TerminationKind,
     Worker,
     WorkerIncarnation,
     key_of,
 )
-from .phi_accrual import Window
 from .quarantine import NodeFailureHistory
 
 
@@ -237,6 +229,11 @@ class LogState:
         return self.stop_request is not None or self.has_completed()
 
     @property
+    def is_autoscaled(self) -> bool:
+        """Whether the latest scale request was made by the autoscaler instead of a user."""
+        return bool(self.scaling_alert)
+
+    @property
     def slots(self) -> int:
         """The number of micro-batches in a step; 0 until a worker has registered."""
         return self.terms.slots if self.terms else 0
@@ -310,7 +307,7 @@ class LogState:
         """Return the members other than the named workers, in ring order."""
         return [member for member in self.members if member.worker not in names]
 
-    def ending(self, member: Member | Worker | StartedProcess) -> Termination | None:
+    def termination_of(self, member: Member | Worker | StartedProcess) -> Termination | None:
         """Return how a worker process stopped taking part in the job, or ``None`` if it has not."""
         return self.endings.get((member.worker, member.incarnation))
 
@@ -365,123 +362,6 @@ class LogState:
         return tuple(sorted(waiting, key=lambda worker: (worker.seq, worker.worker)))
 
 
-class Computation(NamedTuple):
-    """The step that a worker is computing."""
-
-    incarnation: int
-    step: int
-    started_at: float
-
-
-class ReachabilityReport(NamedTuple):
-    """An agent's report of the nodes that it cannot reach."""
-
-    at: float
-    unreachable: tuple[str, ...] | None  # ``None`` if the reporting node is isolated.
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class PendingProbe:
-    """A TCP probe of a worker that is in progress.
-
-    Attributes:
-        urgent: True after a disconnect, when the result is expected within milliseconds and
-            decisions may wait for it.
-    """
-
-    incarnation: int
-    at: float
-    urgent: bool
-
-
-@dataclasses.dataclass(frozen=True)  # With slots, `frozen.replace` would be slow.
-class LocalObservations:
-    """Observations of this service instance that are not in the event log.
-
-    Times are local monotonic seconds.
-
-    The optional fields named `*_since` are timers, which are ``None`` while their condition does
-    not hold.
-
-    Attributes:
-        heartbeat_windows: The recent heartbeat intervals of each worker and agent, by worker ID or
-            `node_key`.
-        heartbeats: The latest heartbeat of each worker.
-        computations: The current computation of each worker.
-        disconnected: Time of the broker's disconnect notification, by worker ID or `node_key`.
-        pending_probes: The latest TCP probe, by worker ID or `node_key`.
-        failure_reported_at: When this service received each report of a broken connection or a
-            frozen or unreachable worker. The keys are (evidence source, worker ID) pairs.
-            For broken connections, only the first report counts.
-        requested_at: When each recent event was queued for publishing, by message ID. This prevents
-            duplicate requests.
-        rtt: Latency in milliseconds from each node to other nodes, including a penalty for low
-            bandwidth.
-        reachability_reports: The latest report of each node that has unreachable peers.
-        stalls: The stalled ranks of each node, from its latest heartbeat (restart mode).
-        snapshot_parts: The latest `NodeHeartbeat.snapshot_parts` of each node (restart mode).
-        snapshot_addresses: The address at which each node serves its `snapshot_parts`.
-        idle_since: Restart mode: since when no rank has been running.
-        outage_at: Restart mode: the latest time at which a node with running ranks was
-            unresponsive.
-        missing_since: Since when the run has lacked nodes that it needs.
-        last_heartbeat: Time of the latest heartbeat from any sender.
-        heartbeat_interval: Seconds between two heartbeats of an agent in this job's mode.
-        world_at: Time of the latest membership change.
-        breaks_since: Since when the ring has had a broken link.
-        joins_since: Since when workers have been ready for admission.
-        ready_since: Since when there has been a quorum but no ring.
-        no_ring_since: Since when there has been no ring.
-        gone: Current members that are known to have died or left.
-        gone_since: Since when `gone` has not been empty.
-        gone_changed_at: When `gone` last changed.
-        stop_since: Since when a stop has been requested.
-        clock_offset: The broker's clock minus the local monotonic clock, in seconds.
-        join_traces: The traceparent of each registered worker that has not joined a running ring
-            yet.
-        trace_started_at: Timestamp of the first event that leads to the next membership change,
-            for tracing; 0 if there is none.
-    """
-
-    heartbeat_windows: Mapping[str, Window] = dataclasses.field(default_factory=dict)
-    heartbeats: Mapping[str, WorkerHeartbeat] = dataclasses.field(default_factory=dict)
-    computations: Mapping[str, Computation] = dataclasses.field(default_factory=dict)
-    disconnected: Mapping[str, float] = dataclasses.field(default_factory=dict)
-    pending_probes: Mapping[str, PendingProbe] = dataclasses.field(default_factory=dict)
-    failure_reported_at: Mapping[tuple[str, str], float] = dataclasses.field(default_factory=dict)
-    requested_at: Mapping[str, float] = dataclasses.field(default_factory=dict)
-    rtt: Mapping[str, Mapping[str, float]] = dataclasses.field(default_factory=dict)
-    reachability_reports: Mapping[str, ReachabilityReport] = dataclasses.field(default_factory=dict)
-    stalls: Mapping[str, Mapping[WorkerIncarnation, Stall]] = dataclasses.field(
-        default_factory=dict
-    )
-    snapshot_parts: Mapping[str, tuple[tuple[int, int], ...]] = dataclasses.field(
-        default_factory=dict
-    )
-    snapshot_addresses: Mapping[str, str | None] = dataclasses.field(default_factory=dict)
-    idle_since: float | None = None
-    outage_at: float = -math.inf
-    missing_since: float | None = None
-    last_heartbeat: float = 0.0
-    heartbeat_interval: float = INTERVAL
-    world_at: float = -math.inf
-    breaks_since: float | None = None
-    joins_since: float | None = None
-    ready_since: float | None = None
-    no_ring_since: float | None = None
-    gone: frozenset[str] = frozenset()
-    gone_since: float = 0.0
-    gone_changed_at: float = 0.0
-    stop_since: float | None = None
-    clock_offset: float = 0.0
-    join_traces: Mapping[str, str] = dataclasses.field(default_factory=dict)
-    trace_started_at: float = 0.0
-
-    def broker_time(self, now: float) -> float:
-        """Convert a local monotonic time to Unix time on the broker's clock."""
-        return now + self.clock_offset
-
-
 @dataclasses.dataclass(frozen=True, slots=True)
 class RunRequests:
     """The requests to open and end a job's runs, derived from the event log. See ``runs.py``.
@@ -524,107 +404,3 @@ class MembershipState:
     local: LocalObservations = dataclasses.field(default_factory=LocalObservations)
     pending_heartbeats: tuple[tuple[WorkerHeartbeat | NodeHeartbeat, float], ...] = ()
     runs: RunRequests = dataclasses.field(default_factory=RunRequests)
-
-
-def node_key(node: str) -> str:
-    """Return the key of a node's agent in `LocalObservations`. Worker IDs cannot start with `@`."""
-    return f"@{node}"
-
-
-def is_node_key(key: str) -> bool:
-    """Return whether a key in `LocalObservations` belongs to an agent."""
-    return key.startswith("@")
-
-
-K = TypeVar("K")
-V = TypeVar("V")
-
-
-def put(mapping: Mapping[K, V], key: K, value: V) -> dict[K, V]:
-    """Return a copy of the mapping with one entry added or replaced."""
-    return {**mapping, key: value}
-
-
-def without(mapping: Mapping[K, V], key: K) -> dict[K, V]:
-    """Return a copy of the mapping without one key, which may be absent."""
-    copy = dict(mapping)
-    copy.pop(key, None)
-    return copy
-
-
-def restrict(mapping: Mapping[K, V], keys: Collection[K]) -> dict[K, V]:
-    """Return a copy of the mapping that has only the given keys."""
-    return {key: value for key, value in mapping.items() if key in keys}
-
-
-def update_local(state: MembershipState, **changes: Any) -> MembershipState:
-    """Return a copy of the state with the given local observations replaced."""
-    return dataclasses.replace(state, local=frozen.replace(state.local, **changes))
-
-
-def end_incarnation(
-    log_state: LogState, process: WorkerIncarnation, ending: Termination
-) -> LogState:
-    """Record that a worker process has died, finished, left or been evicted."""
-    return frozen.replace(log_state, endings=put(log_state.endings, process, ending))
-
-
-def end_worker(
-    log_state: LogState, worker: Worker | Member, how: TerminationKind, evidence: Evidence
-) -> LogState:
-    """Record the termination of a worker whose exit status is not known."""
-    return end_incarnation(log_state, key_of(worker), Termination(how, evidence, worker.node))
-
-
-def find_live_worker(log_state: LogState, name: str) -> Worker | None:
-    """Return the latest incarnation of a worker if it is still alive, or ``None``."""
-    worker = log_state.workers.get(name)
-    if worker is None or worker.key in log_state.endings:
-        return None
-    return worker
-
-
-def live_worker(log_state: LogState, worker: str, incarnation: int) -> Worker | None:
-    """Return the registered worker if the given incarnation is still alive, or ``None``."""
-    if not log_state.is_registered((worker, incarnation)):
-        return None
-    return find_live_worker(log_state, worker)
-
-
-def update_worker(log_state: LogState, worker: Worker, **changes: Any) -> LogState:
-    """Return a copy of the membership state with the given fields of one worker replaced."""
-    changed = frozen.replace(worker, **changes)
-    return frozen.replace(log_state, workers=put(log_state.workers, worker.worker, changed))
-
-
-def update_node(log_state: LogState, node: Node, **changes: Any) -> LogState:
-    """Return a copy of the membership state with the given fields of one node replaced."""
-    changed = frozen.replace(node, **changes)
-    return frozen.replace(log_state, nodes=put(log_state.nodes, node.node, changed))
-
-
-def count_node_failure(log_state: LogState, node: str, description: str) -> LogState:
-    """Count the failure of a ring worker against its node, which may quarantine the node."""
-    alone = len(log_state.present_nodes) <= 1
-    histories = quarantine.failed(
-        log_state.node_histories, node, log_state.clock, description, alone=alone
-    )
-    return frozen.replace(log_state, node_histories=histories)
-
-
-def mark_node_found(log_state: LogState, name: str) -> LogState:
-    """Mark a lost node as available again, because one of its processes has published an event."""
-    node = log_state.nodes.get(name)
-    if node is None or not node.lost:
-        return log_state
-    return update_node(log_state, node, left=False, lost=False)
-
-
-def links_with_this_break(log_state: LogState) -> dict[tuple[str, str], int]:
-    """Return the number of link breaks for each pair of workers, including this break."""
-    first = log_state.breaks[0]
-    low, high = sorted((first.worker, first.peer))
-    return {
-        **log_state.link_break_counts,
-        (low, high): log_state.link_break_counts.get((low, high), 0) + 1,
-    }

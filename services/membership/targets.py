@@ -1,4 +1,8 @@
-"""Decides how many workers each node runs, according to scale requests and the host list."""
+"""Decides how many workers each node runs, according to scale requests and the host list.
+
+Two limits apply to a node. Its *slots* are the number of workers that the host list allows, or
+``None`` for no limit. Its *capacity* is the number that its agent reports for the hardware.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +45,7 @@ def _describe_targets(log_state: LogState, targets: dict[str, int]) -> str:
         return f"the host list sets the worker count of {nodes}"
     if log_state.mode == "ring":
         return f"scaled to {format_count(log_state.requested_workers, 'worker')} on {nodes}"
-    requester = "the autoscaler" if log_state.scaling_alert else "`reknit scale`"
+    requester = "the autoscaler" if log_state.is_autoscaled else "`reknit scale`"
     return f"{requester} requested {format_count(log_state.requested_workers, 'rank')}"
 
 
@@ -55,22 +59,22 @@ def target_worker_counts(log_state: LogState, *, lift_temporary: bool = False) -
     """
     if log_state.requested_workers is None:
         return host_slots(log_state)
-    capacities = _healthy_capacities(log_state)
-    if not capacities:
+    slots_by_node = _slots_of_healthy_nodes(log_state)
+    if not slots_by_node:
         return {}
 
     limits = sizes.in_effect(log_state.attempts.size_limits, log_state.clock)
     if lift_temporary:
         limits = sizes.without_temporary(limits)
-    if log_state.scaling_alert and log_state.mode == "restart":
-        return _whole_nodes(log_state, log_state.requested_workers, capacities, limits)
+    if log_state.is_autoscaled and log_state.mode == "restart":
+        return _whole_nodes(log_state, log_state.requested_workers, slots_by_node, limits)
 
-    capacities = {
+    max_workers = {
         name: _scaling_limit(log_state, log_state.nodes[name], slots)
-        for name, slots in capacities.items()
+        for name, slots in slots_by_node.items()
     }
     spec = log_state.settings
-    return _distribute_usable(log_state.requested_workers + spec.spares, capacities, spec, limits)
+    return _distribute_usable(log_state.requested_workers + spec.spares, max_workers, spec, limits)
 
 
 def _scaling_limit(log_state: LogState, node: Node, slots: int | None) -> int | None:
@@ -80,7 +84,7 @@ def _scaling_limit(log_state: LogState, node: Node, slots: int | None) -> int | 
         # GPUs for them.
         return max(node.nproc, log_state.requested_per_node)
     # Only autoscaling respects a node's capacity. A user may oversubscribe it.
-    if not log_state.scaling_alert or not node.capacity:
+    if not log_state.is_autoscaled or not node.capacity:
         return slots
     if slots is None:
         return node.capacity
@@ -89,53 +93,67 @@ def _scaling_limit(log_state: LogState, node: Node, slots: int | None) -> int | 
 
 def largest_share(log_state: LogState, workers: int) -> int:
     """Return the most workers on one node if ``workers`` are distributed over the present nodes."""
-    counts = distribute_workers(workers, _healthy_capacities(log_state))
+    counts = distribute_workers(workers, _slots_of_healthy_nodes(log_state))
     return max(counts.values(), default=workers)
 
 
-def _healthy_capacities(log_state: LogState) -> dict[str, int | None]:
+def _slots_of_healthy_nodes(log_state: LogState) -> dict[str, int | None]:
     """Return the host list's worker limit for each healthy node, or ``None`` for no limit."""
     slots = host_slots(log_state)
     return {name: slots.get(name) for name in sorted(log_state.healthy_nodes, key=natural_sort_key)}
 
 
 def _whole_nodes(
-    log_state: LogState, ranks: int, capacities: Mapping[str, int | None], limits: SizeLimits
+    log_state: LogState, max_ranks: int, slots_by_node: Mapping[str, int | None], limits: SizeLimits
 ) -> dict[str, int]:
-    """Select whole nodes with at most ``ranks`` ranks, or more if no smaller size is usable."""
+    """Select whole nodes with at most ``max_ranks`` ranks, or more if no smaller size is usable.
+
+    Running nodes are preferred, and then the earliest arrivals. For example, three nodes of 4 ranks
+    get the targets 4, 4 and 0 for ``max_ranks=10``. If no size is usable, all nodes are selected.
+    """
     attempt = log_state.attempts.latest
     running = set() if attempt is None else attempt.nodes
-    nodes = sorted(capacities, key=lambda name: (name not in running, log_state.nodes[name].seq))
-    counts = [capacities[name] or log_state.nodes[name].nproc for name in nodes]
-    totals = [0, *itertools.accumulate(counts)]
+    nodes = sorted(slots_by_node, key=lambda name: (name not in running, log_state.nodes[name].seq))
+    ranks_by_node = {name: slots_by_node[name] or log_state.nodes[name].nproc for name in nodes}
+    # `world_size[n]` is the number of ranks on the first n nodes.
+    world_size = [0, *itertools.accumulate(ranks_by_node.values())]
 
-    permitted = (
-        number for number in log_state.settings.permitted_node_counts if number <= len(nodes)
-    )
-    usable = [number for number in permitted if sizes.is_usable(limits, totals[number])]
-    smallest = min(usable, default=len(nodes))
-    selected = max((number for number in usable if totals[number] <= ranks), default=smallest)
-    return dict.fromkeys(nodes, 0) | dict(zip(nodes[:selected], counts, strict=False))
+    usable_node_counts = [
+        node_count
+        for node_count in log_state.settings.permitted_node_counts
+        if node_count <= len(nodes) and sizes.is_usable(limits, world_size[node_count])
+    ]
+    fitting_node_counts = [count for count in usable_node_counts if world_size[count] <= max_ranks]
+    if fitting_node_counts:
+        nodes_used = max(fitting_node_counts)
+    else:
+        nodes_used = min(usable_node_counts, default=len(nodes))
+    return ranks_by_node | dict.fromkeys(nodes[nodes_used:], 0)
 
 
 def _distribute_usable(
-    workers: int, capacities: Mapping[str, int | None], spec: JobSubmitted, limits: SizeLimits
+    workers: int, max_workers: Mapping[str, int | None], spec: JobSubmitted, limits: SizeLimits
 ) -> dict[str, int]:
-    """Distribute the largest usable number up to ``workers``, or else the smallest one above it."""
+    """Distribute the largest usable number up to ``workers``, or else the smallest one above it.
+
+    If no usable number fits on the nodes, the request is distributed unchanged. Targets do not
+    start ranks: `restart.node_selection` checks the size again before each attempt.
+    """
     has_size_limits = bool(limits.reports or limits.failed)
     if not has_size_limits and not spec.node_counts:
-        return distribute_workers(workers, capacities)
+        return distribute_workers(workers, max_workers)
 
-    permitted = spec.node_counts or range(spec.min_nodes, len(capacities) + 1)
-    most_nodes = max((number for number in permitted if number <= len(capacities)), default=0)
-    eligible = dict(itertools.islice(capacities.items(), most_nodes))
+    node_counts = spec.node_counts or range(spec.min_nodes, len(max_workers) + 1)
+    max_nodes = max((count for count in node_counts if count <= len(max_workers)), default=0)
+    eligible = dict(itertools.islice(max_workers.items(), max_nodes))
 
-    largest = spec.max_nodes * spec.nproc_per_node
+    max_size = spec.max_nodes * spec.nproc_per_node
     if limits.fallback is not None:
-        largest = max(largest, limits.fallback)
-    for size in itertools.chain(range(workers, 0, -1), range(workers + 1, largest + 1)):
-        if sizes.is_usable(limits, size) and min(size, most_nodes) in permitted:
-            counts = distribute_workers(size, eligible)
-            if sum(counts.values()) == size:
-                return dict.fromkeys(capacities, 0) | counts
-    return distribute_workers(workers, capacities)
+        max_size = max(max_size, limits.fallback)
+    for size in itertools.chain(range(workers, 0, -1), range(workers + 1, max_size + 1)):
+        nodes_used = min(size, max_nodes)  # With fewer workers than nodes, some nodes stay empty.
+        if sizes.is_usable(limits, size) and nodes_used in node_counts:
+            targets = distribute_workers(size, eligible)
+            if sum(targets.values()) == size:
+                return dict.fromkeys(max_workers, 0) | targets
+    return distribute_workers(workers, max_workers)

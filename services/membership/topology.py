@@ -17,8 +17,9 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from reknit.config.labels import LEVELS
 
+from .local_state import LocalObservations
 from .participants import Node
-from .state import LocalObservations, LogState
+from .state import LogState
 
 MIN_RTT_MS = 0.5  # Round-trip times below this many milliseconds count as equal.
 

@@ -19,7 +19,8 @@ from reknit.events import (
     WorldChanged,
 )
 
-from .state import LocalObservations, LogState
+from .local_state import LocalObservations
+from .state import LogState
 
 # Seconds by which a trace starts before its first event, so that it includes the detection.
 START_MARGIN = 0.001
@@ -36,9 +37,10 @@ def record_trace_cause(
             return local
         return frozen.replace(local, join_traces={**local.join_traces, event.worker: trace})
     if wall and _may_cause_change(log_state, event):
-        is_stale = wall - local.trace_started_at > STALE_AFTER
-        since = wall if is_stale else min(local.trace_started_at, wall)
-        return frozen.replace(local, trace_started_at=since)
+        started_at = local.trace_started_at
+        if started_at is None or wall - started_at > STALE_AFTER:
+            started_at = wall
+        return frozen.replace(local, trace_started_at=min(started_at, wall))
     return local
 
 
@@ -65,8 +67,14 @@ def trace_for_change(
 def _trace_of_disruption(
     log_state: LogState, local: LocalObservations, world: WorldChanged, dead: frozenset[str]
 ) -> TraceStart | None:
-    """Return the trace to start if the ring has lost a worker or a link."""
-    since = max(local.trace_started_at - START_MARGIN, 0.0)
+    """Return the trace to start if the ring has lost a worker or a link.
+
+    Only a new event replaces a stale start time. The trace of a failure that no event reports can
+    therefore start too early, which affects no decision.
+    """
+    since = 0.0  # The default of `TraceStart`, for an unknown start.
+    if local.trace_started_at is not None:
+        since = local.trace_started_at - START_MARGIN
     if dead.intersection(world.removed):
         return TraceStart("worker.died", world.reason, since)
     if world.partitioned:
@@ -84,7 +92,7 @@ def reset(local: LocalObservations, world: WorldChanged) -> LocalObservations:
     if world.status == "running":
         for member in world.members:
             join_traces.pop(member.worker, None)
-    return frozen.replace(local, trace_started_at=0.0, join_traces=join_traces)
+    return frozen.replace(local, trace_started_at=None, join_traces=join_traces)
 
 
 def _may_cause_change(log_state: LogState, event: Event) -> bool:

@@ -40,13 +40,13 @@ from .participants import (
 )
 from .ring import retries
 from .ring.registration import on_refused, on_registered
-from .state import (
-    LogState,
+from .state import LogState
+from .state_updates import (
     count_node_failure,
     end_incarnation,
     end_worker,
     find_live_worker,
-    live_worker,
+    live_incarnation,
     mark_node_found,
     put,
     update_worker,
@@ -87,7 +87,7 @@ def apply_worker_event(log_state: LogState, event: Event, seq: int) -> LogState:
             | WorkerStuck()
             | WorkerUnreachable()
         ):
-            if worker := live_worker(log_state, event.worker, event.incarnation):
+            if worker := live_incarnation(log_state, event.worker, event.incarnation):
                 log_state = _apply_to_live_worker(log_state, worker, event)
     return log_state
 
@@ -188,7 +188,7 @@ def _mark_exiting(log_state: LogState, event: WorkerDying) -> LogState:
     The exit event that follows supplies the cause.
     """
     exiting = []
-    if worker := live_worker(log_state, *_ended_incarnation(log_state, event)):
+    if worker := live_incarnation(log_state, *_ended_incarnation(log_state, event)):
         exiting.append(worker)
     for name, pid in event.others.items():
         worker = find_live_worker(log_state, name)
@@ -241,7 +241,7 @@ def _is_graceful_exit(log_state: LogState, process: WorkerIncarnation, event: Wo
         return True  # The script succeeded without joining the ring.
     if ending := log_state.endings.get(process):
         return ending.is_graceful or ending.evidence.source == "verification"
-    worker = live_worker(log_state, *process)
+    worker = live_incarnation(log_state, *process)
     return worker is not None and log_state.is_leaving(worker)
 
 
@@ -303,7 +303,7 @@ def _on_failed(log_state: LogState, event: WorkerFailed) -> LogState:
         if not lacks_cause:
             return log_state
 
-    worker = live_worker(log_state, *process)
+    worker = live_incarnation(log_state, *process)
     log_state = _record_failure(log_state, process, event, registered=worker is not None)
     evidence = make_evidence(
         "exit", event.worker, event.worker, f"script raised {failure_line(event)}"

@@ -1,23 +1,28 @@
-"""Recommends a number of workers for a job, and requests their nodes from the provider."""
+"""Recommends the number of workers that best meets a job's `--autoscale` goal.
+
+While the job `is_steady`, `measure` records its speed. `recommend_size` passes a speed model and
+the bounds from `capacity` to `scaling_policy`, and reports the choice as an alert. `node_requests`
+obtains the nodes for it.
+
+Ring mode can add single workers, and models their speed from heartbeats. Restart mode adds whole
+nodes, and models the step time at each world size.
+"""
 
 from __future__ import annotations
 
 import dataclasses
-import math
 import statistics
 from collections.abc import Iterable
 
 from reknit._utils.formatting import format_count
-from reknit.bus.service_runner.reducer_types import Publication
 from reknit.config.scaling_goal import Goal, parse
-from reknit.events import NodesRequested, Workload
-from reknit.job.run import sizes
+from reknit.events import Workload
 from reknit.job.status.alerts import AlertType
 from reknit.job.status.status import GONE
 
 from .alerting import Finding
-from .providers.provider import ProviderRequest
-from .rules.rule import Rule
+from .capacity import bounds_of, node_capacities, nodes_for, usable_sizes
+from .rules.rule import CLEAR_ALERTS, KEEP_ALERTS, Rule
 from .scaling_policy import MANUAL_OVERRIDE_SECONDS, Bounds, Choice, ScalingState, choose
 from .state import View
 from .throughput import ThroughputModel
@@ -28,14 +33,8 @@ SETTLE_SECONDS = 20.0
 SCALE_UP_DELAY = 30.0
 # Seconds for which fewer workers must be better before scaling down is recommended.
 SCALE_DOWN_DELAY = 300.0
-# Seconds after which a request for nodes is repeated if it has not been met.
-NODE_REQUEST_RETRY = 300.0
-# Seconds after a request for nodes during which no node is released.
-NODE_RELEASE_DELAY = 60.0
 # Seconds for which ranks may run collectives without `reknit.State` before an alert.
 NO_STATE_DELAY = 60.0
-# Memory needed for a new worker, as a multiple of the largest worker's memory.
-MEMORY_HEADROOM = 1.25
 
 
 def is_steady(view: View, now: float) -> bool:
@@ -43,9 +42,16 @@ def is_steady(view: View, now: float) -> bool:
     status = view.status
     if not status.has_running_world or now - status.world_changed_at < SETTLE_SECONDS:
         return False
+    if status.mode == "ring":
+        return _is_ring_steady(view)
+    are_active = all(worker.state == "active" for worker in status.members)
+    return are_active and _workload(view) is not None
+
+
+def _is_ring_steady(view: View) -> bool:
+    """Return whether no worker is leaving, catching up or waiting for admission."""
+    status = view.status
     members = status.members
-    if status.mode == "restart":
-        return _workload(view) is not None and all(worker.state == "active" for worker in members)
     if any(worker.state == "leaving" or not worker.has_current_state for worker in members):
         return False
     member_names = {worker.worker for worker in members}
@@ -74,33 +80,19 @@ def measure(view: View, now: float) -> ScalingState:
     return dataclasses.replace(view.scaling, throughput=throughput)
 
 
-def _usable_sizes(view: View, now: float) -> list[int]:
-    """Return the usable world sizes of whole nodes, ignoring limits that end with the epoch."""
-    spec = view.status.spec
-    assert spec is not None
-    limits = sizes.without_temporary(
-        sizes.in_effect(view.status.size_limits, view.broker_time(now))
-    )
-    permitted = (nodes * spec.nproc_per_node for nodes in spec.permitted_node_counts)
-    return [size for size in permitted if sizes.is_usable(limits, size)]
+def _choose_for_ring(view: View, goal: Goal, bounds: Bounds, now: float) -> Choice | None:
+    """Return a better number of workers in ring mode, if there is one."""
+    remaining_steps = max(view.status.steps - view.status.committed, 0)
+    return choose(goal, view.scaling.speed, bounds, remaining_steps, view.broker_time(now))
 
 
-def _choose(view: View, goal: Goal, bounds: Bounds, now: float) -> Choice | None:
-    """Choose a worker count with the speed model of the job's mode, or return None to keep it."""
-    status = view.status
-    if status.mode == "ring":
-        return choose(
-            goal,
-            view.scaling.speed,
-            bounds,
-            max(status.steps - status.committed, 0),
-            view.broker_time(now),
-        )
+def _choose_for_restart(view: View, goal: Goal, bounds: Bounds, now: float) -> Choice | None:
+    """Return a better world size for a steady job in restart mode, if one is known."""
     workload = _workload(view)
     assert workload is not None
     throughput = view.scaling.throughput
     step_times = throughput.step_times(workload.step_work)
-    usable = _usable_sizes(view, now)
+    usable = usable_sizes(view, now)
     allowed = [size for size in usable if bounds.minimum <= size <= bounds.maximum]
     if not allowed or bounds.current not in step_times:
         return None
@@ -115,39 +107,38 @@ def _choose(view: View, goal: Goal, bounds: Bounds, now: float) -> Choice | None
     return choose(goal, model, bounds, throughput.remaining_steps() or 0, view.broker_time(now))
 
 
-def scale(view: View, now: float) -> Iterable[Finding] | None:
-    """Recommend a number of workers that would better meet the job's `--autoscale` goal.
-
-    As for any rule, an empty result clears the alerts. None leaves them unchanged, which applies
-    while the job is not steady and after a user has scaled it.
-    """
+def recommend_size(view: View, now: float) -> Iterable[Finding] | None:
+    """Recommend a number of workers that would better meet the job's `--autoscale` goal."""
     goal = goal_of(view)
-    status = view.status
     if goal is None:
-        return ()
+        return CLEAR_ALERTS
     if view.lacks_state:
-        # A setup may take any time, but does not keep running collectives.
-        if not status.reported.collective_rate:
-            return ()
-        reason = (
-            "--autoscale has no effect, because the script has not started a loop of reknit.State"
-        )
-        hint = (
-            "if the script has finished its setup, add reknit.State, so that a resize loses no "
-            "steps"
-        )
-        return (
-            Finding(AlertType.SCALING_UNAVAILABLE, view.job, reason, hint, hold=NO_STATE_DELAY),
-        )
+        return _report_missing_state(view)
 
     since_manual_scaling = view.broker_time(now) - view.scaling.manually_scaled_at
     if not is_steady(view, now) or since_manual_scaling < MANUAL_OVERRIDE_SECONDS:
-        return None
+        return KEEP_ALERTS
     bounds = bounds_of(view, goal)
-    choice = _choose(view, goal, bounds, now)
+    if view.status.mode == "ring":
+        choice = _choose_for_ring(view, goal, bounds, now)
+    else:
+        choice = _choose_for_restart(view, goal, bounds, now)
     if choice is None:
-        return ()
+        return CLEAR_ALERTS
+    return (_recommendation(view, goal, bounds, choice),)
 
+
+def _report_missing_state(view: View) -> Iterable[Finding]:
+    """Report a script that appears to train without `reknit.State`."""
+    # A setup may take any time, but does not keep running collectives.
+    if not view.status.reported.collective_rate:
+        return CLEAR_ALERTS
+    reason = "--autoscale has no effect, because the script has not started a loop of reknit.State"
+    hint = "if the script has finished its setup, add reknit.State, so that a resize loses no steps"
+    return (Finding(AlertType.SCALING_UNAVAILABLE, view.job, reason, hint, hold=NO_STATE_DELAY),)
+
+
+def _recommendation(view: View, goal: Goal, bounds: Bounds, choice: Choice) -> Finding:
     if goal.act:
         suggestion = f"scaling the job to {choice.workers} automatically"
     else:
@@ -156,7 +147,7 @@ def scale(view: View, now: float) -> Iterable[Finding] | None:
         if additional > 0:
             suggestion += f", with {format_count(additional, 'more node')}"
     delay = SCALE_UP_DELAY if choice.workers > bounds.current else SCALE_DOWN_DELAY
-    finding = Finding(
+    return Finding(
         AlertType.SCALING_RECOMMENDED,
         f"{choice.workers}-workers",
         choice.reason,
@@ -165,7 +156,6 @@ def scale(view: View, now: float) -> Iterable[Finding] | None:
         remedy="scale",
         target=str(choice.workers),
     )
-    return (finding,)
 
 
 def goal_of(view: View) -> Goal | None:
@@ -176,149 +166,10 @@ def goal_of(view: View) -> Goal | None:
     return parse(spec.autoscale)
 
 
-def bounds_of(view: View, goal: Goal) -> Bounds:
-    """Return the range of worker counts, including the nodes that the provider can add."""
-    spec = view.status.spec
-    capacities = node_capacities(view)
-    minimum = max(goal.min_workers, view.min_nodes)
-    per_node = max(capacities.values(), default=1)
-    maximum = sum(capacities.values())
-    if view.has_provider and spec is not None:
-        maximum += max(spec.max_nodes - len(capacities), 0) * per_node
-    if goal.max_workers:
-        maximum = min(maximum, goal.max_workers)
-
-    active = sum(
-        worker.heartbeat is not None and worker.heartbeat.slots > 0
-        for worker in view.status.members
-    )
-    if view.status.mode == "restart":
-        active = len(view.status.members)
-    return Bounds(active, minimum, maximum, per_node)
-
-
-def node_capacities(view: View) -> dict[str, int]:
-    """Return how many workers each node can run, given its processors and its free memory."""
-    spec = view.status.spec
-    # A script may depend on its number of ranks per node.
-    if spec is not None and spec.mode == "restart":
-        return {name: spec.nproc_per_node for name, node in view.status.nodes.items() if node.up}
-    capacities = {}
-    heartbeats = [worker.heartbeat for worker in view.status.members if worker.heartbeat]
-    largest = max((heartbeat.rss for heartbeat in heartbeats), default=0)
-    for name, node in view.status.nodes.items():
-        if not node.up:
-            continue
-        running = sum(worker.node == name for worker in view.status.members)
-        additional = max(node.capacity - running, 0)
-        if largest and node.heartbeat is not None and node.heartbeat.memory_free:
-            memory_limit = int(node.heartbeat.memory_free / (MEMORY_HEADROOM * largest))
-            additional = min(additional, memory_limit)
-        capacities[name] = running + additional
-    return capacities
-
-
-def nodes_for(workers: int, bounds: Bounds, view: View) -> int:
-    """Return the number of nodes that `workers` workers need.
-
-    Existing nodes are filled in the order in which they joined. New nodes are assumed to match the
-    largest node.
-    """
-    capacities = node_capacities(view)
-    left = workers
-    nodes = 0
-    for name in sorted(capacities, key=lambda name: (view.status.nodes[name].join_seq, name)):
-        if left > 0:
-            left -= capacities[name]
-            nodes += 1
-    if left > 0:
-        nodes += math.ceil(left / max(bounds.per_node, 1))
-    return max(nodes, view.min_nodes)
-
-
-def _scales_nodes(view: View, goal: Goal) -> bool:
-    """Return whether the autoscaler currently controls the number of the job's nodes."""
-    status = view.status
-    # While the nodes shut down, an additional node would start a new run.
-    if status.finished is not None or status.stop_reason:
-        return False
-    if status.world is not None and status.world.status == "finished":
-        return False
-    return goal.act and view.has_provider and bool(view.scaling.wanted)
-
-
-def nodes_due(view: View, now: float) -> tuple[Publication, ...]:
-    """Return the event that requests nodes, if autoscaling needs a different number of them.
-
-    The event is published with compare-and-set, so only one of several monitors calls the provider.
-    """
-    goal = goal_of(view)
-    scaling = view.scaling
-    spec = view.status.spec
-    if goal is None or spec is None or not _scales_nodes(view, goal):
-        return ()
-
-    node_count = len(node_capacities(view))
-    before = scaling.request.nodes if scaling.request is not None else node_count
-    # Without any node, the capacity of a node is unknown, so keep the previous request.
-    workers = _workers_to_provide(view, now)
-    nodes = before
-    if node_count and workers is not None:
-        nodes = min(nodes_for(workers, bounds_of(view, goal), view), spec.max_nodes)
-
-    request_age = view.broker_time(now) - scaling.requested_at
-    is_overdue = request_age > NODE_REQUEST_RETRY and nodes != node_count
-    if nodes == before and not is_overdue:
-        return ()
-    # A node that has just joined may have no workers yet, and must not be released for that reason.
-    may_release = request_age >= NODE_RELEASE_DELAY and is_steady(view, now)
-    if nodes < node_count and not may_release:
-        return ()
-
-    current = f"the job has {node_count}"
-    reason = (
-        f"{format_count(nodes, 'node')} needed for "
-        f"{format_count(workers or scaling.wanted, 'worker')}; {current}"
-    )
-    event = NodesRequested(
-        run=view.status.run, nodes=nodes, reason=reason, decided_by=view.instance_id
-    )
-    message_id = f"nodes/{view.job}/{scaling.request_seq}/{nodes}/{view.instance_id}"
-    return (Publication(event, message_id, expect_last=scaling.request_seq),)
-
-
-def _workers_to_provide(view: View, now: float) -> int | None:
-    """Return the number of workers that need nodes, or None to keep the previous request."""
-    wanted = view.scaling.wanted
-    if view.status.mode == "ring":
-        return wanted
-    if not is_steady(view, now):
-        return None
-    # A node is released only after the job has trained without it.
-    running = len(view.status.members)
-    if wanted in _usable_sizes(view, now):
-        return max(wanted, running)
-    return running
-
-
-def provider_requests(view: View, event: object) -> tuple[ProviderRequest, ...]:
-    """Return the request to the provider if this monitor published `event` to request nodes."""
-    spec = view.status.spec
-    if not isinstance(event, NodesRequested) or event.decided_by != view.instance_id:
-        return ()
-    if spec is None:
-        return ()
-
-    threads = view.status.terms.numerics.get("threads", "") if view.status.terms else ""
-    thread_count = int(threads) if threads.isdecimal() else 0
-    current_nodes = tuple(sorted(node_capacities(view)))
-    return (ProviderRequest(view.job, event.nodes, current_nodes, spec, thread_count),)
-
-
 RULES = (
     Rule(
         (AlertType.SCALING_UNAVAILABLE, AlertType.SCALING_RECOMMENDED),
-        scale,
+        recommend_size,
         clears_at_end=True,
         heartbeat_seconds=SETTLE_SECONDS,
     ),

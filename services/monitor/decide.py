@@ -8,7 +8,7 @@ from reknit.bus.service_runner.reducer_types import Decision, Publication, Reduc
 from reknit.events import Alert, Event, Heartbeat
 from reknit.job.status.alerts import AlertType, silenced_until
 
-from . import autoscaler
+from . import autoscaler, node_requests
 from .alerting import Finding, reconcile
 from .notifications import notification
 from .notifications.notification import Notification
@@ -66,7 +66,7 @@ def decide(view: View, item: ReducerInput) -> Decision[View]:
     view, traces = _recovery_traces(view)
     if not item.live:
         return Decision(view)
-    actions = (*notifications, *traces, *autoscaler.provider_requests(view, event))
+    actions = (*notifications, *traces, *node_requests.provider_requests(view, event))
     is_large = len(view.status.workers) >= LARGE_JOB_WORKERS
     is_burst = isinstance(event, Event) and now - view.rules_evaluated_at < BATCH_SECONDS
     if is_large and is_burst:
@@ -155,7 +155,7 @@ def _evaluate_rules(view: View, now: float) -> tuple[View, tuple[Publication, ..
     pending_alerts, publications = reconcile(
         view.pending_alerts, view.status, findings, evaluated, now
     )
-    publications += autoscaler.nodes_due(view, now)
+    publications += node_requests.nodes_due(view, now)
     view = dataclasses.replace(
         view, pending_alerts=pending_alerts, rules_evaluated_at=now, has_new_events=False
     )

@@ -12,16 +12,9 @@ import torch
 from harness.waiting import TIMEOUT
 from reknit.checkpoint.chunks import verify
 from reknit.checkpoint.latest import read_latest
-from reknit.checkpoint.manifest import (
-    Manifest,
-    StoredFile,
-    assign,
-    checkpoint_id,
-    directory_name,
-    file_numbers,
-    list_manifests,
-    write_manifest,
-)
+from reknit.checkpoint.listing import list_manifests
+from reknit.checkpoint.manifest import Manifest, StoredFile, assign, file_numbers, write_manifest
+from reknit.checkpoint.naming import checkpoint_id, directory_name
 from reknit.checkpoint.tensor_layout import chunk_count
 from reknit.config.child_process_env import Endpoint, RunContext
 from reknit.events import CheckpointCommitted

@@ -16,7 +16,7 @@ from contextlib import suppress
 
 import msgspec
 
-from reknit.checkpoint.manifest import generation_of, run_of
+from reknit.checkpoint.naming import generation_of, run_of
 from reknit.config.child_process_env import AgentContext
 from reknit.events import (
     CheckpointCommitted,

@@ -22,7 +22,8 @@ from reknit.checkpoint.history_file import change_path, read_changes
 from reknit.checkpoint.latest import candidates, rollback_target, run_of_listed
 from reknit.checkpoint.lineage import ancestry
 from reknit.checkpoint.local_cache import fetch_file, list_checkpoints
-from reknit.checkpoint.manifest import Manifest, directory_name
+from reknit.checkpoint.manifest import Manifest
+from reknit.checkpoint.naming import directory_name
 from reknit.checkpoint.object_store import storage_path
 from reknit.checkpoint.record_file import write_record
 from reknit.checkpoint.run_record import RunRecords

@@ -31,15 +31,15 @@ from torch.distributed.fsdp import fully_shard
 from reknit._utils import memfd
 from reknit.checkpoint.chunks import file_size, write_chunk
 from reknit.checkpoint.formats.weight_files import weight_files
+from reknit.checkpoint.listing import list_manifests
 from reknit.checkpoint.manifest import (
     INDEX_NUMBER,
     StoredFile,
-    directory_name,
     draft_manifest,
     hash_file,
-    list_manifests,
     write_manifest,
 )
+from reknit.checkpoint.naming import directory_name
 from reknit.checkpoint.restore import open_verified
 from reknit.checkpoint.tensor_layout import Index
 from reknit.config.child_process_env import Endpoint, RunContext

@@ -16,7 +16,7 @@ from benchlib.soak.commands import wait_for
 from benchlib.soak.machine import Machine
 from harness.hosts import LOCAL_ADDRESS
 from harness.sandbox import Sandbox
-from reknit.checkpoint.manifest import list_manifests
+from reknit.checkpoint.listing import list_manifests
 from reknit.checkpoint.object_store import storage_path
 
 TAG = "s3-server"

@@ -13,6 +13,7 @@ from reknit.events import (
     WorkerFailed,
     WorldChanged,
 )
+from reknit.services.membership.local_state import LocalObservations, node_key
 from reknit.services.membership.observations import is_local_outage, update_timer
 from reknit.services.membership.probes import probe_agents
 from reknit.services.membership.publications import (
@@ -23,17 +24,11 @@ from reknit.services.membership.publications import (
     targets_event,
     world_event,
 )
-from reknit.services.membership.state import (
-    LocalObservations,
-    LogState,
-    MembershipState,
-    node_key,
-    put,
-    update_local,
-)
+from reknit.services.membership.state import LogState, MembershipState
+from reknit.services.membership.state_updates import put, update_local
 from reknit.services.membership.targets import propose_targets
 
-from . import growth, missing_nodes, node_selection, reconfiguration, remediation
+from . import growth_deferral, missing_nodes, node_selection, reconfiguration, remediation
 from .reconfiguration import available_nodes
 
 
@@ -67,7 +62,7 @@ def _update_timers(state: MembershipState, unresponsive: set[str], now: float) -
     if is_local_outage(state.local, now) or unresponsive.intersection(running):
         state = update_local(state, outage_at=now)
 
-    lacks_nodes = missing_nodes.awaited_nodes(log_state, state.local, now) is not None
+    lacks_nodes = missing_nodes.describe_shortage(log_state, state.local, now) is not None
     missing_since = update_timer(state.local.missing_since, now, is_active=lacks_nodes)
     state = update_local(state, missing_since=missing_since)
 
@@ -95,7 +90,9 @@ def _decide(state: MembershipState, now: float) -> Decision[MembershipState]:
 
     targets = propose_targets(state)
     if targets is not None:
-        deferred = growth.deferral_of_targets(log_state, targets, state.local.broker_time(now))
+        deferred = growth_deferral.deferral_of_targets(
+            log_state, targets, state.local.broker_time(now)
+        )
         if deferred is None:
             # The agents must know their new sizes before ranks are assigned.
             publications.append(targets_event(state, targets))

@@ -22,7 +22,8 @@ from reknit.events import (
 )
 from reknit.services.membership.attempts import Attempt, Attempts, Rollbacks
 from reknit.services.membership.participants import key_of
-from reknit.services.membership.state import LogState, put, without
+from reknit.services.membership.state import LogState
+from reknit.services.membership.state_updates import put, without
 
 from . import health, requested_restarts, resize_plan, rollbacks, world_sizes
 from .progress import made_progress

@@ -1,8 +1,26 @@
-"""Decides when a job in restart mode restarts in order to use more nodes. All functions are pure.
+"""Tracks what the resizes of a job in restart mode have cost, and which nodes are unreliable.
 
-Each second that a change of nodes costs adds ``--grow-after`` seconds to a *backoff*, which only
-training reduces. The job grows when no backoff remains. All times are on the broker's clock. See
-docs/design/resizing.md.
+`growth_deferral` uses the result to decide when the job restarts in order to use more nodes. All
+functions are pure, and all times are on the broker's clock. See docs/design/resizing.md.
+
+**Backoff.** Each second that a resize costs adds ``--grow-after`` seconds to a *backoff*, which
+only training reduces. For example, with ``--grow-after 10``::
+
+      0 s  The ranks stop in order to admit a node.
+      5 s  The new ranks start, so the downtime is 5 s.
+     20 s  They report a step, so the setup is 15 s. The backoff is 10 * (5 + 15) = 200 s.
+    220 s  The backoff has expired, and the job may grow again.
+    300 s  A node is lost. The backoff is -80 s, a credit toward the cost of this resize.
+
+A restart that admits nodes discards any credit.
+
+**Flapping.** An admitted node is *new* until the backoff expires. If a new node leaves, the job is
+*flapping* until the backoff expires, and its restarts admit only these waiting nodes:
+
+* *Stable spares*, which have been waiting since before the backoff started.
+* *Requested* nodes, which were waiting at the latest request to scale, restart or drain.
+
+A node loses either status when it leaves. All other waiting nodes are *withheld*.
 """
 
 from __future__ import annotations
@@ -19,24 +37,19 @@ from reknit.events import (
     JobRestartRequested,
     JobScaled,
     MilestoneReached,
-    TargetsSet,
     WorldChanged,
 )
 from reknit.services.membership.attempts import Arrivals, Attempt, Growth
-from reknit.services.membership.quarantine import CLOCK_TOLERANCE
 from reknit.services.membership.state import LogState
 
 # The highest cost in seconds that counts. It exceeds the default timeouts of torch's collectives.
 MAX_COST = 3600.0
+# Seconds of setup that are assumed until a script with `reknit.State` reports its first step.
+_FIRST_STEP_TIMEOUT = MAX_COST
 # Limits the seconds for which a job with slow restarts waits for one more node.
 MAX_ARRIVAL_WINDOW = 30.0
-# A series of arrivals postpones growth for at most this many windows.
-ARRIVAL_WINDOWS = 3
-# Even a cost of one second then exceeds `MAX_COST`.
+# Limits `Growth.cost_factor` to 2**12 = 4096, at which a cost of one second exceeds `MAX_COST`.
 _MAX_DOUBLINGS = 12
-
-
-# ------------------------------------------------------------------------------------ The event log
 
 
 def apply(before: LogState, after: LogState, event: Event, at: float) -> LogState:
@@ -92,7 +105,7 @@ def _with_event(log_state: LogState, attempt: Attempt, event: Event, at: float) 
                 # The exits may revise the training time, but a restart for new nodes must still
                 # admit them.
                 growth = replace(growth, is_flapping=False)
-        case JobScaled(alert="") | JobRestartRequested(run=log_state.run):
+        case JobScaled(is_manual=True) | JobRestartRequested(run=log_state.run):
             growth = replace(growth, requested=_spares(log_state, attempt))
         case DrainRequested(replace=False) if event.is_manual or event.alert:
             growth = replace(
@@ -108,7 +121,7 @@ def _with_event(log_state: LogState, attempt: Attempt, event: Event, at: float) 
 def _with_arrival(log_state: LogState, at: float) -> Arrivals:
     """Extend the current series of arrivals, or start a new one if its window has expired."""
     arrivals = log_state.growth.arrivals
-    if arrivals is not None and at - arrivals.latest < _arrival_window(log_state):
+    if arrivals is not None and at - arrivals.latest < arrival_window(log_state):
         return Arrivals(first=arrivals.first, latest=at)
     return Arrivals(first=at, latest=at)
 
@@ -131,18 +144,15 @@ def _record_departures(growth: Growth, attempt: Attempt, nodes: Collection[str])
 
 def _restarted(log_state: LogState, previous: Attempt, attempt: Attempt) -> Growth:
     """Return the state for a new attempt, given the log state before its start."""
-    settled = _settle(log_state, previous)
+    settled = _deduct_training_time(log_state, previous)
     survivors = _survivors(log_state, previous)
     admitted = attempt.nodes - survivors
     has_changed_nodes = bool(admitted) or survivors != previous.nodes
-    downtime = None
-    if has_changed_nodes or previous.rejection is not None:
-        downtime = _downtime(settled, attempt, survivors)
 
     backoff = max(0.0, settled.backoff) if admitted else settled.backoff
     stable_spares = settled.stable_spares if settled.backoff > 0 else _spares(log_state, attempt)
-    # Some restrictions expire with the next step, so the ranks may reject the same growth
-    # repeatedly.
+    # Ranks can reject a size temporarily, and the rejection may expire with the next step. Doubling
+    # the cost keeps the job from retrying the same growth at a constant rate.
     cost_factor = 1 if previous.rejection is None else 2**settled.rejections
     return Growth(
         setup_seconds=settled.setup_seconds,
@@ -152,7 +162,8 @@ def _restarted(log_state: LogState, previous: Attempt, attempt: Attempt) -> Grow
         stable_spares=stable_spares,
         is_flapping=settled.is_flapping,
         requested=settled.requested - attempt.nodes,
-        downtime=downtime,
+        follows_resize=has_changed_nodes or previous.rejection is not None,
+        downtime=_downtime(settled, attempt, survivors),
         cost_factor=cost_factor,
     )
 
@@ -161,8 +172,8 @@ def _downtime(growth: Growth, attempt: Attempt, survivors: Collection[str]) -> f
     """Return the seconds without training that a resize has cost before a new attempt."""
     if growth.stopped_at is None:
         return 0.0
-    # The time for which a job cannot run at all, for example in a scheduler's queue, is not the
-    # cost of a resize.
+    # A wait for missing nodes or for a retry (`has_waited`) is not the cost of a resize. Neither is
+    # the time without any node, for example in a scheduler's queue.
     if growth.has_waited or not survivors:
         return 0.0
     return max(0.0, attempt.started_at - growth.stopped_at)
@@ -177,11 +188,12 @@ def _count_rejections(growth: Growth, previous: Attempt) -> int:
 
 
 def _survivors(log_state: LogState, attempt: Attempt) -> set[str]:
+    """Return the nodes of an attempt that have never left it and are not being drained."""
     draining = {name for name, node in log_state.nodes.items() if node.draining}
     return attempt.nodes - log_state.growth.departed - draining
 
 
-def _settle(log_state: LogState, attempt: Attempt) -> Growth:
+def _deduct_training_time(log_state: LogState, attempt: Attempt) -> Growth:
     """Subtract the training time of an attempt that has ended from the backoff.
 
     The training time is the attempt's duration minus its setup, which is estimated if the attempt
@@ -202,22 +214,22 @@ def _settle(log_state: LogState, attempt: Attempt) -> Growth:
             growth = replace(growth, setup_seconds=max(growth.setup_seconds, duration))
 
     training_seconds = max(0.0, duration - growth.setup_seconds)
-    remaining = _total_backoff(log_state, growth) - training_seconds
+    remaining = total_backoff(log_state, growth) - training_seconds
     if remaining <= 0:
         return replace(growth, backoff=remaining, new_nodes=frozenset(), is_flapping=False)
     return replace(growth, backoff=remaining, is_flapping=is_flapping)
 
 
-def _total_backoff(log_state: LogState, growth: Growth) -> float:
+def total_backoff(log_state: LogState, growth: Growth) -> float:
     """Return the seconds that the latest attempt must train before growth; possibly negative."""
-    cost = 0.0 if growth.downtime is None else growth.downtime + growth.setup_seconds
+    cost = growth.downtime + growth.setup_seconds if growth.follows_resize else 0.0
     return min(
         growth.backoff + log_state.settings.grow_after * cost * growth.cost_factor,
         log_state.settings.grow_after * MAX_COST,
     )
 
 
-def _arrival_window(log_state: LogState) -> float:
+def arrival_window(log_state: LogState) -> float:
     """Return the seconds to wait for one more node.
 
     A wait that is shorter than a restart can save that restart.
@@ -226,92 +238,19 @@ def _arrival_window(log_state: LogState) -> float:
     return max(log_state.settings.last_call, min(restart_seconds, MAX_ARRIVAL_WINDOW))
 
 
-# ---------------------------------------------------------------------------------------- Decisions
-
-
-def _awaits_first_step(log_state: LogState) -> bool:
+def awaits_first_step(log_state: LogState) -> bool:
+    """Return whether the latest attempt is expected to report a first step, but has not yet."""
     return log_state.attempts.uses_state and not log_state.growth.has_stepped
 
 
 def backoff_end(log_state: LogState, attempt: Attempt) -> float:
     """Return the time from which a running attempt may restart in order to grow."""
     growth = log_state.growth
-    backoff = _total_backoff(log_state, growth)
+    backoff = total_backoff(log_state, growth)
     if backoff <= 0:
         return attempt.started_at
-    setup_seconds = MAX_COST if _awaits_first_step(log_state) else growth.setup_seconds
+    setup_seconds = _FIRST_STEP_TIMEOUT if awaits_first_step(log_state) else growth.setup_seconds
     return attempt.started_at + setup_seconds + backoff
-
-
-def deferral(
-    log_state: LogState, attempt: Attempt, waiting: Collection[str], now: float
-) -> GrowthDeferred | None:
-    """Return why a running attempt does not restart for the waiting nodes yet, or ``None``."""
-    if not waiting or attempt.plan.is_active:
-        return None
-    if now < attempt.started_at - CLOCK_TOLERANCE:
-        return None  # The broker's clock was set back.
-    if log_state.growth.requested.intersection(waiting):
-        return None
-
-    nodes = tuple(sorted(waiting))
-    if deferred := _deferral_for_backoff(log_state, attempt, nodes, now):
-        return deferred
-    return _deferral_for_arrivals(log_state, attempt, nodes, now)
-
-
-def _deferral_for_backoff(
-    log_state: LogState, attempt: Attempt, waiting: tuple[str, ...], now: float
-) -> GrowthDeferred | None:
-    """Defer growth until the job has trained for long enough to make up for its resizes."""
-    backoff = _total_backoff(log_state, log_state.growth)
-    end = backoff_end(log_state, attempt)
-    if backoff <= 0 or now >= end:
-        return None
-
-    duration = f"{backoff:.0f} s"
-    until: float | None = end
-    if _awaits_first_step(log_state):
-        duration = f"about {duration} after its next step"
-        until = None
-    reason = f"the job must train for {duration} to make up for its recent resizes (--grow-after)"
-    return GrowthDeferred(log_state.run, attempt.generation, waiting, reason, until)
-
-
-def _deferral_for_arrivals(
-    log_state: LogState, attempt: Attempt, waiting: tuple[str, ...], now: float
-) -> GrowthDeferred | None:
-    """Defer growth while nodes keep arriving, unless the job could not use any more."""
-    growth = log_state.growth
-    if growth.arrivals is None or _is_full(log_state, len(attempt.nodes) + len(waiting)):
-        return None
-
-    first, latest = growth.arrivals
-    window = _arrival_window(log_state)
-    until = min(latest + window, first + ARRIVAL_WINDOWS * window)
-    if not latest - CLOCK_TOLERANCE <= now < until:
-        return None
-    reason = "more nodes may arrive, and one restart admits them all"
-    return GrowthDeferred(log_state.run, attempt.generation, waiting, reason, until)
-
-
-def deferral_of_targets(
-    log_state: LogState, proposed: TargetsSet, now: float
-) -> GrowthDeferred | None:
-    """Return why the ranks of an earlier ``reknit scale`` do not move to new nodes yet, if so."""
-    attempt = log_state.attempts.latest
-    if attempt is None or not attempt.is_running:
-        return None
-    is_scaled_by_user = log_state.requested_workers is not None and not log_state.scaling_alert
-    if not is_scaled_by_user:
-        return None
-    if not log_state.targets or not log_state.targets.keys() <= proposed.targets.keys():
-        return None
-    return deferral(log_state, attempt, proposed.targets.keys() - log_state.targets.keys(), now)
-
-
-def _is_full(log_state: LogState, nodes: int) -> bool:
-    return nodes * log_state.settings.nproc_per_node >= log_state.max_active
 
 
 def withheld_nodes(log_state: LogState) -> set[str]:
@@ -323,7 +262,7 @@ def withheld_nodes(log_state: LogState) -> set[str]:
     attempt = log_state.attempts.latest
     if attempt is None or attempt.is_running:
         return set()
-    if not _settle(log_state, attempt).is_flapping:
+    if not _deduct_training_time(log_state, attempt).is_flapping:
         return set()
     trusted = (
         _survivors(log_state, attempt) | log_state.growth.stable_spares | log_state.growth.requested

@@ -12,7 +12,7 @@ from dataclasses import replace
 
 from reknit.events import AgentJoined, Event, NodeReady, NodeUnhealthy, WorkerFailed
 from reknit.services.membership.attempts import Attempts
-from reknit.services.membership.state import without
+from reknit.services.membership.state_updates import without
 
 
 def apply(attempts: Attempts, event: Event, run: str) -> Attempts:

@@ -1,5 +1,16 @@
 """Decides how long a job in restart mode waits for nodes that are unresponsive or absent.
 
+A node can be in several of these sets:
+
+    present       It has joined, and has neither left nor been declared lost.
+    joined        Present, and its agent is not known to have exited.
+    staying       Present, and not being drained.
+    gone          Its agent has disconnected, or its heartbeats have timed out.
+    live          Staying and not gone, without a failed health check or a target of zero ranks.
+    lost          A membership change has declared that the job no longer awaits its ranks.
+    unresponsive  Lost, gone or late with its heartbeats, but its agent may still be running.
+    usable        Live, joined and not unresponsive. Only these nodes count toward ``--nnodes``.
+
 All functions are pure. See docs/design/disturbances.md.
 """
 
@@ -13,13 +24,15 @@ from reknit.events.job import JOIN_TIMEOUT
 from reknit.job.run import sizes
 from reknit.services.membership.attempts import Attempt
 from reknit.services.membership.evidence import make_evidence
+from reknit.services.membership.local_state import LocalObservations, node_key
 from reknit.services.membership.observations import has_elapsed, is_cut_off, node_is_gone
-from reknit.services.membership.state import LocalObservations, LogState, node_key
+from reknit.services.membership.state import LogState
 from reknit.services.membership.topology import natural_sort_key
 
 from . import node_selection
 
-# Seconds without heartbeats after which a node is lost if that cannot cause an additional restart.
+# Seconds without heartbeats after which a node is unresponsive. If the ranks are being stopped
+# anyway, it is also declared lost that early, because a mistake then costs no additional restart.
 SUSPECT_AFTER = 2.0
 # Seconds for which a restart waits for a healthy node that ran ranks before to prepare its new
 # processes. This exceeds the time for which an agent waits for the killed children of its ranks to
@@ -113,12 +126,13 @@ def snapshot_holders(
     for node in present:
         needed.difference_update(local.snapshot_parts.get(node, ()))
 
+    if not needed:
+        return set()
+
     # A service that has restarted during the outage does not know what the absent nodes hold.
-    return {
-        node
-        for node in attempt.nodes
-        if needed.intersection(local.snapshot_parts.get(node, needed))
-    }
+    unknown = attempt.nodes - local.snapshot_parts.keys()
+    holders = {node for node, parts in local.snapshot_parts.items() if needed.intersection(parts)}
+    return unknown | (holders & attempt.nodes)
 
 
 def snapshot_spares(
@@ -149,25 +163,25 @@ def awaits_heartbeats(log_state: LogState, local: LocalObservations, now: float)
     return not survivors.issubset(local.snapshot_parts)
 
 
-def awaited_nodes(log_state: LogState, local: LocalObservations, now: float) -> str | None:
+def describe_shortage(log_state: LogState, local: LocalObservations, now: float) -> str | None:
     """Describe the nodes that a restart from the latest state lacks, or return ``None``."""
     joined = _joined_nodes(log_state)
     if all(log_state.nodes[name].draining for name in joined):
         return None  # The run is interrupted, and occupies no node.
 
-    live = usable_nodes(log_state, local, now)
+    usable = usable_nodes(log_state, local, now)
     unhealthy = log_state.attempts.unhealthy & joined
     needed = log_state.settings.min_nodes
-    if len(live) < needed:
-        details = f"{len(live)} of {needed} present"
-        if live:
-            details += f": {_names(live)}"
+    if len(usable) < needed:
+        details = f"{len(usable)} of {needed} present"
+        if usable:
+            details += f": {_names(usable)}"
         if unhealthy:
             details += f"; failed the health check: {_names(unhealthy)}"
-        return f"{format_count(needed - len(live), 'more node')} ({details})"
+        return f"{format_count(needed - len(usable), 'more node')} ({details})"
 
-    if not node_selection.can_run(log_state, live, local.broker_time(now)):
-        counts = node_selection.rank_counts(log_state, sorted(live))
+    if not node_selection.can_run(log_state, usable, local.broker_time(now)):
+        counts = node_selection.rank_counts(log_state, sorted(usable))
         limits = log_state.attempts.size_limits
         # The error at a smaller size matters more than the reason for which some nodes would be
         # spares.
@@ -175,7 +189,7 @@ def awaited_nodes(log_state: LogState, local: LocalObservations, now: float) -> 
         if largest:
             counts = largest
         cause = node_selection.reason_against(log_state, counts, limits)
-        return f"a usable number of nodes ({len(live)} present: {_names(live)}; {cause})"
+        return f"a usable number of nodes ({len(usable)} present: {_names(usable)}; {cause})"
 
     if holders := _unresponsive_holders(log_state, local, now):
         return f"the unresponsive nodes that hold the latest snapshot ({_names(holders)})"
@@ -206,7 +220,7 @@ def has_timed_out(log_state: LogState, local: LocalObservations, now: float) -> 
     return has_too_few_nodes(log_state, local, now)
 
 
-def lost_nodes(
+def evidence_of_losses(
     log_state: LogState, local: LocalObservations, attempt: Attempt, now: float
 ) -> list[Evidence]:
     """Return the evidence against each node with running ranks that the job no longer awaits."""
@@ -230,9 +244,14 @@ def lost_nodes(
 
 
 def _has_missed_timeout(local: LocalObservations, node: str, now: float, timeout: float) -> bool:
+    """Return whether a node has been silent for `timeout` seconds, and had time to reconnect.
+
+    An interruption of all heartbeats, such as a broker restart, restarts the timer of
+    `node_is_gone`. Suppose that the timeout is 300 s, a node dies at 0 s, and the broker restarts
+    every 200 s. That timer would never expire. From 300 s on, `_RECONNECT_SECONDS` of silence
+    therefore suffice.
+    """
     received_at = _last_heartbeat_at(local, node)
-    # An interruption of all heartbeats restarts the timeouts. That must not postpone a long one
-    # again and again.
     if has_elapsed(received_at, timeout, now):
         timeout = min(timeout, _RECONNECT_SECONDS)
     return node_is_gone(local, node, now, at_least=timeout)

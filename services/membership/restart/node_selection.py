@@ -225,22 +225,26 @@ def reason_against(
 
 
 def in_rank_order(selected: Sequence[NodeReady], previous: Sequence[Member]) -> list[NodeReady]:
-    """Return the selected nodes in the order of their ranks.
-
-    Nodes of the previous attempt keep their position, and a new node takes the position of a
-    missing one, so that ranks stay on their nodes if the size is unchanged. ``--node-rank`` takes
-    precedence.
-    """
+    """Return the selected nodes in rank order: by ``--node-rank``, or else by `keep_positions`."""
     by_name = {report.node: report for report in selected}
+    nodes = [by_name[node] for node in keep_positions(by_name, previous)]
+    # Nodes without `--node-rank` have a negative value, and are sorted last.
+    return sorted(nodes, key=lambda report: (report.node_rank < 0, report.node_rank))
+
+
+def keep_positions(nodes: Iterable[str], previous: Sequence[Member]) -> list[str]:
+    """Order nodes so that ranks stay on their nodes if the size is unchanged.
+
+    Nodes of the previous attempt keep their position, and a new node takes that of a missing one.
+    """
+    selected = set(nodes)
     before = list(dict.fromkeys(member.node for member in previous))
-    new = sorted(by_name.keys() - before, key=natural_sort_key)
+    new = sorted(selected.difference(before), key=natural_sort_key)
 
     order = []
     for node in before:
-        if node in by_name:
+        if node in selected:
             order.append(node)
         elif new:
             order.append(new.pop(0))
-    nodes = [by_name[node] for node in [*order, *new]]
-    # Nodes without `--node-rank` have a negative value, and are sorted last.
-    return sorted(nodes, key=lambda report: (report.node_rank < 0, report.node_rank))
+    return [*order, *new]

@@ -4,13 +4,15 @@ A run in restart mode is a sequence of attempts. Each attempt passes through the
 
 1. Agents publish ``node.ready`` when they have an idle process for each of their ranks.
 2. When enough nodes are ready, a running ``world.changed`` assigns the ranks, and the agents start
-   them.
-3. When a rank fails, a node is lost or the size must change, a paused ``world.changed`` stops all
-   ranks.
-4. When all ranks have exited, ``worker.failed`` names the root cause. Waiting for all exits means
-   that the order in which a failure and its consequences were reported does not matter.
+   them (`AttemptPhase.ACTIVE`).
+3. When a rank fails, a node is lost or the size must change (`MUST_STOP`), a paused
+   ``world.changed`` stops all ranks (`STOPPING`).
+4. When all ranks have exited (`ENDED`), ``worker.failed`` names the root cause. Waiting for all
+   exits means that the order in which a failure and its consequences were reported does not matter.
 5. The run finishes, or continues at step 1. The agents save the latest snapshot of ``reknit.State``
    before they exit.
+
+`missing_nodes` defines live, usable and lost nodes.
 
 See docs/design/restart-mode.md.
 """
@@ -38,20 +40,34 @@ from reknit.events import (
 from reknit.job.run import sizes
 from reknit.job.run.hangs import find_hang
 from reknit.services.membership import quarantine
-from reknit.services.membership.attempts import Attempt
+from reknit.services.membership.attempts import Attempt, AttemptPhase
+from reknit.services.membership.local_state import LocalObservations
 from reknit.services.membership.observations import node_is_gone, quarantined_nodes
 from reknit.services.membership.participants import key_of
 from reknit.services.membership.runs import describe_join_timeout
-from reknit.services.membership.state import LocalObservations, LogState, MembershipState
+from reknit.services.membership.state import LogState, MembershipState
 
-from . import growth, health, missing_nodes, node_selection, resize_plan, rollbacks, world_sizes
-from .missing_nodes import RETURN_TIMEOUT, live_nodes
+from . import (
+    growth,
+    growth_deferral,
+    health,
+    missing_nodes,
+    node_selection,
+    resize_plan,
+    rollbacks,
+    size_announcements,
+    world_sizes,
+)
+from .missing_nodes import live_nodes
 from .root_cause import hang_failure, root_cause
+from .start_delay import awaits_more_nodes
 
 # Seconds without enough ready nodes before the service publishes what it is waiting for.
 _ANNOUNCE_AFTER = 1.0
 
 _MAX_NAMES = 8
+# The layout if no resize is planned.
+_NO_LAYOUT: Layout = ()
 
 Proposal = WorldChanged | WorkerFailed | JobFinished | SizeLimited | ResizePlanned | GrowthDeferred
 
@@ -72,7 +88,10 @@ def available_nodes(
 
 
 def _avoided_nodes(log_state: LogState, local: LocalObservations, now: float) -> set[str]:
-    """Return the quarantined and flapping nodes, as far as the job can run without them."""
+    """Return the quarantined and withheld nodes, as far as the job can run without them.
+
+    Recent arrivals are withheld while nodes keep joining and leaving. See `growth`.
+    """
     broker_time = local.broker_time(now)
     quarantined = set(quarantined_nodes(log_state, local, now))
     healthy = live_nodes(log_state, local, now) - quarantined
@@ -82,18 +101,34 @@ def _avoided_nodes(log_state: LogState, local: LocalObservations, now: float) ->
     if withheld := growth.withheld_nodes(log_state):
         established = healthy - withheld
         holders = missing_nodes.snapshot_holders(log_state, local, established)
-        has_snapshot = withheld.isdisjoint(holders)
-        if has_snapshot and world_sizes.has_alternative(log_state, established, broker_time):
+        can_restore = withheld.isdisjoint(holders)  # No withheld node has a needed snapshot part.
+        if can_restore and world_sizes.has_alternative(log_state, established, broker_time):
             return quarantined | withheld
     return quarantined
 
 
 def propose(state: MembershipState, now: float) -> Proposal | None:
     """Return the next event to publish, such as a restart of all ranks, or ``None``."""
+    attempt = state.log_state.attempts.latest
+    if attempt is None or attempt.phase is AttemptPhase.ENDED:
+        return _finish_or_restart(state, attempt, now)
+    if loss := _declare_lost_nodes(state, attempt, now):
+        return loss
+
+    match attempt.phase:
+        case AttemptPhase.ACTIVE:
+            return _hang_or_growth(state, attempt, now)
+        case AttemptPhase.MUST_STOP:
+            return _stop_ranks(state, attempt)
+        case _:
+            return None  # The ranks are stopping, so wait for their exits.
+
+
+def _finish_or_restart(
+    state: MembershipState, attempt: Attempt | None, now: float
+) -> Proposal | None:
+    """Return the next event while no rank runs. `attempt` is ``None`` before the first start."""
     log_state = state.log_state
-    attempt = log_state.attempts.latest
-    if attempt is not None and attempt.is_running:
-        return _supervise(state, attempt, now)
     if end := _failed_end(log_state, state.local, now):
         return None if _must_delay_end(state, end, now) else end
     if log_state.stop_request is not None:
@@ -165,29 +200,30 @@ def _stop_unsupervised_ranks(
     return _world(state, "paused", attempt.planned_stop_reason, planned=True)
 
 
-def _supervise(state: MembershipState, attempt: Attempt, now: float) -> Proposal | None:
-    """Return the next event for running ranks after a failure, a hang or a change of nodes."""
-    if lost := missing_nodes.lost_nodes(state.log_state, state.local, attempt, now):
-        if missing_nodes.has_timed_out(state.log_state, state.local, now):
-            return _time_out(state, now, lost)
-        return _world(
-            state, "paused", f"node {lost[0].about} was lost: {lost[0].detail}", evidence=lost
-        )
-    if attempt.stopping:
+def _declare_lost_nodes(
+    state: MembershipState, attempt: Attempt, now: float
+) -> WorldChanged | None:
+    """Return the event that stops all ranks if a node with running ranks is no longer awaited."""
+    lost = missing_nodes.evidence_of_losses(state.log_state, state.local, attempt, now)
+    if not lost:
         return None
+    if missing_nodes.has_timed_out(state.log_state, state.local, now):
+        return _time_out(state, now, lost)
+    reason = f"node {lost[0].about} was lost: {lost[0].detail}"
+    return _world(state, "paused", reason, evidence=lost)
+
+
+def _stop_ranks(state: MembershipState, attempt: Attempt) -> WorldChanged:
     if attempt.planned_stop_reason:
         return _world(state, "paused", attempt.planned_stop_reason, planned=True)
-    if attempt.has_failed:
-        return _world(state, "paused", "a rank failed, so all ranks are being stopped")
-    return _hang_or_growth(state, attempt, now)
+    return _world(state, "paused", "a rank failed, so all ranks are being stopped")
 
 
 def _hang_or_growth(state: MembershipState, attempt: Attempt, now: float) -> Proposal | None:
     """Check an attempt that has no reason to stop for a hang, and then for a resize."""
     if state.log_state.stop_request is not None:
         return None
-    # `decide` sets `outage_at` to the time of each tick during an outage.
-    if state.local.outage_at == now:
+    if state.local.is_in_outage(now):
         return None  # The ranks of an unresponsive node could not save for a resize.
     if failure := _detect_hang(state, attempt, now):
         return failure
@@ -225,27 +261,28 @@ def _resize(state: MembershipState, attempt: Attempt, now: float) -> Proposal | 
     rank_counts = resize_plan.candidates(attempt, waiting, live_nodes(log_state, state.local, now))
     limits = sizes.in_effect(log_state.attempts.size_limits, broker_time)
 
-    deferred = growth.deferral(log_state, attempt, [report.node for report in waiting], broker_time)
+    deferred = growth_deferral.deferral(
+        log_state, attempt, [report.node for report in waiting], broker_time
+    )
     may_grow = deferred is None
-    if limited := world_sizes.announce_limit(
+    if limited := size_announcements.announce_limit(
         log_state, attempt, rank_counts, limits, may_grow=may_grow
     ):
         return limited
 
     selected = node_selection.select(log_state, rank_counts, limits)
     if sum(selected.values()) <= len(attempt.members):
-        layout = _layout_of(log_state, attempt, selected) if attempt.plan.requests else ()
+        layout = _layout_of(attempt, selected) if attempt.plan.requests else _NO_LAYOUT
         return _advance_resize(state, attempt, layout, joining=())
     if deferred is not None:
         return None if deferred == log_state.growth.announced else deferred
     joining = [report for report in waiting if report.node in selected]
-    return _advance_resize(state, attempt, _layout_of(log_state, attempt, selected), joining)
+    return _advance_resize(state, attempt, _layout_of(attempt, selected), joining)
 
 
-def _layout_of(log_state: LogState, attempt: Attempt, selected: Mapping[str, int]) -> Layout:
-    reports = [NodeReady(node=node, run=log_state.run, members=()) for node in selected]
-    ordered = node_selection.in_rank_order(reports, attempt.members)
-    return tuple((report.node, selected[report.node]) for report in ordered)
+def _layout_of(attempt: Attempt, selected: Mapping[str, int]) -> Layout:
+    ordered = node_selection.keep_positions(selected, attempt.members)
+    return tuple((node, selected[node]) for node in ordered)
 
 
 def _advance_resize(
@@ -269,7 +306,7 @@ def _advance_resize(
 
 def _time_out(state: MembershipState, now: float, lost: Sequence[Evidence] = ()) -> WorldChanged:
     """Return the event with which the run stops waiting for nodes."""
-    awaited = missing_nodes.awaited_nodes(state.log_state, state.local, now)
+    awaited = missing_nodes.describe_shortage(state.log_state, state.local, now)
     reason = describe_join_timeout(state.log_state.settings.join_timeout, awaited)
     return msgspec.structs.replace(
         _world(state, "paused", reason, evidence=lost), missing_nodes=True
@@ -324,7 +361,7 @@ def _start(state: MembershipState, now: float) -> WorldChanged | None:
     ready = available_nodes(log_state, local, now)
     responsive = missing_nodes.usable_nodes(log_state, local, now)
     selected = world_sizes.select_next(log_state, ready, responsive, local.broker_time(now))
-    if not selected or _awaits_more_nodes(state, set(ready), set(selected), now):
+    if not selected or awaits_more_nodes(state, set(ready), set(selected), now):
         return None
 
     previous_members = () if previous is None else previous.members
@@ -346,49 +383,8 @@ def _start(state: MembershipState, now: float) -> WorldChanged | None:
     return msgspec.structs.replace(world, snapshot_spares=spares)
 
 
-def _awaits_more_nodes(
-    state: MembershipState, ready: set[str], selected: set[str], now: float
-) -> bool:
-    """Return whether an attempt that could start should wait for further nodes.
-
-    The first attempt waits for any node that may still join, and later attempts only for known
-    nodes. The waits for health checks need no timeout here, because the agents enforce it.
-    """
-    log_state = state.log_state
-    local = state.local
-    live = live_nodes(log_state, local, now)
-    unchecked = health.being_checked(log_state.attempts) & live
-    expected = node_selection.permitted_node_counts(log_state)[-1]
-    waited = 0.0 if local.ready_since is None else now - local.ready_since
-    is_last_call = waited < log_state.settings.last_call
-
-    previous = log_state.attempts.latest
-    if previous is None:
-        may_wait = is_last_call or bool(unchecked)
-        return may_wait and len(ready) < expected
-
-    # A waiting node is ready before the nodes that have just stopped their ranks. If the attempt
-    # started without them, they would cause another restart as soon as they are ready, and the two
-    # groups would alternate forever.
-    usable = live - quarantined_nodes(log_state, local, now).keys()
-    survivors = previous.nodes - previous.lost.keys() - growth.withheld_nodes(log_state)
-    returning = usable & (survivors | missing_nodes.snapshot_holders(log_state, local, selected))
-    if returning & unchecked:
-        return True
-
-    # The ranks can read from a node that becomes a spare only after its heartbeat has supplied its
-    # address.
-    prepared = ready & selected.union(local.snapshot_addresses)
-    if not returning.issubset(prepared) and waited < RETURN_TIMEOUT:
-        return True
-
-    # Nodes of the previous attempt may not have found a new event log yet.
-    unregistered = previous.nodes - log_state.nodes.keys()
-    return is_last_call and len(ready) < min(expected, len(usable | unregistered))
-
-
 def _announce_waiting(state: MembershipState, now: float) -> WorldChanged | None:
-    awaiting = missing_nodes.awaited_nodes(state.log_state, state.local, now)
+    awaiting = missing_nodes.describe_shortage(state.log_state, state.local, now)
     if awaiting is None or awaiting == state.log_state.attempts.awaiting:
         return None
     if now - state.local.world_at < _ANNOUNCE_AFTER:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from reknit.events import Alert, DrainRequested, JobScaled
 from reknit.services.membership.attempts import Attempt
+from reknit.services.membership.local_state import LocalObservations
 from reknit.services.membership.remediation import due_alerts, request_for
-from reknit.services.membership.state import LocalObservations, LogState
+from reknit.services.membership.state import LogState
 
 from . import growth, world_sizes
 from .reconfiguration import available_nodes
@@ -16,7 +17,7 @@ def propose(
 ) -> DrainRequested | JobScaled | None:
     """Return the first remediation that is due and safe, if any."""
     attempt = log_state.attempts.latest
-    has_outage = local.outage_at == now  # `decide` updates this on each tick during an outage.
+    has_outage = local.is_in_outage(now)
     if attempt is None or has_outage:
         return None
     for alert in due_alerts(log_state, local.broker_time(now)):

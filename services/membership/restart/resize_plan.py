@@ -20,7 +20,7 @@ from dataclasses import replace
 
 from reknit.events import Layout, NodePrepared, NodeReady, NodeResizing, ResizePlanned
 from reknit.services.membership.attempts import Attempt, ResizePlan
-from reknit.services.membership.state import put
+from reknit.services.membership.state_updates import put
 
 
 def apply(attempt: Attempt, event: ResizePlanned | NodePrepared | NodeResizing) -> Attempt:

@@ -17,8 +17,9 @@ from reknit.job.run.numerical_faults import (
     without_replica_comparison,
 )
 from reknit.services.membership.attempts import Attempts, Rollbacks
+from reknit.services.membership.local_state import LocalObservations
 from reknit.services.membership.observations import has_elapsed
-from reknit.services.membership.state import LocalObservations, LogState
+from reknit.services.membership.state import LogState
 
 from . import health
 from .missing_nodes import RETURN_TIMEOUT, live_nodes

@@ -1,5 +1,15 @@
 """Determines the world sizes at which a job can run, from its ranks' reports and failures.
 
+* A *rejected* size is one at which the ranks have reported that they cannot run.
+* A *temporary* rejection holds only for the current training state, such as the position of a
+  data stream within its epoch.
+* A *failed* size is one that is suspected of having caused a failure. The job avoids it until a
+  backoff has expired.
+* The *fallback* is the size to which the job then returns, normally the last one that has trained.
+
+For example, a job trains with 8 ranks, grows to 12 and crashes before its next step. Size 12 has
+failed, so the job restarts with the fallback 8, and avoids 12 for `MIN_BACKOFF` seconds.
+
 All functions are pure. See docs/design/resizing.md.
 """
 
@@ -10,7 +20,6 @@ from dataclasses import replace
 
 import msgspec
 
-from reknit._utils.formatting import format_count
 from reknit.events import (
     Event,
     FailedSize,
@@ -28,7 +37,6 @@ from reknit.job.run import sizes
 from reknit.job.run.retries import MIN_WORK, retry_pause, retry_period
 from reknit.services.membership.attempts import Attempt, Attempts
 from reknit.services.membership.state import LogState
-from reknit.services.membership.targets import target_worker_counts
 
 from . import node_selection
 
@@ -64,7 +72,7 @@ def apply(attempts: Attempts, event: Event, run: str) -> Attempts:
             attempt = replace(
                 attempt, announced_limit=event, limit_announcements=attempt.limit_announcements + 1
             )
-        case JobScaled(alert=""):
+        case JobScaled(is_manual=True):
             limits = sizes.without_failures(limits)
         case JobRestartRequested() if event.run == run:
             limits = sizes.without_failures(limits)
@@ -183,6 +191,11 @@ def blame_size(
 
 
 def _may_have_trained(attempts: Attempts, attempt: Attempt) -> bool:
+    """Return whether a script that reports no steps has worked long enough to have trained.
+
+    This is weaker than `_has_trained`. A script that fails after `MIN_WORK` seconds, but before
+    `_SETUP_SECONDS`, may have been training or may still have been in its setup.
+    """
     return not attempts.uses_state and attempt.worked_seconds >= MIN_WORK
 
 
@@ -204,7 +217,7 @@ def _may_have_caused(
     if would_end_run or not sizes.is_usable(limits, size):
         return True
     # The agent cannot always recognize that a rank was killed for its memory.
-    if not failure.signature:
+    if not failure.is_script_failure:
         return attempts.restarts_without_progress >= _KILLS_BY_CHANCE
     return not _may_have_trained(attempts, attempt) or failure.signature == attempts.last_signature
 
@@ -229,10 +242,11 @@ def _record_failure(
     failed[size] = FailedSize(size, failure.error, node, count, first_at, is_persistent)
 
     backoff = min(max(_BACKOFF_FACTOR * (now - first_at), MIN_BACKOFF), _MAX_BACKOFF)
-    # The attempt has not trained, so the position of a stream does not tie the job to this size.
+    # A temporary rejection keeps the job at the size with which it is reading a data stream. This
+    # attempt has not trained, so such a rejection must not prevent the return to the fallback.
     limits = sizes.without_temporary(attempts.size_limits)
-    # All sizes share the backoff. Otherwise, the first could expire before the last has failed,
-    # without an end.
+    # All sizes share one backoff. With separate ones, size A could become usable again while size B
+    # is being tried, and the job would alternate between them forever.
     limits = msgspec.structs.replace(limits, failed=tuple(failed.values()), retry_at=now + backoff)
 
     pause = retry_pause(count, attempts.worked_seconds)
@@ -291,64 +305,3 @@ def failed_end(log_state: LogState) -> JobFinished | None:
         "--nproc-per-node"
     )
     return JobFinished(run=log_state.run, outcome="failed", reason=f"{attempt.rejection}; {advice}")
-
-
-def announce_limit(
-    log_state: LogState,
-    attempt: Attempt,
-    rank_counts: Mapping[str, int],
-    limits: SizeLimits,
-    *,
-    may_grow: bool,
-) -> SizeLimited | None:
-    """Return the event that explains why a running job keeps its size, unless it was published.
-
-    Args:
-        log_state: The state of the job.
-        attempt: The running attempt.
-        rank_counts: The number of ranks of each node that is running or waiting.
-        limits: The limits that are in effect.
-        may_grow: Whether a restart for further nodes would pay now.
-    """
-    size = len(attempt.members)
-    if log_state.requested_workers is not None:
-        reason = _describe_rounding(log_state, size, log_state.requested_workers, limits)
-        is_deferred = target_worker_counts(log_state, lift_temporary=True) != log_state.targets
-    else:
-        reason = _describe_spares(log_state, attempt, rank_counts, limits)
-        is_deferred = False
-        if reason is not None and may_grow:
-            is_deferred = (
-                _largest_size(log_state, rank_counts, sizes.without_temporary(limits)) > size
-            )
-
-    announced = attempt.announced_limit
-    if announced is None:
-        announced = SizeLimited(log_state.run, attempt.generation, reason=None)
-    limited = SizeLimited(log_state.run, attempt.generation, reason, is_deferred)
-    return None if limited == announced else limited
-
-
-def _describe_rounding(
-    log_state: LogState, size: int, requested: int, limits: SizeLimits
-) -> str | None:
-    if size == requested or size != sum(log_state.targets.values()):
-        return None
-    if cause := sizes.reason_against(limits, requested):
-        return f"running {format_count(size, 'rank')} instead of {requested}: {cause}"
-    return None
-
-
-def _describe_spares(
-    log_state: LogState, attempt: Attempt, rank_counts: Mapping[str, int], limits: SizeLimits
-) -> str | None:
-    spares = rank_counts.keys() - attempt.nodes
-    if not spares or _largest_size(log_state, rank_counts, limits) > len(attempt.members):
-        return None
-    if cause := node_selection.reason_against(log_state, rank_counts, limits):
-        return f"keeping {format_count(len(spares), 'spare node')}: {cause}"
-    return None
-
-
-def _largest_size(log_state: LogState, rank_counts: Mapping[str, int], limits: SizeLimits) -> int:
-    return sum(node_selection.select(log_state, rank_counts, limits).values())

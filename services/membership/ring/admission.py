@@ -6,6 +6,7 @@ from collections.abc import Collection, Sequence
 
 from reknit._utils.formatting import format_count
 from reknit.events import Member
+from reknit.services.membership.local_state import LocalObservations
 from reknit.services.membership.observations import (
     has_elapsed,
     has_open_report,
@@ -14,7 +15,7 @@ from reknit.services.membership.observations import (
 )
 from reknit.services.membership.participants import Worker
 from reknit.services.membership.quarantine import Quarantine
-from reknit.services.membership.state import LocalObservations, LogState
+from reknit.services.membership.state import LogState
 from reknit.services.membership.topology import build_topology, natural_sort_key
 
 from .order import first_order, next_order

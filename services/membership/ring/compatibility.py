@@ -13,8 +13,9 @@ import msgspec
 
 from reknit.events import Content, Terms, WorkerRegistered
 from reknit.job.sampling.dataset_content import find_differences
+from reknit.services.membership.local_state import LocalObservations
 from reknit.services.membership.participants import Worker, WorkerIncarnation
-from reknit.services.membership.state import LocalObservations, LogState
+from reknit.services.membership.state import LogState
 
 from .admission import may_start, nodes_of
 

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from reknit.bus.service_runner.reducer_types import Decision, Publication
 from reknit.events import JobInexact, WorkerRefused, WorkerUnreachable, WorldChanged
 from reknit.services.membership import tracing
+from reknit.services.membership.local_state import LocalObservations
 from reknit.services.membership.observations import (
     has_elapsed,
     is_cut_off,
@@ -26,12 +27,8 @@ from reknit.services.membership.publications import (
     targets_event,
     world_event,
 )
-from reknit.services.membership.state import (
-    LocalObservations,
-    LogState,
-    MembershipState,
-    update_local,
-)
+from reknit.services.membership.state import LogState, MembershipState
+from reknit.services.membership.state_updates import update_local
 from reknit.services.membership.targets import propose_targets
 
 from . import reconfiguration, remediation

@@ -7,11 +7,11 @@ from reknit.events import Member, RingBroken, RingRecovered, StepsCommitted, Wor
 from reknit.services.membership.evidence import make_evidence
 from reknit.services.membership.link_history import LinkHistory
 from reknit.services.membership.participants import Worker, key_of
-from reknit.services.membership.state import (
-    LogState,
+from reknit.services.membership.state import LogState
+from reknit.services.membership.state_updates import (
+    break_counts_with,
     count_node_failure,
     end_worker,
-    links_with_this_break,
 )
 
 
@@ -75,7 +75,7 @@ def on_ring_changed(log_state: LogState, world: WorldChanged) -> LogState:
 
     processes = {key_of(member) for member in world.members}
     for member in log_state.members:
-        if key_of(member) not in processes and log_state.ending(member) is None:
+        if key_of(member) not in processes and log_state.termination_of(member) is None:
             log_state = _evict(log_state, member, world)
 
     if world.status == "running":
@@ -154,6 +154,6 @@ def _count_break(log_state: LogState, event: WorldChanged) -> LogState:
     return frozen.replace(
         log_state,
         rebuilds_without_progress=log_state.rebuilds_without_progress + 1,
-        link_break_counts=links_with_this_break(log_state),
+        link_break_counts=break_counts_with(log_state, log_state.breaks[0]),
         link_history=log_state.link_history.after(log_state.members, log_state.breaks),
     )

@@ -11,9 +11,10 @@ case a death turns out to be the cause.
 from __future__ import annotations
 
 from reknit.events import Member
+from reknit.services.membership.local_state import LocalObservations
 from reknit.services.membership.observations import has_elapsed, node_is_gone
 from reknit.services.membership.participants import key_of
-from reknit.services.membership.state import LocalObservations, LogState
+from reknit.services.membership.state import LogState
 
 from .failure_detector import Verdict
 
@@ -83,7 +84,7 @@ def removable_workers(log_state: LogState, verdict: Verdict) -> frozenset[str]:
 
 
 def _has_finished_earlier(log_state: LogState, member: Member) -> bool:
-    ending = log_state.ending(member)
+    ending = log_state.termination_of(member)
     if ending is None or ending.how != "finished":
         return False
     return 0 < ending.generation < log_state.generation

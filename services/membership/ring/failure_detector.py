@@ -16,6 +16,7 @@ from reknit.events import Evidence, Member, WorkerHeartbeat
 from reknit.network.gossip.config import TRAIN, Preset
 from reknit.network.gossip.observers import Reachability, aggregate_reports, observers
 from reknit.services.membership.evidence import is_conclusive, make_evidence
+from reknit.services.membership.local_state import LocalObservations, node_key
 from reknit.services.membership.observations import (
     COMPUTING_PHASES,
     has_open_report,
@@ -27,7 +28,7 @@ from reknit.services.membership.observations import (
 )
 from reknit.services.membership.participants import Worker
 from reknit.services.membership.phi_accrual import SLOW_PHI
-from reknit.services.membership.state import LocalObservations, LogState, node_key
+from reknit.services.membership.state import LogState
 
 # Minimum seconds that the ring must wait before the stall counts against a worker on an
 # unresponsive node.
@@ -110,7 +111,7 @@ def classify_workers(log_state: LogState, local: LocalObservations, now: float) 
     disputed: set[str] = set()
     nearly_dead: set[str] = set()
     for member in candidates:
-        ending = log_state.ending(member)
+        ending = log_state.termination_of(member)
         if ending is not None and ending.is_graceful:
             done.add(member.worker)
             continue
@@ -150,7 +151,7 @@ def classify_workers(log_state: LogState, local: LocalObservations, now: float) 
 
 def _is_healthy(log_state: LogState, local: LocalObservations, member: Member, now: float) -> bool:
     """Return whether a member is running, sends its heartbeats on time, and is not stuck."""
-    if log_state.ending(member) is not None or phi_of(local, member.worker, now) > 0.0:
+    if log_state.termination_of(member) is not None or phi_of(local, member.worker, now) > 0.0:
         return False
     computation = local.computations.get(member.worker)
     return (
@@ -168,7 +169,7 @@ def _collect_evidence(
     ring_waits: RingWaits,
 ) -> Iterator[Evidence]:
     """Yield all evidence against a member. `reporters` are the nodes that cannot reach its node."""
-    if ending := log_state.ending(member):
+    if ending := log_state.termination_of(member):
         yield ending.evidence
     worker = log_state.worker_of(member)
     if worker is None:
@@ -252,7 +253,7 @@ def _ring_waits(log_state: LogState, local: LocalObservations, now: float) -> Ri
             continue
 
         # After the last step, workers wait until all have left the training loop.
-        is_finishing = heartbeat.phase == "finish" and log_state.ending(member) is None
+        is_finishing = heartbeat.phase == "finish" and log_state.termination_of(member) is None
         if heartbeat.phase == "reduce" or is_finishing:
             waiting.append(heartbeat)
         elif heartbeat.phase in COMPUTING_PHASES:

@@ -16,14 +16,11 @@ import msgspec
 from reknit.events import Evidence, Member, WorldChanged
 from reknit.services.membership.evidence import make_evidence
 from reknit.services.membership.link_history import LinkHistory
+from reknit.services.membership.local_state import LocalObservations
 from reknit.services.membership.observations import has_elapsed
 from reknit.services.membership.participants import Worker, key_of
-from reknit.services.membership.state import (
-    LocalObservations,
-    LogState,
-    MembershipState,
-    links_with_this_break,
-)
+from reknit.services.membership.state import LogState, MembershipState
+from reknit.services.membership.state_updates import break_counts_with
 from reknit.services.membership.topology import build_topology
 
 from . import descriptions, retries
@@ -233,7 +230,7 @@ def _reroute_ring(
     The first choice avoids all links that failed to connect, the second tries untested links, and
     the third avoids links that broke repeatedly.
     """
-    break_counts = links_with_this_break(log_state)
+    break_counts = break_counts_with(log_state, log_state.breaks[0])
     failed_links = link_history.among([member.worker for member in members]).failed_links
     if failed_links:
         order = order_without(members, link_history.failed_links, break_counts)

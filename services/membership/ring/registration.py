@@ -8,11 +8,11 @@ from reknit.services.membership import quarantine
 from reknit.services.membership.evidence import make_evidence
 from reknit.services.membership.participants import Worker
 from reknit.services.membership.quarantine import NodeFailureHistory
-from reknit.services.membership.state import (
-    LogState,
+from reknit.services.membership.state import LogState
+from reknit.services.membership.state_updates import (
     end_worker,
     find_live_worker,
-    live_worker,
+    live_incarnation,
     mark_node_found,
     put,
     update_worker,
@@ -200,7 +200,7 @@ def on_refused(log_state: LogState, event: WorkerRefused) -> LogState:
     log_state = frozen.replace(
         log_state, announced_refusals=log_state.announced_refusals | {process}
     )
-    worker = live_worker(log_state, *process)
+    worker = live_incarnation(log_state, *process)
     if worker is None or process in log_state.refusals:
         return log_state  # The rejection was for a different process with this ID.
 

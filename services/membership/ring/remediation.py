@@ -27,7 +27,7 @@ def _is_stable(log_state: LogState, verdict: Verdict) -> bool:
     if verdict.gone or log_state.breaks:
         return False
     return not any(
-        log_state.ending(member) is not None or log_state.is_leaving(member)
+        log_state.termination_of(member) is not None or log_state.is_leaving(member)
         for member in log_state.members
     )
 

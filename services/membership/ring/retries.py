@@ -12,7 +12,8 @@ import dataclasses
 from reknit.services.membership.failure_series import FailureSeries
 from reknit.services.membership.participants import Failure, key_of
 from reknit.services.membership.quarantine import CLOCK_TOLERANCE
-from reknit.services.membership.state import LogState, RingAttempt, put
+from reknit.services.membership.state import LogState, RingAttempt
+from reknit.services.membership.state_updates import put
 
 
 def with_failure(log_state: LogState, failure: Failure) -> RingAttempt:

@@ -16,10 +16,11 @@ from typing import Literal, NamedTuple
 from reknit._utils.formatting import format_count
 from reknit.events import JobFinished, JobStopRequested, Member
 from reknit.job.run.lifecycle import describe_nan_weights, describe_unsaved_result
+from reknit.services.membership.local_state import LocalObservations
 from reknit.services.membership.observations import has_elapsed, node_is_gone
 from reknit.services.membership.participants import Failure, Termination
 from reknit.services.membership.runs import describe_join_timeout
-from reknit.services.membership.state import LocalObservations, LogState
+from reknit.services.membership.state import LogState
 
 from . import retries
 
@@ -204,7 +205,7 @@ def _usage_error(log_state: LogState) -> _FatalFailures | None:
     last = log_state.failures[-1]
     if not last.usage_error:
         return None
-    if any(log_state.ending(member) is None for member in log_state.members):
+    if any(log_state.termination_of(member) is None for member in log_state.members):
         return None
     failures = [failure for failure in log_state.failures if failure.text == last.text]
     return _FatalFailures(failures, "not retrying, because the usage error would recur")
@@ -297,7 +298,7 @@ def _all_agents_gave_up(log_state: LogState) -> _FatalFailures | None:
     if not all(node.gave_up for node in log_state.nodes.values()):
         return None
     for process in log_state.started_processes.values():
-        ending = log_state.ending(process)
+        ending = log_state.termination_of(process)
         if ending is None or ending.is_graceful:
             return None
     return _FatalFailures(_latest_failures(log_state), "no node can continue")
@@ -343,7 +344,7 @@ def _never_joined(log_state: LogState) -> bool:
 
     has_script_ended = False
     for process in log_state.started_processes.values():
-        ending = log_state.ending(process)
+        ending = log_state.termination_of(process)
         if ending is None or not _is_clean_exit(ending):
             return False
         if not ending.asked_to_leave:

@@ -4,10 +4,16 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Iterable
+from typing import Final
 
 from reknit.job.status.alerts import AlertType
 from reknit.services.monitor.alerting import Finding
 from reknit.services.monitor.state import View
+
+# The result of a rule that has found no problem.
+CLEAR_ALERTS: Final = ()
+# The result of a rule that cannot judge the job now, which leaves its alerts unchanged.
+KEEP_ALERTS: Final = None
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -13,19 +13,9 @@ from reknit._utils.atomic_file import sync_directory
 from reknit._utils.errors import CheckpointError
 
 from .delete import remove_leftover_files
-from .manifest import (
-    MANIFEST,
-    Manifest,
-    encode_manifest,
-    highest_number,
-    list_manifests,
-    parse_directory,
-    read_manifest,
-    run_of,
-    usable_manifests,
-    was_committed_late,
-    write_manifest,
-)
+from .listing import highest_number, list_manifests, usable_manifests, was_committed_late
+from .manifest import MANIFEST, Manifest, encode_manifest, read_manifest, write_manifest
+from .naming import parse_directory, run_of
 from .object_store import ObjectPath
 from .run_record import RunRecords
 from .storage import StoragePath, claim, exists
@@ -55,7 +45,9 @@ def commit(
         return _commit_manifest(root, draft, on_checked)
     records = RunRecords(root, draft.job)
     term = records.wait_for_term(draft.run, event_log)
-    manifest = _commit_manifest(root, msgspec.structs.replace(draft, term=term), on_checked)
+    manifest = _commit_manifest(
+        root, msgspec.structs.replace(draft, ownership_term=term), on_checked
+    )
     # A run that has claimed the next term during the write may have missed this manifest. Check
     # the term again, which raises `Fenced` in that case, so that the commit is not announced.
     records.held_term(draft.run, event_log)
@@ -75,7 +67,9 @@ def _commit_manifest(
     if (path / MANIFEST).exists():
         with contextlib.suppress(CheckpointError):  # A damaged manifest is rewritten.
             existing = read_manifest(path)
-            if existing.term == draft.term or not was_committed_late(path, existing):
+            if existing.ownership_term == draft.ownership_term or not was_committed_late(
+                path, existing
+            ):
                 return make_durable(path, existing)
             (path / MANIFEST).unlink(missing_ok=True)
 

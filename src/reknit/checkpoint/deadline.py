@@ -19,8 +19,8 @@ from reknit._utils import log
 from reknit._utils.background_writer import resolve
 from reknit._utils.errors import CheckpointError, StoreUnreachable
 
+from .listing import Listed
 from .local_cache import list_checkpoints
-from .manifest import Listed
 from .object_store import RETRY_TIMEOUT
 from .storage import is_address, is_outage
 

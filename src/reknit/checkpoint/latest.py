@@ -1,4 +1,14 @@
-"""Finds the latest usable checkpoint of a run, or of the earlier runs from which it resumes."""
+"""Finds the latest usable checkpoint of a run, or of the earlier runs from which it resumes.
+
+The *ancestors* of a run are the runs that it was resumed from, directly or indirectly. The
+arguments `run`, `resume` and `after` mirror the run's submission, and select these runs:
+
+    run="b"                           Only b, which has started from scratch.
+    run="b", resume=True, after="a"   b, a and their ancestors.
+    run="b", resume=True              b, the run with the latest checkpoint, and their ancestors.
+
+A caller that has no run yet omits `run`. It can only look for earlier runs, so `resume` is implied.
+"""
 
 from __future__ import annotations
 
@@ -10,8 +20,10 @@ from reknit._utils.errors import CheckpointError, ReknitError, StoreUnreachable,
 
 from .deadline import call_with_retries
 from .lineage import ancestry
+from .listing import Listed, readable_manifests
 from .local_cache import fetch, list_checkpoints
-from .manifest import Listed, Manifest, parse_directory, readable_manifests, run_of
+from .manifest import Manifest
+from .naming import parse_directory, run_of
 from .storage import StoragePath, is_outage
 
 T = TypeVar("T")
@@ -28,7 +40,7 @@ def candidates(
     this run's progress.
 
     Args:
-        listed: All checkpoints of the job.
+        listed: All checkpoints of the job, latest first, as `list_checkpoints` returns them.
         run: The ID of the run, or an empty string for a new run that resumes an earlier one.
         resume: Whether to include the checkpoints of the run `after` and of the runs that it was
             resumed from.
@@ -42,23 +54,36 @@ def candidates(
     abandoned = [item for item in listed if item.is_abandoned]
     manifests = readable_manifests(eligible + abandoned)
 
-    runs = frozenset({run})
-    unreadable_runs: set[str] = set()
-    if resume or not run:
-        if not after:
-            after = manifests[0].run if manifests else run
-            # A run whose manifests are all unreadable may be the latest. Include it, so that the
-            # problem is reported.
-            readable_runs = {manifest.run for manifest in manifests}
-            unreadable_runs = {run_of_listed(item) for item in eligible} - readable_runs
+    is_resuming = resume or not run
+    if not is_resuming:
+        runs = frozenset({run})
+    elif after:
         runs = ancestry(manifests, run) | ancestry(manifests, after)
+    else:
+        latest_run = manifests[0].run if manifests else run
+        runs = ancestry(manifests, run) | ancestry(manifests, latest_run)
 
-    included_runs = runs | unreadable_runs
-    usable = [item for item in eligible if run_of_listed(item) in included_runs]
-    checked_runs = runs if manifests else None
-    check_formats(usable, checked_runs)
+    # A run whose manifests are all unreadable may be the latest. Include it, so that the problem is
+    # reported.
+    may_be_latest = _unreadable_runs(eligible, manifests) if is_resuming and not after else set()
+    included_runs = runs | may_be_latest
+    selected = [item for item in eligible if run_of_listed(item) in included_runs]
+    # The format of such a run is an error only if the job has no readable checkpoint at all.
+    check_formats(selected, runs if manifests else None)
+    return _sort_by_preference(selected, manifests, run, runs)
 
-    owners = runs & {run_of_listed(item) for item in usable}
+
+def _unreadable_runs(listed: Sequence[Listed], manifests: Sequence[Manifest]) -> set[str]:
+    """Return the runs that have checkpoints, but none of the readable `manifests`."""
+    return {run_of_listed(item) for item in listed} - {manifest.run for manifest in manifests}
+
+
+def _sort_by_preference(
+    listed: Sequence[Listed], manifests: Sequence[Manifest], run: str, lineage: frozenset[str]
+) -> list[Listed]:
+    """Order checkpoints by their run. The sort is stable, so each run's latest one stays first."""
+    owners = lineage & {run_of_listed(item) for item in listed}
+    # The nearer an ancestor is, the more ancestors it has itself.
     depth = {owner: len(ancestry(manifests, owner)) for owner in owners}
 
     def preference(item: Listed) -> tuple[bool, bool, int]:
@@ -66,7 +91,7 @@ def candidates(
         owner = run_of_listed(item)
         return item.manifest is None, owner != run, -depth.get(owner, 0)
 
-    return sorted(usable, key=preference)
+    return sorted(listed, key=preference)
 
 
 def rollback_target(usable: Sequence[Listed], step: int) -> Manifest:
@@ -194,7 +219,8 @@ def read_latest_on_all_ranks(
 ) -> tuple[T | None, tuple[str, ...]]:
     """Like `read_latest`, but load the latest checkpoint that every rank can read.
 
-    All ranks must call this function.
+    All ranks must call this function. A rank that raises skips `all_gather`, so the caller must let
+    the error fail that rank. The agents then stop the ranks that are waiting for it.
 
     Nothing is downloaded in advance, so that `read` can restrict itself to the files that its rank
     needs.
@@ -227,7 +253,9 @@ def read_latest_on_all_ranks(
                 f"the ranks found different checkpoints in {checkpoint_dir}",
                 hint="use a --checkpoint-dir that all nodes share, or an object store",
             )
-        # Retry without the latest choice. The names start with the step, so they sort by it.
+        # Retry without the choice with the highest step, with which the names start. Across runs,
+        # that may not be the preferred choice. However, all ranks reject the same name, and each
+        # round rejects a new one, so the loop ends.
         rejected.add(max(names))
 
 

@@ -14,7 +14,8 @@ from collections.abc import Iterable, Sequence
 
 from reknit._utils.errors import UsageError
 
-from .manifest import Manifest, run_of
+from .manifest import Manifest
+from .naming import run_of
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

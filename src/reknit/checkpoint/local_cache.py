@@ -34,20 +34,9 @@ from reknit._utils.errors import CheckpointError, StoreUnreachable
 from reknit.config.home import Home
 
 from .chunks import verify_file
-from .manifest import (
-    MANIFEST,
-    Listed,
-    Manifest,
-    StoredFile,
-    highest_number,
-    list_manifests,
-    parse_directory,
-    read_manifest,
-    readable_manifests,
-    recency_key,
-    run_of,
-    write_manifest,
-)
+from .listing import Listed, highest_number, list_manifests, readable_manifests, recency_key
+from .manifest import MANIFEST, Manifest, StoredFile, read_manifest, write_manifest
+from .naming import parse_directory, run_of
 from .object_store import RETRY_TIMEOUT, ObjectPath, storage_path
 from .storage import StoragePath, is_address
 

@@ -13,8 +13,10 @@ from reknit.config.home import Home, JobDirectory
 from reknit.config.resolve import resolve
 
 from .latest import candidates, read_latest
+from .listing import CheckpointStatus, Listed
 from .local_cache import fetch, list_checkpoints
-from .manifest import MANIFEST, CheckpointStatus, Listed, parse_directory
+from .manifest import MANIFEST
+from .naming import parse_directory
 from .storage import is_address
 
 T = TypeVar("T")

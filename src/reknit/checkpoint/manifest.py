@@ -7,21 +7,15 @@
         pinned                               optional; exempts the checkpoint from retention
         step-record                          optional; see `step_record`
 
-There is no pointer to the latest checkpoint. It is found by listing the manifests and taking the
-highest `number`, which counts a job's checkpoints in commit order. The step cannot be used because
-a run may roll back, and the time cannot be used because clocks differ. The `lineage` module
-determines which runs' checkpoints are eligible.
+`naming` defines the IDs and directory names, and `listing` finds the checkpoints of a job.
 """
 
 from __future__ import annotations
 
-import dataclasses
-import enum
 import hashlib
 import re
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import NamedTuple
 
 import msgspec
 import xxhash
@@ -29,18 +23,15 @@ import xxhash
 from reknit._utils.atomic_file import DurableFile
 from reknit._utils.errors import MALFORMED, CheckpointError, UnsupportedFormat
 from reknit.events import Part, Terms
-from reknit.job.run.history import RecordedChange
-from reknit.job.run.terms import is_late
 from reknit.job.sampling.sample_order import known_schedule
 
-from .history_file import RUN_RECORDS, read_changes
-from .storage import StoragePath, exists, find_unlisted, is_outage
+from .naming import directory_name
+from .storage import StoragePath
 
 FORMAT = 3  # Increase this whenever the code can no longer read existing checkpoints.
 MANIFEST = "manifest.json"
 PIN = "pinned"
 INDEX_NUMBER = -1  # File number of a checkpoint's index. Chunks are numbered from 0.
-_DIRECTORY_PATTERN = re.compile(r"step-(\d{8,})-([A-Za-z0-9][A-Za-z0-9_-]*)")
 _FILE_PATTERN = re.compile(
     r"(?:chunk-\d{5,}|index)-[A-Za-z0-9][A-Za-z0-9_-]*\.(?:safetensors|msgpack)"
 )
@@ -142,9 +133,9 @@ class Manifest(Part, frozen=True):
     best_ancestor: BestCheckpoint | None = None
     # Restart mode: whether this is the final state of a training.
     ends_training: bool = False
-    # The ownership period in which the checkpoint was committed, or None if the run had none.
-    # See `reknit.job.run.terms`. It is unrelated to the field `terms`.
-    term: int | None = None
+    # The number of the period in which one run and one broker owned the job's checkpoints, or None
+    # if the run had none. See `reknit.job.run.terms`.
+    ownership_term: int | None = msgspec.field(default=None, name="term")
     # Version of the checkpoint format.
     format: int = FORMAT
 
@@ -171,7 +162,7 @@ class Manifest(Part, frozen=True):
     def verified_steps_for(self, terms: Terms | None) -> int:
         """Return `verified_steps` if `terms` gives each step the same samples, and otherwise 0.
 
-        With different samples, the run would claim a proof for batches that were never trained.
+        With different samples, a resumed run would report batches as verified that it never used.
         """
         if self.terms is None or terms is None:
             return 0
@@ -219,8 +210,9 @@ def draft_manifest(
 ) -> Manifest:
     """Build the manifest of an uncommitted checkpoint that consists of ``files``.
 
-    The fields `number` and `created` are assigned at commit time. Each optional argument applies to
-    one mode.
+    The fields `number` and `created` are assigned at commit time. `Manifest` describes the
+    arguments. `terms`, `chain` and `verified_steps` apply to ring mode, and `has_parts`,
+    `requires` and `ends_training` to restart mode.
     """
     index, *chunks = sorted(files, key=lambda stored: stored.number)
     schedule = known_schedule(terms)
@@ -266,141 +258,6 @@ class _Version(msgspec.Struct):
 class _Envelope(msgspec.Struct):
     hash: str
     manifest: msgspec.Raw
-
-
-class DirectoryName(NamedTuple):
-    """The parts of the name of a checkpoint's directory."""
-
-    step: int
-    checkpoint: str
-
-
-class CheckpointStatus(enum.Enum):
-    """Whether a checkpoint is part of its job's history, or why it is not."""
-
-    INCLUDED = enum.auto()
-    FOREIGN = enum.auto()  # It belongs to a different job.
-    LATE = enum.auto()  # It was committed after its term.
-    ABANDONED = enum.auto()  # A rollback has returned to an earlier checkpoint.
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class Listed:
-    """An entry in the listing of a job's checkpoints."""
-
-    # The checkpoint's directory.
-    path: StoragePath
-    # None if the manifest cannot be read.
-    manifest: Manifest | None
-    # Why the manifest makes the checkpoint unusable, or empty if it is valid.
-    problem: str = ""
-    status: CheckpointStatus = CheckpointStatus.INCLUDED
-    # True if the checkpoint is exempt from retention.
-    pinned: bool = False
-    # The error to raise if a run needs this checkpoint.
-    format_error: UnsupportedFormat | None = None
-
-    @property
-    def name(self) -> DirectoryName:
-        """The step and the ID, which are known even if the manifest is unreadable."""
-        name = parse_directory(self.path.name)
-        if name is None:
-            raise CheckpointError(f"{self.path} is not a checkpoint directory")
-        return name
-
-    @property
-    def is_excluded(self) -> bool:
-        """Whether a resume ignores the checkpoint, instead of using it or reporting its damage."""
-        return self.status is not CheckpointStatus.INCLUDED
-
-    @property
-    def is_abandoned(self) -> bool:
-        """Whether a rollback has returned to an earlier checkpoint."""
-        return self.status is CheckpointStatus.ABANDONED
-
-    @property
-    def is_visible(self) -> bool:
-        """Whether users can list and name the checkpoint, even if no run resumes from it."""
-        return self.status in (CheckpointStatus.INCLUDED, CheckpointStatus.ABANDONED)
-
-
-def readable_manifests(listed: Iterable[Listed]) -> list[Manifest]:
-    """Return all manifests of a listing that could be read."""
-    return [item.manifest for item in listed if item.manifest is not None]
-
-
-def usable_manifests(listed: Iterable[Listed]) -> list[Manifest]:
-    """Return the manifests of the checkpoints from which a run could resume."""
-    return readable_manifests(item for item in listed if not item.problem and not item.is_excluded)
-
-
-def highest_number(listed: Iterable[Listed]) -> int:
-    """Return the number of the latest commit in a listing, or 0 if there is none."""
-    return max((manifest.number for manifest in readable_manifests(listed)), default=0)
-
-
-def checkpoint_id(run: str, generation: int, number: int, saver: int | None = None) -> str:
-    """Return a checkpoint's ID, given its snapshot's generation and a number unique within it.
-
-    `saver` distinguishes each attempt to save that snapshot without the script, because the workers
-    may write it too.
-    """
-    suffix = "" if saver is None else f"s{saver}"
-    return f"{run}-g{generation}n{number}{suffix}"
-
-
-def final_checkpoint_id(run: str, generation: int, step: int, writers: Sequence[str]) -> str:
-    """Return the ID under which `writers` save the final state of a ring.
-
-    It changes if one of them is lost.
-    """
-    writers_digest = xxhash.xxh32_hexdigest(" ".join(writers).encode())
-    return f"{checkpoint_id(run, generation, step)}end{writers_digest}"
-
-
-def is_final_checkpoint(checkpoint: str) -> bool:
-    """Return whether a checkpoint ID is a result of `final_checkpoint_id`."""
-    return "end" in checkpoint.rpartition("-")[2]
-
-
-def is_saver_checkpoint(checkpoint: str) -> bool:
-    """Return whether a checkpoint ID identifies one attempt of a saver."""
-    return re.fullmatch(r"g\d+n\d+s\d+", checkpoint.rpartition("-")[2]) is not None
-
-
-def saver_claim_name(run: str, snapshot_generation: int, generation: int) -> str:
-    """Return the name of the file with which the savers of a ring elect their writer."""
-    return f".saving-{run}-g{snapshot_generation}-g{generation}"
-
-
-def run_of_saver_claim(name: str) -> str | None:
-    """Extract the run ID from a result of `saver_claim_name`, or return None for other names."""
-    match = re.fullmatch(r"\.saving-(.+)-g\d+-g\d+", name)
-    return match[1] if match else None
-
-
-def generation_of(checkpoint: str) -> int:
-    """Extract the generation from a checkpoint ID. An ID without one precedes all generations."""
-    match = re.match(r"g(\d+)n", checkpoint.rpartition("-")[2])
-    return int(match[1]) if match else 0
-
-
-def run_of(checkpoint: str) -> str:
-    """Extract the run ID from a checkpoint ID."""
-    return checkpoint.rpartition("-")[0]
-
-
-def directory_name(step: int, checkpoint: str) -> str:
-    """Return the name of a checkpoint's directory."""
-    return f"step-{step:08d}-{checkpoint}"
-
-
-def parse_directory(name: str) -> DirectoryName | None:
-    """Parse the name of a checkpoint's directory, or return None for any other name."""
-    match = _DIRECTORY_PATTERN.fullmatch(name)
-    if match is None:
-        return None
-    return DirectoryName(step=int(match[1]), checkpoint=match[2])
 
 
 def chunk_file(chunk: int, worker: str) -> str:
@@ -526,115 +383,6 @@ def read_manifest(path: StoragePath) -> Manifest:
     if manifest.directory != path.name:
         raise CheckpointError(f"{path.name}: its manifest belongs to {manifest.directory}")
     return manifest
-
-
-def list_manifests(
-    checkpoint_dir: StoragePath, job: str, *, optional: Container[str] = ()
-) -> list[Listed]:
-    """List a job's committed checkpoints, latest first.
-
-    Those with an unreadable manifest come last.
-
-    Directories without a manifest (incomplete or aborted checkpoints) and unrelated directories are
-    omitted. So are the directories named in `optional` if they cannot be read.
-
-    Raises:
-        CheckpointError: If the directory cannot be read. An outage never makes a checkpoint appear
-            missing or damaged.
-    """
-    directory = checkpoint_dir / job
-    try:
-        return _list_job_directory(directory, job, optional)
-    except OSError as error:
-        raise CheckpointError(f"failed to list {directory}: {error.strerror}") from error
-
-
-def _list_job_directory(directory: StoragePath, job: str, optional: Container[str]) -> list[Listed]:
-    try:
-        paths = {path.name: path for path in directory.iterdir() if parse_directory(path.name)}
-    except FileNotFoundError:
-        paths = {}
-
-    listed = []
-    for name, path in paths.items():
-        try:
-            if exists(path / MANIFEST):
-                listed.append(_read_listing_entry(path, job))
-        except (CheckpointError, OSError):
-            if name not in optional:
-                raise
-
-    if not isinstance(directory, Path):  # An object store's listing may omit recent writes.
-        highest = highest_number(listed)
-        unlisted = [
-            directory / name for name in find_unlisted(directory, highest) if name not in paths
-        ]
-        listed += [
-            _read_listing_entry(path, job) for path in unlisted if (path / MANIFEST).exists()
-        ]
-
-    changes = read_changes(directory) if listed else []
-    return sorted((_mark_if_abandoned(item, changes) for item in listed), key=recency_key)
-
-
-def _mark_if_abandoned(item: Listed, changes: Sequence[RecordedChange]) -> Listed:
-    manifest = item.manifest
-    if manifest is None or item.is_excluded:
-        return item
-    for change in changes:
-        if change.abandons(
-            run=manifest.run,
-            generation=manifest.generation,
-            step=manifest.step,
-            number=manifest.number,
-        ):
-            problem = f"the run was rolled back to step {change.event.request.rollback_to}"
-            return dataclasses.replace(item, problem=problem, status=CheckpointStatus.ABANDONED)
-    return item
-
-
-def _read_listing_entry(path: StoragePath, job: str) -> Listed:
-    """Read and classify one checkpoint. Damage is recorded in the entry, but an outage raises."""
-    pinned = exists(path / PIN)
-    try:
-        manifest = read_manifest(path)
-    except CheckpointError as error:
-        if is_outage(error):
-            raise
-        return Listed(path, None, str(error), pinned=pinned)
-    except UnsupportedFormat as error:
-        return Listed(path, None, str(error), pinned=pinned, format_error=error)
-    if was_committed_late(path, manifest):
-        problem = f"{path.name}: was committed after a later run or broker had taken over the job"
-        return Listed(path, manifest, problem, CheckpointStatus.LATE, pinned=pinned)
-    if manifest.job != job:
-        problem = f"{path.name}: belongs to job {manifest.job}"
-        return Listed(path, manifest, problem, CheckpointStatus.FOREIGN, pinned=pinned)
-    return Listed(path, manifest, pinned=pinned)
-
-
-def term_end_path(job_directory: StoragePath, term: int) -> StoragePath:
-    """Return the file in which the next term lists the checkpoints that `term` left uncommitted."""
-    return job_directory / RUN_RECORDS / f"{term:08d}.end"
-
-
-def was_committed_late(path: StoragePath, manifest: Manifest) -> bool:
-    """Return whether the manifest in the directory `path` was written after its term had ended."""
-    if manifest.term is None:
-        return False
-    try:
-        unfinished = term_end_path(path.parent, manifest.term).read_bytes()
-    except FileNotFoundError:
-        return False
-    return is_late(path.name, unfinished.decode(errors="replace").split())
-
-
-def recency_key(listed: Listed) -> tuple[int, int, int, int, str]:
-    """Return a sort key that orders checkpoints latest first, with unreadable ones last."""
-    manifest = listed.manifest
-    if manifest is None:
-        return 1, 0, 0, 0, listed.path.name
-    return 0, -manifest.number, -manifest.generation, -manifest.step, manifest.checkpoint
 
 
 def hash_file(path: Path) -> tuple[int, str]:

@@ -25,14 +25,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from .lineage import ancestry, group_lineages
-from .manifest import (
-    BestCheckpoint,
-    CheckpointStatus,
-    Listed,
-    Manifest,
-    readable_manifests,
-    usable_manifests,
-)
+from .listing import CheckpointStatus, Listed, readable_manifests, usable_manifests
+from .manifest import BestCheckpoint, Manifest
 from .storage import StoragePath
 
 SNAPSHOT_SHARE = 0.015

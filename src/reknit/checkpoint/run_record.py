@@ -34,7 +34,8 @@ from reknit.job.run.resume import RunRecord
 
 from .delete import has_manifest
 from .history_file import RUN_RECORDS
-from .manifest import parse_directory, term_end_path
+from .listing import term_end_path
+from .naming import parse_directory
 from .object_store import storage_path
 from .record_file import write_record
 from .storage import StoragePath, exists

@@ -192,6 +192,11 @@ class JobScaled(Event, frozen=True, tag="job.scaled"):
     # `Alert.incident` of the alert that caused the request, or empty if a user made it.
     alert: str = ""
 
+    @property
+    def is_manual(self) -> bool:
+        """Whether a user has made the request."""
+        return not self.alert
+
 
 class DrainRequested(Event, frozen=True, tag="job.drain"):
     """A request to gracefully remove a node or worker after the current training step."""

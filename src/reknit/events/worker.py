@@ -134,6 +134,11 @@ class WorkerFailed(Event, frozen=True, tag="worker.failed"):
         """Whether the attempt failed because its ranks stopped making progress."""
         return self.signature.startswith(_HANG_SIGNATURE_PREFIX)
 
+    @property
+    def is_script_failure(self) -> bool:
+        """Restart mode: whether the cause was in the script, and not external."""
+        return bool(self.signature)
+
 
 class WorkerLeasing(Event, frozen=True, tag="worker.leasing"):
     """Reports that a worker has started to process the work items of a `reknit.lease` loop.

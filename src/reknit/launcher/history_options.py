@@ -18,7 +18,7 @@ from reknit._utils.errors import UsageError
 from reknit.checkpoint.deadline import call_with_retries
 from reknit.checkpoint.history_file import read_changes
 from reknit.checkpoint.latest import candidates, rollback_target
-from reknit.checkpoint.manifest import Listed
+from reknit.checkpoint.listing import Listed
 from reknit.checkpoint.object_store import storage_path
 from reknit.events import History, HistoryRequest, JobSubmitted, StepRanges
 from reknit.job.run import history

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from reknit._utils.output import Color
-from reknit.checkpoint import manifest
+from reknit.checkpoint import naming
 from reknit.events import (
     Alert,
     CheckpointCommitted,
@@ -387,7 +387,7 @@ def _restored_line(event: CheckpointRestored, committed: int) -> tuple[str, Colo
     skipped = "".join(f"; skipped {reason}" for reason in event.skipped)
     if event.checkpoint:
         details = f"step {event.step}"
-        run = manifest.run_of(event.checkpoint)
+        run = naming.run_of(event.checkpoint)
         if run and run != event.run:
             details += f", from run {run}"
         has_different_batch_size = event.counted >= 0

@@ -12,8 +12,9 @@ from reknit.checkpoint.deadline import call_with_retries
 from reknit.checkpoint.formats.weight_files import weight_files
 from reknit.checkpoint.latest import candidates, check_formats, run_of_listed
 from reknit.checkpoint.lineage import Lineage, group_lineages, select_lineage
+from reknit.checkpoint.listing import Listed
 from reknit.checkpoint.local_cache import list_checkpoints
-from reknit.checkpoint.manifest import Listed, Manifest
+from reknit.checkpoint.manifest import Manifest
 from reknit.events import JobSubmitted
 from reknit.job.run import resume
 from reknit.job.run.resume import RunRecord

@@ -8,7 +8,8 @@ import time
 
 from harness.sandbox import Sandbox
 from harness.waiting import TIMEOUT, until
-from reknit.checkpoint.manifest import is_final_checkpoint, list_manifests
+from reknit.checkpoint.listing import list_manifests
+from reknit.checkpoint.naming import is_final_checkpoint
 from reknit.checkpoint.run_record import RunRecords
 from support.faulty_file_system import FaultyFileSystem
 from support.ring_jobs import JOB, finish

@@ -21,7 +21,7 @@ from harness.job import Job
 from harness.processes import send_signal
 from harness.sandbox import WITH_TORCH, Command, Sandbox
 from harness.waiting import until
-from reknit.checkpoint.manifest import list_manifests
+from reknit.checkpoint.listing import list_manifests
 from support.launcher_comparison import forking_torchrun
 
 STEPS, LOST_AT, SNAPSHOT_EVERY = 60, 30, 5

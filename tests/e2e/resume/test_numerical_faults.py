@@ -10,7 +10,7 @@ import pytest
 
 from harness.events import job_events
 from harness.sandbox import Command, Sandbox
-from reknit.checkpoint.manifest import list_manifests
+from reknit.checkpoint.listing import list_manifests
 from support.framework_jobs import preloading
 from support.gpu_jobs import JOB, GpuJobs, results
 from support.launcher_comparison import forking_torchrun, start

@@ -9,7 +9,7 @@ import pytest
 
 from harness.job import reknit_run
 from harness.sandbox import WITH_TORCH, Command, Sandbox, until_or_exit
-from reknit.checkpoint.manifest import list_manifests
+from reknit.checkpoint.listing import list_manifests
 from support.launcher_comparison import SCRIPTS, result_line, run, start
 
 

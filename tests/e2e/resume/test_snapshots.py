@@ -15,7 +15,7 @@ from harness.events import job_events
 from harness.job import reknit_run
 from harness.sandbox import REKNIT, WITH_TORCH, Command, Sandbox
 from harness.waiting import TIMEOUT, until
-from reknit.checkpoint.manifest import list_manifests
+from reknit.checkpoint.listing import list_manifests
 from reknit.worker.state.snapshots import header
 from reknit.worker.state.snapshots.file import DATA_OFFSET
 from support.framework_jobs import preloading

@@ -17,7 +17,7 @@ from harness.job import reknit_run
 from harness.sandbox import WITH_TORCH, Command, Sandbox
 from harness.waiting import TIMEOUT, until
 from reknit.checkpoint.chunks import verify
-from reknit.checkpoint.manifest import list_manifests
+from reknit.checkpoint.listing import list_manifests
 from support.launcher_comparison import forking_torchrun, result_line, run, run_in_sequence, start
 
 JOB = "stopped"

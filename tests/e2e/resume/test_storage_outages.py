@@ -14,7 +14,7 @@ import reknit
 from harness.events import job_events
 from harness.sandbox import REKNIT, WITH_TORCH, Command, Sandbox, until_or_exit
 from reknit.checkpoint.chunks import verify
-from reknit.checkpoint.manifest import list_manifests
+from reknit.checkpoint.listing import list_manifests
 from support.faulty_file_system import FaultyFileSystem, mount_or_skip
 from support.launcher_comparison import start
 

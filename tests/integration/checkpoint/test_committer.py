@@ -11,7 +11,7 @@ import pytest
 
 from harness.waiting import TIMEOUT
 from reknit._utils.atomic_file import DurableFile
-from reknit.checkpoint.manifest import list_manifests
+from reknit.checkpoint.listing import list_manifests
 from reknit.checkpoint.policy import find_deletable
 from reknit.checkpoint.restore import read_checkpoint
 from reknit.checkpoint.run_record import RunRecords

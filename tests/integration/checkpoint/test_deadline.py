@@ -14,7 +14,8 @@ from reknit._utils.errors import CheckpointError, StoreUnreachable
 from reknit.checkpoint.chunks import verify
 from reknit.checkpoint.deadline import call_with_retries, list_within
 from reknit.checkpoint.latest import read_latest
-from reknit.checkpoint.manifest import MANIFEST, list_manifests, read_manifest
+from reknit.checkpoint.listing import list_manifests
+from reknit.checkpoint.manifest import MANIFEST, read_manifest
 from support.checkpoints import JOB, RUN, save
 
 

@@ -16,6 +16,7 @@ from reknit._utils.errors import CheckpointError, StoreUnreachable, UsageError
 from reknit.checkpoint.chunks import verify
 from reknit.checkpoint.commit import commit
 from reknit.checkpoint.latest import read_latest
+from reknit.checkpoint.listing import list_manifests
 from reknit.checkpoint.local_cache import (
     commit_locally,
     describe_location,
@@ -26,7 +27,7 @@ from reknit.checkpoint.local_cache import (
     prune_cache,
 )
 from reknit.checkpoint.lookup import find
-from reknit.checkpoint.manifest import Manifest, list_manifests, read_manifest
+from reknit.checkpoint.manifest import Manifest, read_manifest
 from reknit.checkpoint.object_store import ObjectPath, storage_path
 from reknit.checkpoint.storage import KEPT_CLAIMS, claim
 from reknit.checkpoint.stored_data import StoredData

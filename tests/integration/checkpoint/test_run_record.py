@@ -13,14 +13,8 @@ from reknit._utils.errors import CheckpointError, UnsupportedFormat, UsageError
 from reknit.checkpoint import run_record
 from reknit.checkpoint.commit import commit
 from reknit.checkpoint.latest import candidates
-from reknit.checkpoint.manifest import (
-    FORMAT,
-    INDEX_NUMBER,
-    Manifest,
-    StoredFile,
-    list_manifests,
-    write_manifest,
-)
+from reknit.checkpoint.listing import list_manifests
+from reknit.checkpoint.manifest import FORMAT, INDEX_NUMBER, Manifest, StoredFile, write_manifest
 from reknit.checkpoint.object_store import storage_path
 from reknit.checkpoint.run_record import Fenced, RunRecords
 from reknit.events import Continuation, JobSubmitted

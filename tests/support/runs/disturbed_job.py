@@ -8,7 +8,7 @@ from pathlib import Path
 
 from harness.sandbox import Command, Sandbox
 from harness.waiting import TIMEOUT, until
-from reknit.checkpoint.manifest import list_manifests
+from reknit.checkpoint.listing import list_manifests
 from support.faulty_file_system import FaultyFileSystem
 from support.ring_jobs import JOB
 

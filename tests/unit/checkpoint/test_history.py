@@ -11,8 +11,9 @@ import pytest
 from reknit._utils.errors import UsageError
 from reknit.checkpoint.history_file import change_path
 from reknit.checkpoint.latest import candidates
+from reknit.checkpoint.listing import list_manifests
 from reknit.checkpoint.lookup import find_listed
-from reknit.checkpoint.manifest import Manifest, StoredFile, list_manifests, write_manifest
+from reknit.checkpoint.manifest import Manifest, StoredFile, write_manifest
 from reknit.checkpoint.record_file import write_record
 from reknit.cli.commands.checkpoints import ls
 from reknit.config.settings import CheckpointSettings

@@ -9,7 +9,8 @@ import pytest
 from reknit._utils.errors import CheckpointError, UsageError
 from reknit.checkpoint.latest import candidates, read_latest
 from reknit.checkpoint.lineage import ancestry, group_lineages, select_lineage
-from reknit.checkpoint.manifest import Listed, Manifest, StoredFile, write_manifest
+from reknit.checkpoint.listing import Listed
+from reknit.checkpoint.manifest import Manifest, StoredFile, write_manifest
 from reknit.events import JobSubmitted
 from reknit.job.run.resume import RunRecord
 from reknit.launcher.starting_point import choose_starting_point

@@ -14,6 +14,7 @@ import pytest
 from reknit._utils.errors import CheckpointError, UnsupportedFormat
 from reknit.checkpoint.chunks import verify
 from reknit.checkpoint.delete import delete
+from reknit.checkpoint.listing import list_manifests
 from reknit.checkpoint.manifest import (
     FORMAT,
     MANIFEST,
@@ -23,7 +24,6 @@ from reknit.checkpoint.manifest import (
     decode_manifest,
     encode_manifest,
     file_numbers,
-    list_manifests,
     read_manifest,
     write_manifest,
 )

@@ -12,7 +12,8 @@ import msgspec
 import pytest
 from hypothesis import given
 
-from reknit.checkpoint.manifest import CheckpointStatus, Listed, Manifest, StoredFile
+from reknit.checkpoint.listing import CheckpointStatus, Listed
+from reknit.checkpoint.manifest import Manifest, StoredFile
 from reknit.checkpoint.policy import (
     best_so_far,
     find_deletable,

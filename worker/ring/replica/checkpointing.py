@@ -20,15 +20,8 @@ import msgspec
 import xxhash
 
 from reknit._utils.errors import StateError
-from reknit.checkpoint.manifest import (
-    INDEX_NUMBER,
-    Manifest,
-    assign,
-    checkpoint_id,
-    file_numbers,
-    is_final_checkpoint,
-    run_of,
-)
+from reknit.checkpoint.manifest import INDEX_NUMBER, Manifest, assign, file_numbers
+from reknit.checkpoint.naming import checkpoint_id, is_final_checkpoint, run_of
 from reknit.checkpoint.policy import metric_of
 from reknit.checkpoint.tensor_layout import chunk_count, chunk_span
 from reknit.events import (

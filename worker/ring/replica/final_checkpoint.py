@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from typing import NamedTuple
 
-from reknit.checkpoint.manifest import final_checkpoint_id, run_of
+from reknit.checkpoint.naming import final_checkpoint_id, run_of
 from reknit.events import (
     AgentLeft,
     CheckpointCommitted,

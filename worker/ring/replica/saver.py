@@ -11,13 +11,9 @@ from pathlib import Path
 
 from reknit._utils.errors import CheckpointError
 from reknit.checkpoint.latest import candidates
-from reknit.checkpoint.manifest import (
-    Manifest,
-    checkpoint_id,
-    file_numbers,
-    list_manifests,
-    saver_claim_name,
-)
+from reknit.checkpoint.listing import list_manifests
+from reknit.checkpoint.manifest import Manifest, file_numbers
+from reknit.checkpoint.naming import checkpoint_id, saver_claim_name
 from reknit.checkpoint.object_store import ObjectPath, storage_path
 from reknit.checkpoint.storage import StoragePath
 from reknit.checkpoint.tensor_layout import chunk_count

@@ -24,10 +24,8 @@ from reknit.checkpoint.deadline import RETRY_PAUSE, in_background
 from reknit.checkpoint.delete import has_manifest
 from reknit.checkpoint.latest import candidates
 from reknit.checkpoint.local_cache import commit_locally, list_checkpoints, mark_uploaded
-from reknit.checkpoint.manifest import (
-    Manifest,
-    is_saver_checkpoint,
-)
+from reknit.checkpoint.manifest import Manifest
+from reknit.checkpoint.naming import is_saver_checkpoint
 from reknit.checkpoint.object_store import storage_path
 from reknit.checkpoint.policy import metric_of
 from reknit.checkpoint.reports import (

@@ -8,7 +8,8 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 from reknit._utils.errors import CheckpointError
-from reknit.checkpoint.manifest import Manifest, StoredFile, directory_name, draft_manifest
+from reknit.checkpoint.manifest import Manifest, StoredFile, draft_manifest
+from reknit.checkpoint.naming import directory_name
 from reknit.checkpoint.policy import best_so_far, latest_regular
 from reknit.checkpoint.reports import Report
 from reknit.events import Terms

@@ -15,7 +15,8 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from reknit._utils import msgpack_codec
-from reknit.checkpoint.manifest import INDEX_NUMBER, checkpoint_id
+from reknit.checkpoint.manifest import INDEX_NUMBER
+from reknit.checkpoint.naming import checkpoint_id
 from reknit.checkpoint.object_store import storage_path
 from reknit.checkpoint.tensor_layout import chunk_count
 from reknit.config.child_process_env import RunContext

@@ -19,16 +19,11 @@ from reknit._utils.errors import CheckpointError, UsageError
 from reknit._utils.formatting import format_bytes, format_count, format_names
 from reknit.checkpoint.chunks import verify as verify_files
 from reknit.checkpoint.delete import delete
+from reknit.checkpoint.listing import Listed, list_manifests
 from reknit.checkpoint.local_cache import describe_location, fetch, list_checkpoints
 from reknit.checkpoint.lookup import LATEST, JobLocation, find, find_listed
-from reknit.checkpoint.manifest import (
-    MANIFEST,
-    PIN,
-    Listed,
-    Manifest,
-    list_manifests,
-    parse_directory,
-)
+from reknit.checkpoint.manifest import MANIFEST, PIN, Manifest
+from reknit.checkpoint.naming import parse_directory
 from reknit.checkpoint.policy import find_dependent_run, find_kept_for_spikes
 from reknit.checkpoint.storage import is_address
 from reknit.checkpoint.tensor_layout import Entry

@@ -10,7 +10,8 @@ import signal
 from harness.sandbox import Sandbox, kill_control_plane
 from harness.waiting import TIMEOUT
 from reknit.checkpoint.chunks import verify
-from reknit.checkpoint.manifest import Manifest, list_manifests
+from reknit.checkpoint.listing import list_manifests
+from reknit.checkpoint.manifest import Manifest
 from reknit.job.run.terms import SUPERSEDED
 from support.runs.probes import TRAINING, poll, steps_done, wait_for_steps
 

@@ -12,7 +12,7 @@ import pytest
 from harness.events import job_events
 from harness.sandbox import Command, Sandbox
 from harness.waiting import TIMEOUT
-from reknit.checkpoint.manifest import list_manifests
+from reknit.checkpoint.listing import list_manifests
 from support.runs.probes import (
     TRAINING,
     committed_steps,

@@ -12,7 +12,8 @@ import pytest
 
 from harness.sandbox import Sandbox, kill_control_plane
 from harness.waiting import TIMEOUT
-from reknit.checkpoint.manifest import Manifest, list_manifests
+from reknit.checkpoint.listing import list_manifests
+from reknit.checkpoint.manifest import Manifest
 from reknit.checkpoint.object_store import storage_path
 from support.runs.probes import TRAINING, events, poll, steps_done, wait_for_steps
 

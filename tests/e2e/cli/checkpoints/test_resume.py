@@ -13,7 +13,8 @@ from harness.events import job_events
 from harness.processes import kill
 from harness.sandbox import WITHOUT_TORCH, Command, Sandbox
 from harness.waiting import TIMEOUT
-from reknit.checkpoint.manifest import Manifest, StoredFile, list_manifests, write_manifest
+from reknit.checkpoint.listing import list_manifests
+from reknit.checkpoint.manifest import Manifest, StoredFile, write_manifest
 from reknit.config import child_process_env
 from support.runs.probes import (
     GATED,

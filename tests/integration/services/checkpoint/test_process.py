@@ -9,7 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from reknit.checkpoint.manifest import MANIFEST, PIN, list_manifests, saver_claim_name
+from reknit.checkpoint.listing import list_manifests
+from reknit.checkpoint.manifest import MANIFEST, PIN
+from reknit.checkpoint.naming import saver_claim_name
 from reknit.checkpoint.run_record import RunRecords
 from reknit.config.child_process_env import Endpoint
 from reknit.events import (

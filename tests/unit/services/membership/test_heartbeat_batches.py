@@ -7,7 +7,8 @@ from __future__ import annotations
 from reknit.bus.service_runner.service import ReducerInput, Tick
 from reknit.events import NodeHeartbeat
 from reknit.services.membership.decide import HEARTBEAT_BATCH, decide
-from reknit.services.membership.state import MembershipState, node_key
+from reknit.services.membership.local_state import node_key
+from reknit.services.membership.state import MembershipState
 
 
 def test_observations_are_copied_once_per_batch() -> None:

@@ -6,7 +6,8 @@ import pytest
 
 from reknit.events import Member, RingBroken, Terms, WorkerExited, WorkerRegistered, WorldChanged
 from reknit.services.membership import tracing
-from reknit.services.membership.state import LocalObservations, LogState
+from reknit.services.membership.local_state import LocalObservations
+from reknit.services.membership.state import LogState
 
 MEMBERS = tuple(Member(worker=w, incarnation=1, node=w, pid=1, address="h:1") for w in "abc")
 BREAK = RingBroken(
@@ -104,5 +105,5 @@ def test_trace_starts_at_earliest_recent_evidence() -> None:
         tracing.record_trace_cause(
             HEALTHY, LocalObservations(), unknown, "", 1000.0
         ).trace_started_at
-        == 0.0
+        is None
     )

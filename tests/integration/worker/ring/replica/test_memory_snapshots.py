@@ -10,7 +10,7 @@ import msgspec
 import pytest
 import torch
 
-from reknit.checkpoint.manifest import list_manifests
+from reknit.checkpoint.listing import list_manifests
 from reknit.config.child_process_env import AgentContext, Endpoint, WorkerContext
 from reknit.worker.agent.decision.actions import Fork
 from reknit.worker.agent.snapshot_store import SnapshotStore

@@ -7,8 +7,9 @@ from __future__ import annotations
 import itertools
 
 from reknit.events import AgentJoined, NodeHeartbeat
+from reknit.services.membership.local_state import LocalObservations
 from reknit.services.membership.observations import apply_heartbeats
-from reknit.services.membership.state import LocalObservations, LogState
+from reknit.services.membership.state import LogState
 from reknit.services.membership.topology import Topology
 from support.membership.fake_cluster import FakeCluster
 

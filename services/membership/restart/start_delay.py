@@ -1,0 +1,102 @@
+"""Decides whether an attempt that has enough ready nodes (a quorum) waits for further nodes.
+
+Each node that misses the start would cost another restart. In this module, `ready` is the set of
+nodes that could start ranks now, and `selected` is the subset that the attempt would use. All
+functions are pure.
+"""
+
+from __future__ import annotations
+
+from reknit.services.membership.attempts import Attempt
+from reknit.services.membership.local_state import LocalObservations
+from reknit.services.membership.observations import quarantined_nodes
+from reknit.services.membership.state import LogState, MembershipState
+
+from . import (
+    growth,
+    health,
+    missing_nodes,
+    node_selection,
+)
+from .missing_nodes import RETURN_TIMEOUT, live_nodes
+
+
+def awaits_more_nodes(
+    state: MembershipState, ready: set[str], selected: set[str], now: float
+) -> bool:
+    """Return whether an attempt that could start should wait for further nodes.
+
+    The first attempt waits for any node that may still join, and later attempts only for known
+    nodes. The waits for health checks need no timeout here, because the agents enforce it.
+    """
+    previous = state.log_state.attempts.latest
+    if previous is None:
+        return _awaits_first_nodes(state, ready, now)
+
+    returning = _returning_nodes(state, previous, selected, now)
+    if returning & health.being_checked(state.log_state.attempts):
+        return True
+    are_prepared = all(_is_prepared(state.local, node, ready, selected) for node in returning)
+    if not are_prepared and _seconds_since_quorum(state, now) < RETURN_TIMEOUT:
+        return True
+    return _awaits_known_nodes(state, previous, ready, now)
+
+
+def _awaits_first_nodes(state: MembershipState, ready: set[str], now: float) -> bool:
+    """Return whether a first attempt below the maximum size awaits arrivals or health checks."""
+    log_state = state.log_state
+    if len(ready) >= _max_node_count(log_state):
+        return False
+    unchecked = health.being_checked(log_state.attempts) & live_nodes(log_state, state.local, now)
+    return _is_last_call(state, now) or bool(unchecked)
+
+
+def _returning_nodes(
+    state: MembershipState, previous: Attempt, selected: set[str], now: float
+) -> set[str]:
+    """Return the nodes of the previous attempt that should run again or supply a snapshot.
+
+    A waiting node is ready before the nodes that have just stopped their ranks. If the attempt
+    started without them, they would cause another restart as soon as they are ready, and the two
+    groups would alternate forever.
+    """
+    survivors = previous.nodes - previous.lost.keys() - growth.withheld_nodes(state.log_state)
+    holders = missing_nodes.snapshot_holders(state.log_state, state.local, selected)
+    return _unquarantined_nodes(state, now) & (survivors | holders)
+
+
+def _is_prepared(local: LocalObservations, node: str, ready: set[str], selected: set[str]) -> bool:
+    """Return whether a node can start ranks, or serve its snapshot at a known address."""
+    if node not in ready:
+        return False
+    return node in selected or node in local.snapshot_addresses
+
+
+def _awaits_known_nodes(
+    state: MembershipState, previous: Attempt, ready: set[str], now: float
+) -> bool:
+    """Return whether a restart could use known nodes that may become ready during the last call."""
+    # Nodes of the previous attempt may not have found a new event log yet.
+    unregistered = previous.nodes - state.log_state.nodes.keys()
+    known = _unquarantined_nodes(state, now) | unregistered
+    expected = min(_max_node_count(state.log_state), len(known))
+    return _is_last_call(state, now) and len(ready) < expected
+
+
+def _unquarantined_nodes(state: MembershipState, now: float) -> set[str]:
+    live = live_nodes(state.log_state, state.local, now)
+    return live - quarantined_nodes(state.log_state, state.local, now).keys()
+
+
+def _max_node_count(log_state: LogState) -> int:
+    return node_selection.permitted_node_counts(log_state)[-1]
+
+
+def _is_last_call(state: MembershipState, now: float) -> bool:
+    """Return whether the grace period for further nodes, which follows the quorum, still lasts."""
+    return _seconds_since_quorum(state, now) < state.log_state.settings.last_call
+
+
+def _seconds_since_quorum(state: MembershipState, now: float) -> float:
+    ready_since = state.local.ready_since
+    return 0.0 if ready_since is None else now - ready_since
