@@ -18,7 +18,13 @@ from reknit._utils import log
 from reknit._utils.background_tasks import Tasks
 from reknit._utils.errors import UsageError
 from reknit.bus.bus import Bus
-from reknit.bus.service_runner.service import Runner, Service, run_process, run_service
+from reknit.bus.service_runner.service import (
+    HistoryHooks,
+    Runner,
+    Service,
+    run_process,
+    run_service,
+)
 from reknit.config.child_process_env import ENDPOINT, Endpoint, from_env
 from reknit.config.resolve import from_environment
 from reknit.config.settings import MonitorSettings
@@ -37,7 +43,7 @@ from .notifications.notification import Notification
 from .providers.provider import ProviderRequest
 from .providers.provision import Provisioner
 from .recovery_trace import RecoveryTrace
-from .state import View, with_history
+from .state import View, mark_abridged, with_history
 
 _log = log.get("monitor")
 
@@ -92,7 +98,7 @@ async def _run() -> None:
             Status(job), has_provider=bool(provision), instance_id=instance_id
         ),
         decide=decide,
-        with_history=with_history,
+        history=HistoryHooks(mark_abridged=mark_abridged, merge=with_history),
         tick=0.25,
         is_quiet=is_quiet,
         quiet_tick=QUIET_TICK,

@@ -298,14 +298,17 @@ def with_event(view: View, event: Event, item: ReducerInput) -> View:
     )
 
 
-def with_history(view: View, complete: View | None) -> View:
+def mark_abridged(view: View) -> View:
+    """Record that the figures which need the whole log are incomplete until `with_history`."""
+    return dataclasses.replace(view, is_abridged=True)
+
+
+def with_history(view: View, complete: View) -> View:
     """Return the monitor's state with the figures that need the whole log.
 
     At startup, the monitor replays an abridged log. `complete` is the state from a separate replay
-    of the whole log, or None while that replay is in progress.
+    of the whole log.
     """
-    if complete is None:
-        return dataclasses.replace(view, is_abridged=True)
     past = complete.status
     nodes = {
         name: dataclasses.replace(node, restarts=past.nodes.get(name, node).restarts)

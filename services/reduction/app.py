@@ -97,7 +97,7 @@ class _Service:
                     self._on_event, job=self._context.job, areas=("job", "reduction")
                 )
                 self._live = True
-                self._bus.on_new_log.append(self._forget_run)
+                self._bus.add_new_log_callback(self._forget_run)
                 self._offer()
                 if self._error is None:
                     _log.info("ready", job=self._context.job, address=self._server.address)

@@ -274,7 +274,7 @@ class Agent:
 
         self._event_log = bus.event_log_id
         self._ranks.use_event_log(self._event_log)
-        bus.on_new_log.append(bus.discard_unsent)
+        bus.add_new_log_callback(bus.discard_unsent)
         seq = await bus.publish(context.job, self._registration(bus, is_reregistration=False))
         self._state = replace(self._state, joined_seq=seq)
         self._update_last_will(seq)

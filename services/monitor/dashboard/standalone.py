@@ -58,7 +58,7 @@ async def _run(job: str, exited: list[str], *, live: bool) -> None:
     def on_heartbeat(_job: str, heartbeat: AnyHeartbeat) -> None:
         views[job] = flush_heartbeats(with_heartbeat(views[job], heartbeat, time.monotonic()))
 
-    bus.on_new_log.append(
+    bus.add_new_log_callback(
         lambda: views.update({job: View(Status(job), clock_offset=bus.clock_offset)})
     )
     await bus.follow(on_event, job=job)

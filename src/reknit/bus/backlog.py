@@ -1,5 +1,17 @@
 """Reads the stored events and ledger records as one sequence, which may be abridged.
 
+An *abridged* read keeps startup fast in a long job. The last `RECENT_MESSAGES` of each stream are
+*recent*, and the read keeps these messages:
+
+    periodic events   Only the recent ones. For the `STANDING_KINDS`, whose latest value remains in
+                      effect, it also keeps each job's latest event.
+    ledger records    The recent ones, and each job's latest record.
+    lasting events    All other events, except those of *settled* attempts in restart mode, whose
+                      failures no longer affect a decision. A `Cut` marks where those attempts end.
+
+For example, if a job has a submission and 1,000 ledger records, an abridged read delivers the
+submission and the last 256 records.
+
 See docs/design/event-log.md.
 """
 
@@ -9,6 +21,7 @@ import contextlib
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from reknit._utils.errors import LogReplaced, ReknitError
 from reknit.events import JobSubmitted
@@ -28,11 +41,23 @@ from .jetstream import StoredMessage
 from .streams import belongs_to, precedes
 
 RECENT_MESSAGES = 256
-"""The number of messages at the end of each stream from which an abridged read omits nothing."""
+"""The number of messages at the end of each stream that count as recent."""
+
+_FIRST_SEQ = 1
+_KEEP_ALL_ATTEMPTS = Cut(last_settled=_FIRST_SEQ, first_needed=_FIRST_SEQ)
+# The factor by which each round of the search for a cut extends further into the past.
+_SEARCH_GROWTH = 8
+
+
+class _Selection(NamedTuple):
+    """The messages that a part of a read has kept, and whether it may have omitted any."""
+
+    messages: list[StoredMessage]
+    is_abridged: bool
 
 
 @dataclass(frozen=True, slots=True)
-class StreamPosition:
+class ReadPosition:
     """The sequence number up to which one incarnation of a stream has been read."""
 
     stream: str
@@ -40,27 +65,33 @@ class StreamPosition:
 
     def next_in(self, stream: EventLog) -> int:
         """Return the sequence number at which a reader continues."""
-        return self.seq + 1 if stream.name == self.stream else 1
+        return self.seq + 1 if stream.name == self.stream else _FIRST_SEQ
+
+    @property
+    def first_recent(self) -> int:
+        """The sequence number of the first recent message, if the stream ends here."""
+        return max(_FIRST_SEQ, self.seq - RECENT_MESSAGES + 1)
+
+    @property
+    def has_old_messages(self) -> bool:
+        """Whether a stream that ends here is long enough to be abridged."""
+        return self.seq > RECENT_MESSAGES
 
 
 class Backlog:
     """One read of the stored messages that match some subject filters.
 
-    An abridged read keeps startup fast in a long job. It omits old periodic events, old ledger
-    records and the settled attempts of restart mode. Each job keeps its latest ledger record and
-    its latest event of each of the `STANDING_KINDS`, regardless of their age.
-
     Attributes:
         log_end: The end of the event log, once `find_end` or `read` has returned.
-        ledger_end: The end of the sample ledger. Its `seq` stays 0 unless the filters select it.
+        ledger_end: The same for the sample ledger, if `selects_records` is true.
         is_abridged: Whether `read` may have omitted events.
     """
 
     def __init__(
         self, event_log: EventLog, ledger: EventLog, filters: Sequence[str], deadline: float
     ) -> None:
-        self.log_end = StreamPosition(event_log.name, 0)
-        self.ledger_end = StreamPosition(ledger.name, 0)
+        self.log_end = ReadPosition(event_log.name, 0)
+        self.ledger_end = ReadPosition(ledger.name, 0)
         self.is_abridged = False
         self._event_log = event_log
         self._ledger = ledger
@@ -68,18 +99,23 @@ class Backlog:
         self._record_filters = narrow(filters, [LEDGER_KIND])
         self._deadline = deadline
 
+    @property
+    def selects_records(self) -> bool:
+        """Whether the filters match ledger records."""
+        return bool(self._record_filters)
+
     async def find_end(self) -> None:
         """Look up the end of both streams.
 
         The ledger's end is read last, so that it covers every record that precedes an event.
         """
         self.log_end = await self._end_of(self._event_log)
-        if self._record_filters:
+        if self.selects_records:
             self.ledger_end = await self._end_of(self._ledger)
 
-    async def _end_of(self, stream: EventLog) -> StreamPosition:
+    async def _end_of(self, stream: EventLog) -> ReadPosition:
         state = await stream.ensure(self._deadline)
-        return StreamPosition(stream.name, state.last_seq)
+        return ReadPosition(stream.name, state.last_seq)
 
     async def read(self, sink: Callable[[StoredMessage], None], *, abridged: bool) -> None:
         """Call `sink` with the messages in order.
@@ -90,8 +126,12 @@ class Backlog:
             LogReplaced: If the broker loses its event log meanwhile.
         """
         await self.find_end()
-        first_event = _first_recent(self.log_end) if abridged else 1
-        events = deque(await self._read_events(first_event))
+        if abridged and self.log_end.has_old_messages:
+            selection = await self._read_abridged_events()
+        else:
+            selection = await self._read_all_events()
+        self.is_abridged = selection.is_abridged
+        events = deque(_in_order(selection.messages, self.log_end))
 
         def merge(record: StoredMessage) -> None:
             if not self._includes(record):
@@ -100,11 +140,14 @@ class Backlog:
                 sink(events.popleft())
             sink(record)
 
-        if self.ledger_end.seq:
-            first = _first_recent(self.ledger_end) if abridged else 1
-            omitted = await self._latest_omitted(self._ledger, self._record_filters, events, first)
-            for record in omitted:
-                merge(record)
+        if self.selects_records and self.ledger_end.seq >= _FIRST_SEQ:
+            first = _FIRST_SEQ
+            if abridged and self.ledger_end.has_old_messages:
+                first = self.ledger_end.first_recent
+                old = await self._latest_old(self._ledger, self._record_filters, events, first)
+                self.is_abridged |= old.is_abridged
+                for record in old.messages:
+                    merge(record)
             with contextlib.suppress(LogReplaced):  # The events are valid without the ledger.
                 await self._ledger.read(self._record_filters, merge, self._deadline, from_seq=first)
 
@@ -121,29 +164,61 @@ class Backlog:
             return False
         return record.seq <= self.ledger_end.seq and belongs_to(record, self.log_end.stream)
 
-    async def _read_events(self, first_recent: int) -> list[StoredMessage]:
-        """Return the events in order, abridged unless `first_recent` is the start of the log."""
+    async def _read_all_events(self) -> _Selection:
         events: list[StoredMessage] = []
-        if first_recent == 1:
-            await self._event_log.read(self._filters, events.append, self._deadline)
-        else:
-            events = await self._read_lasting_events()
-            if periodic := narrow(self._filters, PERIODIC_KINDS):
-                self.is_abridged |= any(event.seq < first_recent for event in events)
-                await self._event_log.read(
-                    periodic, events.append, self._deadline, from_seq=first_recent
-                )
-            standing = narrow(self._filters, STANDING_KINDS)
-            events += await self._latest_omitted(self._event_log, standing, events, first_recent)
-        return self._in_order(events)
+        await self._event_log.read(self._filters, events.append, self._deadline)
+        return _Selection(events, is_abridged=False)
 
-    async def _read_lasting_events(self) -> list[StoredMessage]:
-        """Return the non-periodic events, except those of settled attempts in restart mode."""
-        filters = without(self._filters, PERIODIC_KINDS)
+    async def _read_abridged_events(self) -> _Selection:
+        """Return the lasting, recent and standing events, in no particular order."""
+        first_recent = self.log_end.first_recent
+        reader = _LastingEventReader(self._event_log, self.log_end, self._deadline)
+        events, is_abridged = await reader.read(without(self._filters, PERIODIC_KINDS))
+        if periodic := narrow(self._filters, PERIODIC_KINDS):
+            # Only a job that has old events can have old periodic events.
+            is_abridged |= any(event.seq < first_recent for event in events)
+            await self._event_log.read(
+                periodic, events.append, self._deadline, from_seq=first_recent
+            )
+        standing = narrow(self._filters, STANDING_KINDS)
+        old = await self._latest_old(self._event_log, standing, events, first_recent)
+        return _Selection(events + old.messages, is_abridged or old.is_abridged)
+
+    async def _latest_old(
+        self,
+        stream: EventLog,
+        filters: Sequence[str],
+        events: Iterable[StoredMessage],
+        first_recent: int,
+    ) -> _Selection:
+        """Return the latest message per filter and per job in `events`, unless it is recent."""
+        job_filters: set[str] = set()
+        for subject in {event.subject for event in events}:
+            job, _area = job_and_area(subject)
+            job_filters.update(_for_job(filters, job))
+
+        replies = [await stream.last(subject, self._deadline) for subject in job_filters]
+        latest = [message for message in replies if message is not None]
+        old = [message for message in latest if message.seq < first_recent]
+        old.sort(key=lambda message: message.seq)
+        # Any matching message may have predecessors that the read omits.
+        return _Selection(old, is_abridged=bool(latest))
+
+
+class _LastingEventReader:
+    """Reads non-periodic events up to `log_end`, and skips the settled attempts of each job."""
+
+    def __init__(self, event_log: EventLog, log_end: ReadPosition, deadline: float) -> None:
+        self._event_log = event_log
+        self._log_end = log_end
+        self._deadline = deadline
+
+    async def read(self, filters: Sequence[str]) -> _Selection:
+        """Return the events that match `filters`, in no particular order."""
         worlds = narrow(filters, ["world.changed"])
         submissions = narrow(filters, ["job.submitted"])
-        if not (worlds and submissions):
-            return await self._fetch(filters)
+        if not (worlds and submissions):  # A cut is derived from these events.
+            return _Selection(await self._fetch(filters), is_abridged=False)
 
         runs = _decode(await self._fetch(submissions))
         ring_jobs = {
@@ -154,16 +229,12 @@ class Backlog:
         restart_jobs = {run.job for run in runs} - ring_jobs
         cuts = {job: await self._find_cut(_for_job(worlds, job)) for job in restart_jobs}
         if not any(cuts.values()):
-            return await self._fetch(filters)
+            return _Selection(await self._fetch(filters), is_abridged=False)
 
-        self.is_abridged = True
         events = await self._fetch(without(filters, ATTEMPT_KINDS))
         for job in (*ring_jobs, *cuts):
-            cut = cuts.get(job)
-            if cut is None:
-                cut = Cut(last_settled=1, first_needed=1)  # Omits nothing.
-            events += await self._fetch_attempts(filters, job, cut)
-        return events
+            events += await self._fetch_attempts(filters, job, cuts.get(job) or _KEEP_ALL_ATTEMPTS)
+        return _Selection(events, is_abridged=True)
 
     async def _fetch_attempts(
         self, filters: Sequence[str], job: str, cut: Cut
@@ -187,54 +258,25 @@ class Backlog:
         """Search backward from the end of the event log for a job's last settled attempt."""
         length = RECENT_MESSAGES
         cut = None
-        while cut is None and length < self.log_end.seq:
-            length *= 8
-            worlds = await self._fetch(world_filters, max(1, self.log_end.seq - length))
+        while cut is None and length < self._log_end.seq:
+            length *= _SEARCH_GROWTH
+            worlds = await self._fetch(world_filters, max(_FIRST_SEQ, self._log_end.seq - length))
             cut = find_cut(_decode(worlds))
         return cut
 
-    async def _fetch(self, filters: Sequence[str], from_seq: int = 1) -> list[StoredMessage]:
+    async def _fetch(
+        self, filters: Sequence[str], from_seq: int = _FIRST_SEQ
+    ) -> list[StoredMessage]:
         events: list[StoredMessage] = []
         for group in self._event_log.group_filters(filters):
             await self._event_log.read(group, events.append, self._deadline, from_seq=from_seq)
-        return self._in_order(events)
-
-    def _in_order(self, events: Iterable[StoredMessage]) -> list[StoredMessage]:
-        included = [event for event in events if event.seq <= self.log_end.seq]
-        return sorted(included, key=lambda event: event.seq)
-
-    async def _latest_omitted(
-        self,
-        stream: EventLog,
-        filters: Sequence[str],
-        events: Iterable[StoredMessage],
-        first_recent: int,
-    ) -> list[StoredMessage]:
-        """Return the latest message per filter and per job in `events`, unless it is recent.
-
-        This also sets `is_abridged` if any message matches, because earlier ones may be skipped.
-        """
-        if first_recent == 1:
-            return []
-
-        job_filters: set[str] = set()
-        for subject in {event.subject for event in events}:
-            job, _area = job_and_area(subject)
-            job_filters.update(_for_job(filters, job))
-
-        omitted = []
-        for subject in job_filters:
-            latest = await stream.last(subject, self._deadline)
-            if latest is None:
-                continue
-            self.is_abridged = True
-            if latest.seq < first_recent:
-                omitted.append(latest)
-        return sorted(omitted, key=lambda message: message.seq)
+        return _in_order(events, self._log_end)
 
 
-def _first_recent(end: StreamPosition) -> int:
-    return max(1, end.seq - RECENT_MESSAGES + 1)
+def _in_order(events: Iterable[StoredMessage], end: ReadPosition) -> list[StoredMessage]:
+    """Sort events, and drop those that were stored after `end`."""
+    included = [event for event in events if event.seq <= end.seq]
+    return sorted(included, key=lambda event: event.seq)
 
 
 def _kind(event: StoredMessage) -> str:

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import enum
 import math
 import time
 from collections import Counter
@@ -49,7 +50,6 @@ from reknit.events.subjects import (
     ROOT,
     heartbeat_subject,
     job_and_area,
-    narrow,
     valid_name,
 )
 
@@ -57,21 +57,29 @@ from .backlog import Backlog
 from .connection import Connection, RequestError, Subscriber
 from .envelope import Received, decode_event, encode_event
 from .event_log import EventLog
-from .follow import LogSubscription, MergedSubscription, subjects
+from .follow import LogSubscription, subjects
 from .jetstream import StoredMessage
 from .key_login import KeyLogin
+from .merged_subscription import MergedSubscription
 from .nats_micro import ServiceDiscovery
 from .outbox import Outbox, OutboxMessage
-from .replay import is_restricted
+from .replay import PendingReads, is_restricted
 from .request_reply import RequestServer, request, request_once
 from .server_advisories import ServerAdvisories
 from .streams import LEDGER, LOG_NAME, LOG_SEQUENCE
 
-__all__ = ["Bus", "Received"]
+__all__ = ["Bus", "Received", "Start"]
 
 _SELECTORS = {*AREAS, *map(kind_of, Event.__subclasses__())} - {"heartbeat"}
 
 _log = log.get("bus")
+
+
+class Start(enum.IntEnum):
+    """The special starting points of `Bus.follow`. Sequence numbers start at 1."""
+
+    NEW = 0  # Only the messages that are published from now on.
+    BEGINNING = 1  # All stored events and ledger records, and then the new ones.
 
 
 class Bus:
@@ -88,10 +96,11 @@ class Bus:
         self.unreadable: Counter[str] = Counter()
         self._connection = connection
         self.endpoint = endpoint
-        self._event_log = EventLog(connection, replicas=endpoint.replicas)
-        self._ledger = EventLog(connection, LEDGER, replicas=endpoint.replicas)
         # The streams share one tracker, so that an election for either interrupts all reads.
-        self._ledger.reads = self._event_log.reads
+        self._reads = PendingReads()
+        replicas = endpoint.replicas or None
+        self._event_log = EventLog(connection, replicas=replicas, reads=self._reads)
+        self._ledger = EventLog(connection, LEDGER, replicas=replicas, reads=self._reads)
         self._outbox = Outbox(self._append)
         self._subscriptions: set[LogSubscription] = set()
         self._advisories = ServerAdvisories(connection)
@@ -99,12 +108,7 @@ class Bus:
         # Responds to NATS service discovery requests.
         self.micro = ServiceDiscovery(connection, self._request_server)
         self._stream_check: asyncio.Task[None] | None = None
-        # Called when the broker has a new event log. Subscriptions then deliver that log from its
-        # beginning.
-        self.on_new_log = self._event_log.on_replaced
-        self.on_new_log.append(self._restart_subscriptions)
-        # Called when the connection to the broker breaks.
-        self.on_disconnect = connection.on_lost
+        self._event_log.on_replaced.append(self._restart_subscriptions)
         connection.on_reconnect.append(self._on_reconnect)
 
     @classmethod
@@ -127,7 +131,7 @@ class Bus:
         )
         bus = cls(connection, endpoint, source)
         try:
-            await bus._advisories.elections(bus._event_log.reads.interrupt, bus._request_replays)
+            await bus._advisories.elections(bus._reads.interrupt, bus._request_replays)
             await bus._ensure_streams(deadline)
         except BaseException:
             await bus.close()
@@ -139,6 +143,21 @@ class Bus:
         # Restricted clients rely on a service to create the stream.
         if not is_restricted(self._connection):
             await self._ledger.ensure(deadline)
+
+    def add_new_log_callback(self, callback: Callable[[], object]) -> None:
+        """Call `callback` whenever the broker has a new event log.
+
+        Subscriptions then deliver that log from its beginning.
+        """
+        self._event_log.on_replaced.append(callback)
+
+    def remove_new_log_callback(self, callback: Callable[[], object]) -> None:
+        """Unregister a callback of `add_new_log_callback`."""
+        self._event_log.on_replaced.remove(callback)
+
+    def add_connection_lost_callback(self, callback: Callable[[], None]) -> None:
+        """Call `callback` whenever the connection to the broker breaks."""
+        self._connection.on_lost.append(callback)
 
     @property
     def client_id(self) -> int:
@@ -242,7 +261,7 @@ class Bus:
             try:
                 return await self._append(message, expect_last, deadline)
             except StaleWorld:
-                expect_last = await self._last_of_skipped(
+                expect_last = await self._last_undecodable_seq(
                     message.subject, expect_last or 0, deadline
                 )
                 if expect_last is None or self.event_log_id != event_log:
@@ -272,20 +291,21 @@ class Bus:
     def _stream_of(self, subject: str) -> EventLog:
         return self._ledger if subject.endswith(LEDGER_KIND) else self._event_log
 
-    async def _last_of_skipped(self, subject: str, after: int, deadline: float) -> int | None:
+    async def _last_undecodable_seq(self, subject: str, after: int, deadline: float) -> int | None:
         """Return the sequence number with which a failed compare-and-set can be retried.
 
         Subscribers skip undecodable messages, so one of them would block every later
         compare-and-set. If all messages on `subject` after sequence number `after` are undecodable,
         the result is the latest one's number, or else None.
         """
+        stream = self._stream_of(subject)
         latest = None
-        stored = await self._event_log.next(subject, after + 1, deadline)
+        stored = await stream.next(subject, after + 1, deadline)
         while stored is not None:
             if _is_decodable(stored):
                 return None
             latest = stored.seq
-            stored = await self._event_log.next(subject, latest + 1, deadline)
+            stored = await stream.next(subject, latest + 1, deadline)
         return latest
 
     def post(
@@ -355,7 +375,7 @@ class Bus:
         *,
         job: str = "*",
         areas: Sequence[str] | None = None,
-        from_seq: int = 1,
+        from_seq: Start | int = Start.BEGINNING,
         abridged: bool = False,
         timeout: float = 10.0,
     ) -> LogSubscription:
@@ -370,11 +390,11 @@ class Bus:
             areas: Event categories from `events.AREAS`, or single event types such as
                 `worker.failed`. None selects all categories except `results`, whose events are
                 large.
-            from_seq: Sequence number to start from. 0 delivers only new events. Only 1 delivers
-                stored ledger records.
-            abridged: Whether to omit old ledger records, old periodic events and the settled
-                attempts of restart mode.
-            timeout: Timeout in seconds for finding the end of the event log if `from_seq` is 0.
+            from_seq: A `Start`, or a later sequence number of the event log. Only
+                `Start.BEGINNING` delivers stored ledger records.
+            abridged: Whether `Start.BEGINNING` omits old ledger records, old periodic events and
+                the settled attempts of restart mode. See the `backlog` module.
+            timeout: Timeout in seconds for finding the end of the event log with `Start.NEW`.
         """
         filters = self._filters(job, areas)
 
@@ -391,37 +411,54 @@ class Bus:
                         exc_info=error,
                     )
 
-        has_records = bool(narrow(filters, [LEDGER_KIND]))
-        deadline = time.monotonic() + timeout if from_seq == 0 else math.inf
+        deadline = time.monotonic() + timeout if from_seq == Start.NEW else math.inf
         backlog = Backlog(self._event_log, self._ledger, filters, deadline)
-        if from_seq != 1:
-            await backlog.find_end()
-        elif has_records or abridged:
-            # If the log is replaced, the subscription below delivers the new one from its start.
-            with contextlib.suppress(LogReplaced):
-                await backlog.read(sink, abridged=abridged)
+        first_seq = await self._deliver_backlog(backlog, sink, from_seq, abridged=abridged)
 
         subscription: LogSubscription
-        if has_records:
+        if backlog.selects_records:
             subscription = MergedSubscription(
-                self._connection, self._event_log, self._ledger, filters, sink
+                self._connection, self._event_log, self._ledger, filters, sink, backlog=backlog
             )
         else:
-            subscription = LogSubscription(self._connection, self._event_log, filters, sink)
-        subscription.is_abridged = backlog.is_abridged
+            subscription = LogSubscription(
+                self._connection, self._event_log, filters, sink, is_abridged=backlog.is_abridged
+            )
         self._subscriptions.add(subscription)
-
-        if from_seq <= 1:
-            from_seq = backlog.log_end.next_in(self._event_log)
         try:
-            await subscription.start(from_seq)
-            if isinstance(subscription, MergedSubscription):
-                await subscription.records.start(backlog.ledger_end.next_in(self._ledger))
+            await subscription.start(first_seq)
         except BaseException:
             self._subscriptions.discard(subscription)
             await subscription.stop()
             raise
         return subscription
+
+    async def _deliver_backlog(
+        self,
+        backlog: Backlog,
+        sink: Callable[[StoredMessage], None],
+        from_seq: Start | int,
+        *,
+        abridged: bool,
+    ) -> int:
+        """Deliver the stored messages if they must be merged or abridged.
+
+        Returns:
+            The sequence number of the event log at which the subscription takes over.
+        """
+        match from_seq:
+            case Start.BEGINNING:
+                if backlog.selects_records or abridged:
+                    # If the log is replaced, the subscription delivers the new one from its start.
+                    with contextlib.suppress(LogReplaced):
+                        await backlog.read(sink, abridged=abridged)
+                return backlog.log_end.next_in(self._event_log)
+            case Start.NEW:
+                await backlog.find_end()
+                return backlog.log_end.next_in(self._event_log)
+            case _:
+                await backlog.find_end()  # The subscription skips the stored ledger records.
+                return from_seq
 
     async def backlog(
         self, *, job: str = "*", areas: Sequence[str] | None = None, timeout: float = 10.0

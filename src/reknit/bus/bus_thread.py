@@ -30,7 +30,7 @@ from reknit._utils.periodic import until_next_period
 from reknit.config.child_process_env import Endpoint
 from reknit.events import Event, Heartbeat
 
-from .bus import Bus, Received
+from .bus import Bus, Received, Start
 from .follow import LogSubscription
 
 # Extra seconds to wait beyond a call's own timeout before the bus thread is considered hung.
@@ -150,7 +150,7 @@ class BusThread:
         *,
         job: str = "*",
         areas: Sequence[str] | None = None,
-        from_seq: int = 1,
+        from_seq: Start | int = Start.BEGINNING,
     ) -> LogSubscription:
         """Subscribe to events, and return once `callback` has received all stored events.
 

@@ -18,24 +18,20 @@ subscribers in a cluster also replay once a minute.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import heapq
 import random
 import time
-from collections import deque
 from collections.abc import Callable, Sequence
-from functools import partial
 
 from nats.aio.msg import Msg
 
 from reknit._utils import log
 from reknit._utils.errors import ReknitError, Unauthorized
-from reknit.events.subjects import LEDGER_KIND, LIVE, ROOT, narrow, root_of
+from reknit.events.subjects import LIVE, ROOT, root_of
 
 from .connection import Connection, RequestError, Subscriber
 from .event_log import EventLog
 from .jetstream import StoredMessage, live
-from .streams import belongs_to, precedes
 
 # Maximum number of live messages to buffer during a replay. On overflow, they are read from the
 # event log instead.
@@ -44,8 +40,6 @@ _MIN_RETRY_PAUSE = 0.05
 _MAX_RETRY_PAUSE = 2.0
 # Seconds between periodic replays in a cluster.
 _REPLAY_INTERVAL = 60.0
-# Seconds for which missed events wait for the missed ledger records that may precede them.
-_LEDGER_WAIT = 1.0
 # Minimum seconds between warnings about live messages that did not come from the event log.
 _WARNING_INTERVAL = 10.0
 
@@ -66,6 +60,57 @@ def subjects(job: str, areas: Sequence[str] | None) -> list[str]:
     return filters
 
 
+class _DeliveryCursor:
+    """Tracks which events a subscription has delivered.
+
+    Filters skip sequence numbers, so a gap shows only within a subject. Suppose that a replay ended
+    at 10, and event 12 of a subject then arrived live. If event 17 names 15 as its predecessor on
+    that subject, 15 was missed. The next replay starts after 10, and skips 12 as delivered.
+
+    Attributes:
+        last: The highest delivered sequence number.
+        complete_through: No event up to this number is believed to be missing, so the next replay
+            starts after it. It is never below the end of the latest replay.
+    """
+
+    def __init__(self, delivered_through: int = 0) -> None:
+        self.last = delivered_through
+        self.complete_through = delivered_through
+        # Finished replays have delivered all matching events up to this sequence number.
+        self._replayed_through = delivered_through
+        # The latest delivered sequence number above `_replayed_through`, by subject.
+        self._delivered: dict[str, int] = {}
+
+    def is_delivered(self, stored: StoredMessage) -> bool:
+        return stored.seq <= self._delivered.get(stored.subject, self._replayed_through)
+
+    def follows_gap(self, stored: StoredMessage) -> bool:
+        """Return whether the previous event on a live message's subject was missed."""
+        if stored.previous <= self._replayed_through:
+            return False
+        return stored.previous != self._delivered.get(stored.subject)
+
+    def record_delivery(self, stored: StoredMessage) -> None:
+        self._delivered[stored.subject] = stored.seq
+        self.last = max(self.last, stored.seq)
+
+    def record_complete(self) -> None:
+        """Let the next replay skip everything that has been delivered live."""
+        self.complete_through = self.last
+
+    def record_gap(self) -> None:
+        """Make the next replay start where the previous one ended."""
+        self.complete_through = self._replayed_through
+
+    def record_replay(self, through: int) -> None:
+        """Record that a replay has finished at the sequence number `through`."""
+        self._replayed_through = max(self._replayed_through, through)
+        self.complete_through = self._replayed_through
+        self._delivered = {
+            subject: seq for subject, seq in self._delivered.items() if seq > self._replayed_through
+        }
+
+
 class LogSubscription:
     """A subscription to the event log, created by `Bus.follow`.
 
@@ -73,6 +118,10 @@ class LogSubscription:
     starts in the replay phase (`_is_replaying`), in which `_run` delivers stored events and live
     messages accumulate in `_live_buffer`. When no further replay is requested, it enters the live
     phase, in which `_drain` delivers those messages. `request_replay` returns to the replay phase.
+
+    The subclasses in `merged_subscription` extend these hooks: `_attach` connects to the source of
+    live messages, `_on_live` receives one, `_deliver` passes one message to the sink, `_drain`
+    empties the buffer, and `_catch_up` runs the replay phase.
     """
 
     def __init__(
@@ -81,6 +130,8 @@ class LogSubscription:
         event_log: EventLog,
         filters: Sequence[str],
         sink: Callable[[StoredMessage], None],
+        *,
+        is_abridged: bool = False,
     ) -> None:
         self._connection = connection
         self._event_log = event_log
@@ -90,59 +141,47 @@ class LogSubscription:
         self._task: asyncio.Task[None] | None = None
         self._stopped = False
 
-        # Sequence number of the latest event that was delivered or skipped as undecodable.
-        self.last = 0
-        # Whether old periodic events may have been omitted.
-        self.is_abridged = False
+        # Whether the backlog that preceded this subscription may have omitted events.
+        self.is_abridged = is_abridged
         # Number of times that the event log has been replayed.
         self.replay_count = 0
         # Set once the stored events of the current incarnation have been delivered.
         self.caught_up = asyncio.Event()
 
-        # Replays have delivered all matching events up to this sequence number.
-        self._replayed_through = 0
-        # The next replay starts after this sequence number. With a single broker, live messages
-        # advance it beyond `_replayed_through`, and a gap resets it to `_replayed_through`.
-        self._complete_through = 0
-        # Sequence number that the current replay has reached.
-        self._replay_position = 0
-        # Latest delivered sequence number above `_replayed_through`, by subject.
-        self._delivered: dict[str, int] = {}
+        # Each incarnation of the event log gets a new cursor.
+        self._cursor = _DeliveryCursor()
 
         # A heap of undelivered live messages: (sequence number, tiebreaker, message).
         self._live_buffer: list[tuple[int, int, StoredMessage]] = []
         self._drain_is_due = False
         self._is_replaying = True
         self._replay_requested = asyncio.Event()
-        # Counts the calls of `restart`, so that a replay of a replaced log can be ignored.
-        self._restarts = 0
         self._first_replay: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
         # These limit the warnings about live messages that did not come from the event log.
         self._foreign_count = 0
         self._foreign_logged_at = 0.0
 
+    @property
+    def last(self) -> int:
+        """The sequence number of the latest event that was delivered or skipped as undecodable."""
+        return self._cursor.last
+
     async def start(self, from_seq: int) -> None:
         """Subscribe, and return once the stored events from `from_seq` have been delivered."""
-        self._seek(max(from_seq - 1, 0))
+        self._cursor = _DeliveryCursor(delivered_through=max(from_seq - 1, 0))
         self._replay_requested.set()
         self._connection.on_lost.append(self.request_replay)
         self._connection.on_reconnect.append(self.request_replay)
         try:
-            await self._subscribe()
+            await self._attach()
             self._task = asyncio.create_task(self._run(), name="follow")
             await self._first_replay
         except BaseException:
             await self.stop()
             raise
 
-    def _seek(self, seq: int) -> None:
-        """Treat all events up to `seq` as delivered."""
-        self.last = seq
-        self._replayed_through = seq
-        self._complete_through = seq
-
-    async def _subscribe(self) -> None:
+    async def _attach(self) -> None:
         for subject in self._filters:
             subscriber = await self._connection.subscribe(f"{LIVE}.{subject}", self._on_live)
             subscriber.on_drop = self.request_replay
@@ -170,10 +209,8 @@ class LogSubscription:
 
     def restart(self) -> None:
         """Deliver a new incarnation of the event log from its beginning."""
-        self._restarts += 1
-        self._seek(0)
+        self._cursor = _DeliveryCursor()
         self.caught_up.clear()
-        self._delivered.clear()
         self._live_buffer.clear()
         self.request_replay()
 
@@ -188,7 +225,8 @@ class LogSubscription:
             self._event_log.mark_for_check()
             self.request_replay()
         elif not self._stopped:
-            # A restricted client could forge a number to get the log replaced.
+            # With key logins, a restricted client could forge a live message with a high sequence
+            # number. The real log would then appear to have lost events, and would be deleted.
             if self._connection.login is None:
                 self._event_log.record_seen(stored.seq, stored.time)
             if len(self._live_buffer) >= _MAX_BUFFERED_MESSAGES:
@@ -221,16 +259,16 @@ class LogSubscription:
         self._drain_is_due = False
         while self._live_buffer and not self._is_replaying and not self._stopped:
             _, _, stored = self._live_buffer[0]
-            if self._is_delivered(stored):
+            if self._cursor.is_delivered(stored):
                 heapq.heappop(self._live_buffer)
-            elif self._follows_gap(stored):
+            elif self._cursor.follows_gap(stored):
                 _log.info(
                     "missed an event; replaying the event log",
                     subject=stored.subject,
                     seq=stored.seq,
                     missing=stored.previous,
                 )
-                self._complete_through = self._replayed_through
+                self._cursor.record_gap()
                 self.request_replay()
             else:
                 if stored.seq < self.last:
@@ -247,20 +285,10 @@ class LogSubscription:
             return
         # If no message from this connection is still queued, no event before `last` is missing.
         if not any(subscriber.pending for subscriber in self._subscribers):
-            self._complete_through = self.last
-
-    def _is_delivered(self, stored: StoredMessage) -> bool:
-        return stored.seq <= self._delivered.get(stored.subject, self._replayed_through)
-
-    def _follows_gap(self, stored: StoredMessage) -> bool:
-        """Return whether the previous event on a live message's subject was missed."""
-        if stored.previous <= self._replayed_through:
-            return False
-        return stored.previous != self._delivered.get(stored.subject)
+            self._cursor.record_complete()
 
     def _deliver(self, stored: StoredMessage) -> None:
-        self._delivered[stored.subject] = stored.seq
-        self.last = max(self.last, stored.seq)
+        self._cursor.record_delivery(stored)
         self._sink(stored)
 
     # Replaying
@@ -318,20 +346,7 @@ class LogSubscription:
             self._is_replaying = True
             self._replay_requested.clear()
             self.replay_count += 1
-            self._replay_position = self._complete_through
-            restarts = self._restarts
-            await self._event_log.replay(
-                self._filters, self._complete_through + 1, partial(self._on_stored, restarts)
-            )
-            if restarts != self._restarts:
-                continue  # The log was replaced during the replay, so start over.
-            self._replayed_through = max(self._replayed_through, self._replay_position)
-            self._complete_through = self._replayed_through
-            self._delivered = {
-                subject: seq
-                for subject, seq in self._delivered.items()
-                if seq > self._replayed_through
-            }
+            await self._replay_once()
 
         self._is_replaying = False
         self._drain()
@@ -339,99 +354,18 @@ class LogSubscription:
         if not self._first_replay.done():
             self._first_replay.set_result(None)
 
-    def _on_stored(self, restarts: int, stored: StoredMessage) -> None:
-        if restarts != self._restarts:
-            return
-        self._replay_position = stored.seq
-        if not self._is_delivered(stored) and not self._stopped:
-            self._deliver(stored)
+    async def _replay_once(self) -> None:
+        """Deliver the missed stored events, unless `restart` replaces the cursor meanwhile."""
+        cursor = self._cursor
+        position = cursor.complete_through
 
+        def on_stored(stored: StoredMessage) -> None:
+            nonlocal position
+            if cursor is not self._cursor:
+                return
+            position = stored.seq
+            if not cursor.is_delivered(stored) and not self._stopped:
+                self._deliver(stored)
 
-class RecordSubscription(LogSubscription):
-    """A subscription to the sample ledger, whose live messages a `MergedSubscription` relays."""
-
-    async def _subscribe(self) -> None:
-        self._event_log.on_replaced.append(self.restart)
-
-    async def stop(self) -> None:
-        """Cancel the subscription."""
-        if self.restart in self._event_log.on_replaced:
-            self._event_log.on_replaced.remove(self.restart)
-        await super().stop()
-
-    def request_replay(self) -> None:
-        """Reread the sample ledger, and clear `caught_up` until that has finished."""
-        self.caught_up.clear()
-        super().request_replay()
-
-    def receive(self, message: Msg) -> None:
-        """Deliver a live message without delay, so that no later event overtakes it."""
-        self._on_live(message)
-        self._drain()
-
-
-class MergedSubscription(LogSubscription):
-    """A subscription to the event log that inserts ledger records once `records` is started.
-
-    Records wait while the event log is being replayed. Events are delivered even if the sample
-    ledger is unavailable.
-    """
-
-    def __init__(
-        self,
-        connection: Connection,
-        event_log: EventLog,
-        ledger: EventLog,
-        filters: Sequence[str],
-        sink: Callable[[StoredMessage], None],
-    ) -> None:
-        super().__init__(connection, event_log, filters, sink)
-        self.records = RecordSubscription(
-            connection, ledger, narrow(filters, [LEDGER_KIND]), self._queue_record
-        )
-        self._pending_records: deque[StoredMessage] = deque()
-
-    async def stop(self) -> None:
-        """Cancel the subscriptions to both streams."""
-        await self.records.stop()
-        self._pending_records.clear()
-        await super().stop()
-
-    def request_replay(self) -> None:
-        """Reread both streams to deliver any messages that were missed."""
-        self.records.request_replay()
-        super().request_replay()
-
-    def _on_live(self, message: Msg) -> None:
-        if message.subject.endswith(LEDGER_KIND):
-            self.records.receive(message)
-        else:
-            super()._on_live(message)
-
-    def _queue_record(self, record: StoredMessage) -> None:
-        self._pending_records.append(record)
-        self._schedule_drain()
-
-    def _deliver_record(self) -> None:
-        """Deliver the oldest pending record, or drop it if it belongs to another event log."""
-        record = self._pending_records.popleft()
-        if belongs_to(record, self._event_log.name):
-            self._sink(record)
-
-    def _deliver(self, stored: StoredMessage) -> None:
-        while self._pending_records and not precedes(stored, self._pending_records[0]):
-            self._deliver_record()
-        super()._deliver(stored)
-
-    def _drain(self) -> None:
-        super()._drain()
-        while self._pending_records and not self._is_replaying:
-            self._deliver_record()
-
-    async def _catch_up(self) -> None:
-        # In a cluster, the election of the ledger's leader must not delay a membership change.
-        if self._first_replay.done() and not self._connection.clustered:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_LEDGER_WAIT):
-                    await self.records.caught_up.wait()
-        await super()._catch_up()
+        await self._event_log.replay(self._filters, position + 1, on_stored)
+        cursor.record_replay(position)

@@ -54,6 +54,13 @@ UNAVAILABLE_STATUS = 503
 _SHORT_ACK_TOKENS = 9
 
 
+class StreamUnavailable(RequestError):
+    """Raised when a stream cannot be used now, so that the operation should be retried."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__(message, "no_responders")
+
+
 class JetStreamError(ReknitError):
     """Raised when the NATS broker replies to a JetStream API request with an error."""
 
@@ -90,7 +97,7 @@ async def stream_info(connection: Connection, stream: str, *, timeout: float) ->
     if connection.clustered and not info.get("cluster", {}).get("leader"):
         # Without a leader any replica replies, and a lagging replica would look like a log that has
         # lost events.
-        raise RequestError("the event log has no leader", "no_responders")
+        raise StreamUnavailable("the event log has no leader")
     return info
 
 

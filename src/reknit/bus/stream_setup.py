@@ -1,4 +1,8 @@
-"""Finds, creates and upgrades the JetStream stream of an `EventLog`."""
+"""Finds, creates and upgrades the JetStream stream of an `EventLog`.
+
+Each creation of the stream is an *incarnation* with a random name, so that clients can distinguish
+a new log from one that the broker has lost. An *info* is JetStream's reply to `STREAM.INFO`.
+"""
 
 from __future__ import annotations
 
@@ -12,13 +16,14 @@ from reknit._utils import log
 from reknit._utils.errors import UsageError
 from reknit.events.subjects import LIVE, ROOT
 
-from .connection import Connection, RequestError
+from .connection import Connection
 from .jetstream import (
     NAME_IN_USE,
     NO_PEERS,
     NO_STORAGE,
     SUBJECTS_IN_USE,
     JetStreamError,
+    StreamUnavailable,
 )
 from .replay import is_restricted
 from .streams import Stream
@@ -43,7 +48,7 @@ class StreamSetup:
     Args:
         connection: The connection to the broker.
         stream: The definition of the stream.
-        requested_replicas: The number of replicas, or 0 to select it automatically.
+        requested_replicas: The number of replicas, or None to select it automatically.
         duplicate_window: Seconds for which the broker deduplicates message IDs.
         known_name: Returns the name of the incarnation that the client has adopted, if any.
         call: Sends a request to the JetStream API.
@@ -55,9 +60,9 @@ class StreamSetup:
         connection: Connection,
         stream: Stream,
         *,
-        requested_replicas: int,
+        requested_replicas: int | None,
         duplicate_window: float,
-        known_name: Callable[[], str],
+        known_name: Callable[[], str | None],
         call: Callable[..., Awaitable[dict[str, Any]]],
         fetch_info: Callable[[str], Awaitable[dict[str, Any] | None]],
     ) -> None:
@@ -71,14 +76,15 @@ class StreamSetup:
 
     @property
     def _replicas(self) -> int:
-        if self._requested_replicas:
+        if self._requested_replicas is not None:
             return self._requested_replicas
         return REPLICAS if self._connection.clustered else 1
 
     async def find(self) -> dict[str, Any] | None:
         """Return the info of the current incarnation, or None if there is no stream."""
-        if self._known_name():
-            info = await self._fetch_info(self._known_name())
+        known_name = self._known_name()
+        if known_name is not None:
+            info = await self._fetch_info(known_name)
             if info is not None:
                 return info
 
@@ -90,9 +96,8 @@ class StreamSetup:
     async def create(self) -> dict[str, Any]:
         """Create a new incarnation, and return its info, even if another client was faster."""
         if is_restricted(self._connection):
-            raise RequestError(
-                "the event log does not exist yet; it is created when a service starts",
-                "no_responders",
+            raise StreamUnavailable(
+                "the event log does not exist yet; it is created when a service starts"
             )
 
         replicas = str(self._requested_replicas) if self._requested_replicas else _AUTO_REPLICAS
@@ -114,9 +119,7 @@ class StreamSetup:
         with contextlib.suppress(JetStreamError):
             await self._call(f"STREAM.DELETE.{self._stream.proposal}")
         if (info := await self.find()) is None:
-            raise RequestError(
-                "another stream stores some subjects of the event log", "no_responders"
-            )
+            raise StreamUnavailable("another stream stores some subjects of the event log")
         return info
 
     async def _agree_on_name(self) -> str:
@@ -128,40 +131,55 @@ class StreamSetup:
         name = f"{self._stream.prefix}-{secrets.token_hex(8)}"
         await self._create_stream({"name": self._stream.proposal, "description": name})
         if (proposal := await self._fetch_info(self._stream.proposal)) is None:
-            raise RequestError("another client has just created the event log", "no_responders")
+            raise StreamUnavailable("another client has just created the event log")
         # A proposal with the name of the lost log is a leftover from the creation of that log.
         if proposal["config"]["description"] == self._known_name():
             with contextlib.suppress(JetStreamError):
                 await self._call(f"STREAM.DELETE.{self._stream.proposal}")
-            raise RequestError(
-                "the proposed name of the event log was already used", "no_responders"
-            )
+            raise StreamUnavailable("the proposed name of the event log was already used")
         return str(proposal["config"]["description"])
 
     async def _create_stream(
         self, config: dict[str, Any], byte_limits: Sequence[int | None] = (None,)
     ) -> None:
         """Create a stream, unless its name or its subjects are in use."""
-        # `upgrade` adds the missing replicas later. A cluster without enough storage also reports
-        # missing peers.
-        replica_counts = [self._replicas]
-        if not self._requested_replicas:
-            replica_counts.append(1)
+        try:
+            await self._create_largest(config, byte_limits)
+        except JetStreamError as refused:
+            if refused.code in (NAME_IN_USE, SUBJECTS_IN_USE):
+                return
+            # No error matters if a concurrent client has created the log in the meantime.
+            if await self.find() is None:
+                raise
 
-        choices = list(itertools.product(replica_counts, byte_limits))
-        for replicas, limit in choices:
-            max_bytes = _UNLIMITED if limit is None else limit
-            sizes = {"num_replicas": replicas, "max_bytes": max_bytes}
+    async def _create_largest(
+        self, config: dict[str, Any], byte_limits: Sequence[int | None]
+    ) -> None:
+        """Create a stream with the first size for which the broker has the resources.
+
+        Each byte limit is tried with all replicas. Unless a replica count was requested, each is
+        then tried with one replica, and `upgrade` adds the missing replicas later.
+        """
+        replica_counts = [self._replicas]
+        if self._requested_replicas is None and self._replicas > 1:
+            replica_counts.append(1)
+        sizes = [
+            {"num_replicas": replicas, "max_bytes": _UNLIMITED if limit is None else limit}
+            for replicas, limit in itertools.product(replica_counts, byte_limits)
+        ]
+
+        operation = f"STREAM.CREATE.{config['name']}"
+        *preferred, last_resort = sizes
+        for size in preferred:
             try:
-                await self._call(f"STREAM.CREATE.{config['name']}", config | sizes)
+                await self._call(operation, config | size)
             except JetStreamError as refused:
-                if refused.code in (NO_PEERS, NO_STORAGE) and (replicas, limit) != choices[-1]:
-                    continue
-                if refused.code in (NAME_IN_USE, SUBJECTS_IN_USE):
-                    return
-                if await self.find() is None:
+                # A cluster without enough storage also reports missing peers.
+                if refused.code not in (NO_PEERS, NO_STORAGE):
                     raise
-            return
+            else:
+                return
+        await self._call(operation, config | last_resort)
 
     def check_version(self, info: dict[str, Any]) -> None:
         """Raise `UsageError` if an incompatible version of reknit has created the stream."""
@@ -191,19 +209,20 @@ class StreamSetup:
             return info
 
         existing = set(config.get("subjects", ()))
+        missing_subjects = set(self._stream.subjects) - existing
         replicas = int(config.get("num_replicas", 1))
         lacks_replicas = self._manages_replicas(config) and replicas < self._replicas
-        if existing >= set(self._stream.subjects) and not lacks_replicas:
+        if not missing_subjects and not lacks_replicas:
             return info
 
         changes = {
-            "subjects": sorted(existing | set(self._stream.subjects)),
-            "num_replicas": max(replicas, self._replicas),
+            "subjects": sorted(existing | missing_subjects),
+            "num_replicas": self._replicas if lacks_replicas else replicas,
         }
         try:
             return await self._call(f"STREAM.UPDATE.{config['name']}", config | changes)
         except JetStreamError as refused:
-            if existing < set(self._stream.subjects):
+            if missing_subjects:
                 raise
             _log.debug(
                 "the event log has fewer replicas than requested",
@@ -215,7 +234,7 @@ class StreamSetup:
 
     def _manages_replicas(self, config: dict[str, Any]) -> bool:
         """Return whether this client requests a replica count, or the creator left it automatic."""
-        if self._requested_replicas:
+        if self._requested_replicas is not None:
             return True
         metadata = config.get("metadata") or {}
         return metadata.get(_REPLICAS_KEY) == _AUTO_REPLICAS

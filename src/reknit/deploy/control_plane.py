@@ -334,7 +334,7 @@ class ControlPlane:
         """Poll the local broker and the services until the supervisor stops."""
         # A broker that exits breaks the connection, so a disconnect triggers an immediate check.
         disconnected = asyncio.Event()
-        bus.on_disconnect.append(disconnected.set)
+        bus.add_connection_lost_callback(disconnected.set)
         while True:
             timeout = CHECK_INTERVAL if bus.connected else _DISCONNECTED_CHECK_INTERVAL
             with contextlib.suppress(TimeoutError):

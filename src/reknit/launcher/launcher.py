@@ -282,8 +282,8 @@ class Launcher:
         lease = self._start_lease(bus)
         self._lease = lease
         register = functools.partial(self._log_recovery.on_new_log, bus)
-        bus.on_new_log.append(register)
-        bus.on_disconnect.append(lease.renew_now)
+        bus.add_new_log_callback(register)
+        bus.add_connection_lost_callback(lease.renew_now)
         if bus.event_log_id != joined_run.event_log:
             # The event log was replaced before the callback above was installed.
             register()
@@ -305,7 +305,7 @@ class Launcher:
                 await asyncio.wait_for(self._observer.run_finished.wait(), FINISH_EVENT_TIMEOUT)
         else:
             await self._run_agent(bus)
-        bus.on_new_log.remove(register)
+        bus.remove_new_log_callback(register)
 
         finished = self._observer.status.finished
         is_withdrawn = finished is not None and finished.withdrawn

@@ -166,7 +166,7 @@ class Submission:
 
     async def enter(self) -> JoinedRun:
         """Wait until this node belongs to a run."""
-        self._bus.on_new_log.append(self._on_new_log)
+        self._bus.add_new_log_callback(self._on_new_log)
         subscription = await self._bus.follow(
             self._on_event,
             job=self._launch.job,
@@ -191,7 +191,7 @@ class Submission:
                     )
                     has_notified = True
         finally:
-            self._bus.on_new_log.remove(self._on_new_log)
+            self._bus.remove_new_log_callback(self._on_new_log)
             self._invalidate()
             await subscription.stop()
 

@@ -14,7 +14,7 @@ import pytest
 from reknit import events as ev
 from reknit.bus import backlog
 from reknit.bus.bus import Bus, Received
-from reknit.bus.service_runner.service import Decision, ReducerInput, Runner, Service
+from reknit.bus.service_runner.service import Decision, HistoryHooks, ReducerInput, Runner, Service
 from reknit.job.run import expiry, lifecycle
 from reknit.services.membership.job_expiry import expire_jobs
 from support.buses import Broker, joined, numbered, until
@@ -61,7 +61,7 @@ async def recording_service(bus: Bus) -> AsyncIterator[Runner[list[ev.Event]]]:
         about="",
         initial=lambda _: [],
         decide=decide,
-        with_history=lambda now, full: full or now,
+        history=HistoryHooks(mark_abridged=lambda now: now, merge=lambda now, full: full or now),
     )
     runner = Runner(service, bus)
     ended = asyncio.Event()

@@ -33,7 +33,7 @@ async def test_subscribers_read_a_new_log_from_its_start(
 ) -> None:
     async with joined(broker.endpoint) as one, joined(broker.endpoint) as other:
         received: list[Received] = []
-        other.on_new_log.append(received.clear)
+        other.add_new_log_callback(received.clear)
         await other.follow(received.append)
         await one.publish("j", numbered(0))
         shutil.copytree(
@@ -91,7 +91,9 @@ async def test_outdated_copy_is_replaced_even_if_it_has_grown(broker: Broker) ->
 async def test_leftover_proposal_does_not_repeat_an_incarnation(broker: Broker) -> None:
     async with joined(broker.endpoint) as bus:
         lost = bus.event_log_id
-        await bus._event_log._setup._create_stream({"name": "REKNIT-NEXT", "description": lost})
+        await bus._event_log._verifier._setup._create_stream(
+            {"name": "REKNIT-NEXT", "description": lost}
+        )
         await bus._event_log._call(f"STREAM.DELETE.{lost}")
         await bus.measure_clock_offset()
         assert bus.event_log_id != lost
@@ -101,7 +103,7 @@ async def test_log_of_an_older_version_is_rejected(broker: Broker) -> None:
     async with joined(broker.endpoint) as bus:
         for stream in (bus._event_log, bus._ledger):
             await stream._call(f"STREAM.DELETE.{stream.name}")
-        await bus._event_log._setup._create_stream(
+        await bus._event_log._verifier._setup._create_stream(
             {"name": "REKNIT", "subjects": ["reknit.*.world.>", "reknit.*.shards.>"]}
         )
     with pytest.raises(UsageError, match="older version"):

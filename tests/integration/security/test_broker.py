@@ -261,7 +261,7 @@ async def test_client_cannot_publish_through_reply_subjects_or_headers(
         await until(lambda: len(payloads) == 2)
         last = await bus.publish(OTHER, numbered(2))
         await until(lambda: len(received) > 1)
-        assert (numbers(received), bus._event_log._last_seen_seq) == ([1, 2], last)
+        assert (numbers(received), bus._event_log.last_seen_seq) == ([1, 2], last)
 
 
 async def test_node_reads_an_abridged_log_that_only_a_service_can_purge(
@@ -326,7 +326,7 @@ async def test_node_finds_the_log_that_a_new_service_has_created(
         pass
     async with joined(user(broker, keys["node"], "agent")) as client:
         lost = asyncio.Event()
-        client.on_new_log.append(lost.set)
+        client.add_new_log_callback(lost.set)
         before = await client.publish(JOB, numbered(1))
         broker.kill()
         shutil.rmtree(broker.store / "jetstream")

@@ -6,7 +6,7 @@ import itertools
 import os
 
 from reknit._utils.errors import RefusedByJob
-from reknit.bus.bus import Received
+from reknit.bus.bus import Received, Start
 from reknit.bus.bus_thread import BusThread
 from reknit.events import (
     AgentJoined,
@@ -199,7 +199,7 @@ class JobClient:
                 self._events.on_event,
                 job=context.job,
                 areas=_SUBSCRIBED_AREAS,
-                from_seq=0,
+                from_seq=Start.NEW,
                 timeout=BROKER_TIMEOUT,
             )
         )

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import enum
 import gc
 import json
 import math
@@ -34,7 +35,6 @@ from reknit._utils import log
 from reknit._utils.background_tasks import Tasks
 from reknit._utils.errors import ReknitError
 from reknit._utils.formatting import format_count
-from reknit._utils.periodic import until_next_period
 from reknit.bus.bus import Bus, Received
 from reknit.bus.follow import LogSubscription
 from reknit.config.child_process_env import ENDPOINT, Endpoint, from_env
@@ -43,11 +43,13 @@ from reknit.job.run import lifecycle
 
 from .publish_queue import PublishQueue
 from .reducer_types import Decision, Disconnected, Publication, ReducerInput, Tick
+from .tick_scheduler import TickScheduler
 
 __all__ = [
     "PING",
     "Decision",
     "Disconnected",
+    "HistoryHooks",
     "Publication",
     "ReducerInput",
     "Runner",
@@ -74,14 +76,50 @@ _CLOCK_SYNC_INTERVAL = 30.0
 _HISTORY_RETRY_PAUSE = 30.0
 # Seconds for which a finished job still receives ticks.
 _TICKS_AFTER_END = 30.0
-# The part of `quiet_tick` after which any input triggers the tick, which saves a wakeup.
-_EARLY_TICK_FRACTION = 0.75
 # Seconds for which a reducer error appears in the service's health status.
 _UNHEALTHY_SECONDS = 60.0
 # Maximum length of the health status message.
 _MAX_REASON_LENGTH = 200
+# Maximum number of distinct error messages whose repetitions are counted.
+_MAX_DISTINCT_ERRORS = 1000
 
 S = TypeVar("S")
+
+
+class _Phase(enum.Enum):
+    """The phases of a `Runner`, in order."""
+
+    # The stored events rebuild each job's state, and the reducer's outputs are discarded. The
+    # runner forgets all jobs and returns to this phase if the broker loses its event log.
+    REPLAY = enum.auto()
+    # Ticks are sent, and the reducer's outputs are queued.
+    LIVE = enum.auto()
+    # Ticks have stopped, and the queued outputs get `_SHUTDOWN_TIMEOUT` to finish. This is final.
+    SHUTDOWN = enum.auto()
+
+
+class _ReducerErrors:
+    """Counts the exceptions of a reducer, for the health status and to limit repeated logging."""
+
+    def __init__(self) -> None:
+        self.total = 0
+        self._counts: Counter[str] = Counter()
+        self._latest: str | None = None
+        self._latest_at = -math.inf
+
+    def record(self, message: str) -> int:
+        """Count an error, and return how often it has occurred."""
+        if len(self._counts) >= _MAX_DISTINCT_ERRORS:
+            self._counts.clear()
+        self.total += 1
+        self._counts[message] += 1
+        self._latest = message
+        self._latest_at = time.monotonic()
+        return self._counts[message]
+
+    def recent(self) -> str | None:
+        """Return the latest error, if it occurred within `_UNHEALTHY_SECONDS`."""
+        return self._latest if time.monotonic() - self._latest_at < _UNHEALTHY_SECONDS else None
 
 
 @dataclass(slots=True)
@@ -124,6 +162,16 @@ class _Job(Generic[S]):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class HistoryHooks(Generic[S]):
+    """Updates a job's state before and after the background replay of the unabridged log."""
+
+    # Returns the state to use while the replay is in progress.
+    mark_abridged: Callable[[S], S]
+    # Combines the current state (the first argument) with the result of the replay.
+    merge: Callable[[S, S], S]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Service(Generic[S]):
     """A control plane service: its decision function, its inputs and its actions."""
 
@@ -138,16 +186,16 @@ class Service(Generic[S]):
     # The events that the reducer needs, which must include the area `job`.
     areas: tuple[str, ...] | None = None
     # A service starts from an abridged log. If this is set, the whole log is then replayed in the
-    # background. The function receives a job's current state, at first with None, and later with
-    # the state after that replay.
-    with_history: Callable[[S, S | None], S] | None = None
+    # background.
+    history: HistoryHooks[S] | None = None
     # Seconds between ticks. The default is half the heartbeat interval.
     tick: float = 0.125
     # Whether a job's state needs no prompt ticks. While that holds for all jobs, `quiet_tick`
     # replaces `tick`.
     is_quiet: Callable[[S], bool] = lambda _state: False
-    # If this is infinite, quiet jobs need neither ticks nor heartbeats.
-    quiet_tick: float = math.inf
+    # Seconds between ticks while all jobs are quiet. With None, the service sleeps instead: it gets
+    # no ticks then, and subscribes to heartbeats only when a job first stops being quiet.
+    quiet_tick: float | None = None
     # Whether to subscribe to heartbeats.
     heartbeats: bool = False
     # Whether to subscribe to disconnect advisories, if the broker provides them.
@@ -231,15 +279,8 @@ class Runner(Generic[S]):
 
     Most callers should use `run_service` instead.
 
-    Everything runs on the event loop of the bus. `run` passes through three phases:
-
-    * Replay: the stored events rebuild each job's state, and the reducer's outputs are discarded.
-      The runner forgets all jobs and returns to this phase if the broker loses its event log.
-
-    * Live (`_live`): ticks start, and the outputs are queued. Publications share one queue, and
-      each job has a separate queue for actions.
-
-    * Shutdown: ticks stop, and the queued outputs get `_SHUTDOWN_TIMEOUT` to finish.
+    Everything runs on the event loop of the bus, and `run` passes through each `_Phase`.
+    Publications share one queue, and each job has a separate queue for actions.
     """
 
     def __init__(self, service: Service[S], bus: Bus) -> None:
@@ -248,7 +289,7 @@ class Runner(Generic[S]):
         self._publications = PublishQueue(bus, f"{service.name}.{service.span}")
         self._log = log.get("service")
         self._jobs: dict[str, _Job[S]] = {}
-        self._live = False
+        self._phase = _Phase.REPLAY
         # The sequence number of the latest event of the event log.
         self._seq = 0
         # The sequence number of the latest record of the sample ledger.
@@ -259,18 +300,13 @@ class Runner(Generic[S]):
         self._tasks = Tasks()
         # Extra fields for the service's reply to a ping.
         self.about: dict[str, Any] = {}
-        self._errors: Counter[str] = Counter()
-        self._failed_at = -math.inf
-        self._failure = ""
-        self._next_tick: asyncio.TimerHandle | None = None
-        # The time of the latest tick, if all jobs have been quiet since then.
-        self._quiet_since: float | None = None
-        self._has_been_busy = asyncio.Event()
+        self._errors = _ReducerErrors()
+        self._ticks = TickScheduler(self._tick, service.tick, service.quiet_tick)
 
     @property
     def ready(self) -> bool:
         """Whether the service has replayed the event log and is processing live events."""
-        return self._live
+        return self._phase is _Phase.LIVE
 
     @property
     def states(self) -> dict[str, S]:
@@ -280,10 +316,10 @@ class Runner(Generic[S]):
     @property
     def health(self) -> tuple[str, str]:
         """The service's health status (`passing` or `warning`) and an explanation."""
-        if not self._live:
+        if not self.ready:
             return "warning", "replaying the event log"
-        if time.monotonic() - self._failed_at < _UNHEALTHY_SECONDS:
-            return "warning", f"failed to process an input: {self._failure}"[:_MAX_REASON_LENGTH]
+        if error := self._errors.recent():
+            return "warning", f"failed to process an input: {error}"[:_MAX_REASON_LENGTH]
         active = [job for job in self._jobs.values() if not job.has_ended]
         return "passing", f"{format_count(len(active), 'job')} active"
 
@@ -302,24 +338,30 @@ class Runner(Generic[S]):
                 self._log.info("ready", jobs=len(self._jobs), seq=self._seq)
             await ending
             starting.cancel()
-            self._live = False
-            self._schedule_tick(math.inf)
+            self._enter(_Phase.SHUTDOWN)
             await self._drain()
+
+    def _enter(self, phase: _Phase) -> None:
+        """Change the phase, unless the runner is shutting down."""
+        if self._phase is not _Phase.SHUTDOWN:
+            self._phase = phase
+        if not self.ready:
+            self._ticks.cancel()
 
     async def _subscribe(self) -> None:
         """Replay the abridged event log, enter the live phase, and subscribe to other inputs."""
-        self._bus.on_new_log.append(self._forget_jobs)
+        self._bus.add_new_log_callback(self._forget_jobs)
         subscription = await self._bus.follow(
             self._on_event, areas=self._service.areas, abridged=True
         )
-        if subscription.is_abridged and self._service.with_history is not None:
-            self._history_task = self._tasks.start(self._load_history(self._service.with_history))
-        self._bus.on_new_log.append(
+        if subscription.is_abridged and self._service.history is not None:
+            self._history_task = self._tasks.start(self._load_history(self._service.history))
+        self._bus.add_new_log_callback(
             lambda: self._tasks.start(self._resume_after_replay(subscription))
         )
-        self._live = True
+        self._enter(_Phase.LIVE)
 
-        if self._service.heartbeats and self._service.quiet_tick < math.inf:
+        if self._service.heartbeats and self._service.quiet_tick is not None:
             await self._subscribe_heartbeats()
         elif self._service.heartbeats:
             self._tasks.start(self._subscribe_heartbeats_when_busy())
@@ -330,10 +372,10 @@ class Runner(Generic[S]):
                 "NATS disconnect advisories are unavailable; failure detection will not use them"
             )
 
-    async def _load_history(self, with_history: Callable[[S, S | None], S]) -> None:
+    async def _load_history(self, hooks: HistoryHooks[S]) -> None:
         """Replay the unabridged log, and merge the result into the state of each job."""
         for job in self._jobs.values():
-            job.state = with_history(job.state, None)
+            job.state = hooks.mark_abridged(job.state)
         complete = None
         while complete is None:
             try:
@@ -344,7 +386,7 @@ class Runner(Generic[S]):
                 )
                 await asyncio.sleep(_HISTORY_RETRY_PAUSE)
         for name, job in self._jobs.items():
-            job.state = with_history(job.state, complete.get(name, job.state))
+            job.state = hooks.merge(job.state, complete.get(name, job.state))
         self._log.info("loaded the history of the jobs")
 
     async def _replay_all(self) -> dict[str, S]:
@@ -386,8 +428,7 @@ class Runner(Generic[S]):
     def _forget_jobs(self) -> None:
         """Discard everything that was derived from an earlier event log."""
         self._log.info("the broker has a new event log; reading it from the start")
-        self._live = False
-        self._schedule_tick(math.inf)
+        self._enter(_Phase.REPLAY)
         self._publications.clear()
         if self._history_task is not None:
             self._history_task.cancel()
@@ -396,8 +437,9 @@ class Runner(Generic[S]):
 
     async def _resume_after_replay(self, subscription: LogSubscription) -> None:
         await subscription.caught_up.wait()
-        self._live = True
-        self._tick()
+        self._enter(_Phase.LIVE)
+        if self.ready:
+            self._tick()
 
     async def _subscribe_heartbeats(self) -> None:
         await self._bus.subscribe_heartbeats(
@@ -405,7 +447,7 @@ class Runner(Generic[S]):
         )
 
     async def _subscribe_heartbeats_when_busy(self) -> None:
-        await self._has_been_busy.wait()
+        await self._ticks.has_been_busy.wait()
         await self._subscribe_heartbeats()
 
     # Inputs
@@ -421,7 +463,7 @@ class Runner(Generic[S]):
             self._expire(received.job)
             return
 
-        input_ = to_reducer_input(received, time.monotonic(), live=self._live)
+        input_ = to_reducer_input(received, time.monotonic(), live=self.ready)
         self._dispatch(input_)
         job = self._jobs.get(received.job)
         if job is not None:
@@ -439,29 +481,15 @@ class Runner(Generic[S]):
     def _tick(self) -> None:
         """Send a tick to each job that needs one, and schedule the next tick."""
         now = time.monotonic()
-        self._quiet_since = None
+        self._ticks.cancel()
         active = {name: job for name, job in self._jobs.items() if job.needs_ticks(now)}
         for name in active:
             self._dispatch(self._local_input(name, Tick()))
 
         if all(self._service.is_quiet(job.state) for job in active.values()):
-            self._quiet_since = now
-            self._schedule_tick(self._service.quiet_tick)
+            self._ticks.schedule_quiet(now)
         else:
-            self._tick_promptly()
-
-    def _tick_promptly(self) -> None:
-        self._quiet_since = None
-        self._has_been_busy.set()
-        self._schedule_tick(until_next_period(time.monotonic(), self._service.tick))
-
-    def _schedule_tick(self, seconds: float) -> None:
-        """Replace the pending tick with one in `seconds`. Infinity only cancels it."""
-        if self._next_tick is not None:
-            self._next_tick.cancel()
-            self._next_tick = None
-        if seconds < math.inf:
-            self._next_tick = asyncio.get_running_loop().call_later(seconds, self._tick)
+            self._ticks.schedule_busy()
 
     async def _clock_sync_loop(self) -> None:
         while True:
@@ -483,19 +511,18 @@ class Runner(Generic[S]):
             return
 
         job.state = decision.state
-        if input_.live and self._live:
+        if input_.live and self.ready:
             self._advance_quiet_tick(job, input_.now)
             self._queue_outputs(input_, job, decision)
 
     def _advance_quiet_tick(self, job: _Job[S], now: float) -> None:
         """Tick earlier if a job has become busy, or if the quiet tick is almost due."""
-        if self._quiet_since is None:
+        if not self._ticks.is_quiet:
             return
-        if not self._service.is_quiet(job.state):
-            self._tick_promptly()
-        elif now - self._quiet_since > _EARLY_TICK_FRACTION * self._service.quiet_tick:
-            self._quiet_since = None
-            self._schedule_tick(0.0)
+        if self._service.is_quiet(job.state):
+            self._ticks.advance_if_almost_due(now)
+        else:
+            self._ticks.schedule_busy()
 
     def _queue_outputs(self, input_: ReducerInput, job: _Job[S], decision: Decision[S]) -> None:
         if decision.wake is not None:
@@ -522,15 +549,11 @@ class Runner(Generic[S]):
 
     def _on_wake_timer(self, name: str, job: _Job[S]) -> None:
         job.wake_timer = None
-        if self._live:
+        if self.ready:
             self._dispatch(self._local_input(name, Tick()))
 
     def _count_error(self, input_: ReducerInput, error: Exception) -> None:
-        failure = f"{input_.job}: {type(error).__name__}: {error}"
-        self._failed_at = time.monotonic()
-        self._failure = failure
-        self._errors[failure] += 1
-        count = self._errors[failure]
+        count = self._errors.record(f"{input_.job}: {type(error).__name__}: {error}")
         if count == 1 or count % 1000 == 0:
             self._log.error(
                 "failed to process an input; the state is unchanged",
@@ -594,11 +617,11 @@ class Runner(Generic[S]):
             {
                 "service": self._service.name,
                 "pid": os.getpid(),
-                "ready": self._live,
+                "ready": self.ready,
                 "loading_history": self._history_task is not None and not self._history_task.done(),
                 "seq": self._seq,
                 "jobs": sorted(self._jobs),
-                "errors": sum(self._errors.values()),
+                "errors": self._errors.total,
                 **self.about,
             }
         ).encode()

@@ -112,7 +112,7 @@ async def running(
     ended = asyncio.Event()
     task = asyncio.create_task(runner.run(ended))
     try:
-        await until(lambda: runner._live or task.done(), "the runner to start")
+        await until(lambda: runner.ready or task.done(), "the runner to start")
         yield runner
     finally:
         ended.set()
