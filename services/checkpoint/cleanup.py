@@ -1,8 +1,12 @@
-"""Removes abandoned and expired checkpoints from a directory or an object store."""
+"""Removes abandoned and expired checkpoints from a directory or an object store.
+
+A *term* is a numbered period in which one run owns the job's checkpoints. Only the holder of the
+latest term may commit or delete them. A *saver* writes an in-memory snapshot without the script,
+and its *claim* is a file that keeps the savers of other nodes from writing the same snapshot.
+"""
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple
@@ -71,19 +75,11 @@ def clean_up_checkpoints(
     }
     unlisted = [directory for directory in directories if directory.checkpoint not in committed]
 
-    # A term that starts after this check inherits everything in the listing, including the
-    # checkpoints that are kept.
+    # Check the ownership after the listing. If another run takes over later, the listing contains
+    # none of its files, and it can still resume from the checkpoints that this cleanup keeps.
     records = RunRecords(root, job)
     term = records.held_term(run, event_log)
-
-    # This is empty until the run has a checkpoint, because the nodes of a resumed run may still be
-    # saving until then.
-    manifests = [item.manifest for item in listed if item.manifest is not None]
-    ended_runs = ancestry(manifests, run) - {run}
-    if term is not None:
-        # Runs of earlier terms can no longer commit, and their files may have filled the disk.
-        other_runs = _owning_runs(unlisted, entries) - ended_runs - {run}
-        ended_runs |= records.runs_before(term, other_runs)
+    ended_runs = _ended_runs(run, term, records, listed, _owning_runs(unlisted, entries))
 
     _remove_saver_claims(entries, ended_runs)
     for directory in unlisted:
@@ -100,6 +96,19 @@ def clean_up_checkpoints(
         if directory.checkpoint in catalog.kept:
             remove_reports(directory.path)
     return deleted
+
+
+def _ended_runs(
+    run: str, term: int | None, records: RunRecords, listed: Sequence[Listed], owners: set[str]
+) -> frozenset[str]:
+    """Return the runs whose uncommitted files can be deleted. `owners` have such files."""
+    manifests = [item.manifest for item in listed if item.manifest is not None]
+    # A run has no known ancestors until its first checkpoint. They may still be saving until then.
+    ancestors = ancestry(manifests, run) - {run}
+    if term is None:
+        return ancestors
+    # Runs of earlier terms can no longer commit, and their files may have filled the disk.
+    return ancestors.union(records.runs_before(term, owners - ancestors - {run}))
 
 
 def _parse_directories(paths: Iterable[StoragePath]) -> list[_Directory]:
@@ -147,9 +156,12 @@ def _apply_retention(
     for path, manifest, reason in expired:
         if exists(path / PIN):  # The checkpoint was pinned after it was listed.
             continue
-        # Another service instance may have deleted it first.
-        with contextlib.suppress(CheckpointError):
+        try:
             delete(path)
+        except CheckpointError:
+            # Another service instance may have deleted it first. If not, a later cleanup retries.
+            if exists(path / MANIFEST):
+                continue
         deleted[manifest.checkpoint] = reason
     return deleted
 

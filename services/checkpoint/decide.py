@@ -1,6 +1,7 @@
 """Decides when the checkpoint service cleans up or repeats a request.
 
-Its state is derived from the event log.
+Its state is derived from the event log. Checkpoints are written by the workers, or by a *saver*: a
+process that stores an in-memory snapshot without running the script.
 """
 
 from __future__ import annotations
@@ -59,8 +60,10 @@ class Catalog:
 
         if self.committed is None or generation > generation_of(self.committed.checkpoint):
             return False
-        is_repeated = is_from_saver and is_saver_checkpoint(self.committed.checkpoint)
-        if is_repeated or is_final_checkpoint(self.committed.checkpoint):
+        # Each retry of a saver or of a final checkpoint has a new ID, so its commit also supersedes
+        # the earlier tries at the same step. Otherwise, that step may still have active writers.
+        both_from_saver = is_from_saver and is_saver_checkpoint(self.committed.checkpoint)
+        if both_from_saver or is_final_checkpoint(self.committed.checkpoint):
             return step <= self.committed.step
         return step < self.committed.step
 
@@ -74,8 +77,8 @@ class CheckpointState:
         over: Whether that run has finished.
         needs_cleanup: Whether the next input after the replay triggers a cleanup.
         request: The latest request, until a commit fulfills it.
-        repetition: A copy of `request` that must still be published for workers that have
-            restarted.
+        pending_republication: A copy of `request` that must still be published for workers that
+            have restarted.
     """
 
     job: str
@@ -84,7 +87,7 @@ class CheckpointState:
     catalog: Catalog = Catalog()
     needs_cleanup: bool = True
     request: CheckpointRequested | None = None
-    repetition: Publication | None = None
+    pending_republication: Publication | None = None
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -119,10 +122,10 @@ def decide(state: CheckpointState, input_: ReducerInput) -> Decision[CheckpointS
         return Decision(state)
 
     publications: tuple[Publication, ...] = ()
-    if state.repetition is not None and not state.over:
-        publications = (state.repetition,)
+    if state.pending_republication is not None and not state.over:
+        publications = (state.pending_republication,)
     actions = (_cleanup_of(spec, state.catalog),) if state.needs_cleanup else ()
-    state = dataclasses.replace(state, needs_cleanup=False, repetition=None)
+    state = dataclasses.replace(state, needs_cleanup=False, pending_republication=None)
     return Decision(state, publications=publications, actions=actions)
 
 
@@ -141,19 +144,19 @@ def _track_request(state: CheckpointState, run: str, input_: ReducerInput) -> Ch
     """Keep a request until it is fulfilled, because workers forget it when they restart."""
     event = input_.event
     if isinstance(event, CheckpointRequested):
-        return dataclasses.replace(state, request=event, repetition=None)
+        return dataclasses.replace(state, request=event, pending_republication=None)
     if (request := state.request) is None:
         return state
     match event:
         case CheckpointCommitted() if run_of(event.checkpoint) == run:
             if event.step >= request.at_step:
-                return dataclasses.replace(state, request=None, repetition=None)
+                return dataclasses.replace(state, request=None, pending_republication=None)
         case CheckpointRestored() | MilestoneReached(milestone="restore") if event.run == run:
             repeated = CheckpointRequested(
                 at_step=max(request.at_step, event.step + 1), reason=request.reason
             )
             return dataclasses.replace(
-                state, repetition=Publication(repeated, id=f"request/{run}/{input_.seq}")
+                state, pending_republication=Publication(repeated, id=f"request/{run}/{input_.seq}")
             )
     return state
 
@@ -170,7 +173,7 @@ def _apply(state: CheckpointState, event: object) -> CheckpointState:
         case CheckpointCommitted() if run_of(event.checkpoint) == run:
             if event.checkpoint not in catalog.kept:
                 kept = (*catalog.kept, event.checkpoint)
-                catalog = Catalog(kept=kept, committed=event, history=catalog.history)
+                catalog = dataclasses.replace(catalog, kept=kept, committed=event, failed=None)
                 return dataclasses.replace(state, catalog=catalog, needs_cleanup=True)
         case CheckpointFailed() if run_of(event.checkpoint) == run:
             # Each writer reports its own failure.

@@ -4,6 +4,9 @@ Events, heartbeats and disconnect notifications only update the state. Decisions
 which workers have failed, whether the run has ended, the next membership, and which workers to
 probe. Inputs that arrive together are thus decided together. A relevant event requests an immediate
 tick.
+
+An input has three times. `now` is the local monotonic clock, which drives timeouts. `at` is the
+broker's clock, on which all instances agree. `wall` is the publisher's clock, used only for traces.
 """
 
 from __future__ import annotations
@@ -44,14 +47,14 @@ def decide(state: MembershipState, input_: ReducerInput) -> Decision[MembershipS
     if isinstance(event, WorkerHeartbeat | NodeHeartbeat):
         return _on_heartbeat(state, event, input_.now)
 
-    state = _apply_heartbeats(state)
+    state = _flush_pending_heartbeats(state)
     if isinstance(event, Tick):
-        if input_.at:
+        if input_.at:  # The value is 0 if the broker's time is unknown.
             state = update_local(state, clock_offset=input_.at - input_.now)
         return _on_tick(state, input_.now)
     if isinstance(event, Disconnected):
         return _on_disconnect(state, event, input_.now)
-    return _apply_event(state, event, input_)
+    return _on_event(state, event, input_)
 
 
 def is_quiet(state: MembershipState) -> bool:
@@ -76,9 +79,9 @@ def _on_heartbeat(
     # A changed reachability report needs a prompt decision. Other heartbeats wait for the next
     # tick or event.
     if isinstance(heartbeat, NodeHeartbeat) and has_new_report(state.local, heartbeat):
-        return Decision(_apply_heartbeats(state), wake=BATCH_DELAY)
+        return Decision(_flush_pending_heartbeats(state), wake=BATCH_DELAY)
     if len(pending) >= HEARTBEAT_BATCH:
-        state = _apply_heartbeats(state)
+        state = _flush_pending_heartbeats(state)
     return Decision(state)
 
 
@@ -98,7 +101,7 @@ def _on_disconnect(
     return Decision(state, actions=probes, wake=BATCH_DELAY)
 
 
-def _apply_heartbeats(state: MembershipState) -> MembershipState:
+def _flush_pending_heartbeats(state: MembershipState) -> MembershipState:
     if not state.pending_heartbeats:
         return state
     return dataclasses.replace(
@@ -108,7 +111,7 @@ def _apply_heartbeats(state: MembershipState) -> MembershipState:
     )
 
 
-def _apply_event(
+def _on_event(
     state: MembershipState, event: Event, input_: ReducerInput
 ) -> Decision[MembershipState]:
     """Pass an event through all handlers, and request a tick if it has changed the state.
@@ -118,7 +121,8 @@ def _apply_event(
     """
     log_state = apply_event(state.log_state, event, input_.seq, input_.at)
     log_state = restart_events.apply(log_state, event, input_.seq)
-    log_state = growth.apply(state.log_state, log_state, event, max(input_.at, log_state.clock))
+    broker_time = max(input_.at, log_state.clock)  # The broker's clock may have been set back.
+    log_state = growth.apply(state.log_state, log_state, event, broker_time)
     requests = runs.apply(state.runs, log_state, event, input_.seq, input_.at)
     if requests is not state.runs:
         state = dataclasses.replace(state, runs=requests)

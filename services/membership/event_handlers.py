@@ -2,7 +2,8 @@
 
 The result depends only on the events, their order and their broker timestamps, so every reader of
 the log derives the same state. Events of another run, of a terminated incarnation or of an earlier
-generation change nothing.
+generation are ignored, except for the counters that all runs of a job share: the generation, and
+the `*_seq` fields that the next compare-and-set must match.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ from .ring.event_handlers import (
     on_ring_recovered,
     on_steps_committed,
 )
-from .state import LogState
+from .state import Compatibility, LogState
 from .state_updates import (
     end_incarnation,
     find_live_worker,
@@ -84,8 +85,11 @@ def _dispatch(log_state: LogState, event: Event, seq: int) -> LogState:  # noqa:
         case JobStopRequested() if log_state.open:
             return _on_stop_requested(log_state, event)
         case JobInexact(run=log_state.run):
-            announced = log_state.inexact_announced | {(event.worker, event.incarnation)}
-            return frozen.replace(log_state, inexact_announced=announced)
+            announced = log_state.compatibility.inexact_announced | {
+                (event.worker, event.incarnation)
+            }
+            updated = frozen.replace(log_state.compatibility, inexact_announced=announced)
+            return frozen.replace(log_state, compatibility=updated)
         case JobFinished() if lifecycle.is_run_end(event, log_state.run, over=is_over):
             return frozen.replace(log_state, finish_event=event)
         case AgentJoined(run=log_state.run):
@@ -93,7 +97,8 @@ def _dispatch(log_state: LogState, event: Event, seq: int) -> LogState:  # noqa:
         case AgentLeft():
             return _on_node_left(log_state, event)
         case NodeReady(run=log_state.run):
-            # An abridged replay omits the `worker.started` events of an old spare.
+            # A new process shows that a lost node is back. `worker.started` normally reports that,
+            # but for a spare that has waited for long, an abridged replay keeps only this event.
             return mark_node_found(log_state, event.node)
         case NodeQuarantined(run=log_state.run):
             ends = put(log_state.announced_quarantines, (event.node, event.cause), event.until)
@@ -120,9 +125,10 @@ def _on_scaled(log_state: LogState, event: JobScaled, seq: int) -> LogState:
 
     workers = max(0, event.workers)
     per_node = largest_share(log_state, workers)
-    log_state = frozen.replace(
-        log_state, requested_workers=workers, scaling_alert=event.alert, requested_per_node=per_node
+    scale_request = frozen.replace(
+        log_state.scale_request, workers=workers, alert=event.alert, per_node=per_node
     )
+    log_state = frozen.replace(log_state, scale_request=scale_request)
     return remediation.mark_requested(log_state, event)
 
 
@@ -140,8 +146,9 @@ def _on_targets_set(log_state: LogState, event: TargetsSet, seq: int) -> LogStat
 
 
 def _on_submitted(log_state: LogState, event: JobSubmitted) -> LogState:
-    # The generation is a fencing token for all runs of the job, so it carries over. The members do
-    # not.
+    # The generation is a fencing token for all runs of the job, so a new run keeps it. A run that
+    # continues from a lost log restarts at 0, so that its republished membership is not ignored as
+    # stale. Its new generations start above `generation_base`.
     generation = log_state.generation if event.continuation is None else 0
     content = compatibility.dataset_fingerprint(log_state) if event.resume else Content()
     return LogState(
@@ -153,7 +160,7 @@ def _on_submitted(log_state: LogState, event: JobSubmitted) -> LogState:
         drain_seq=log_state.drain_seq,
         scale_seq=log_state.scale_seq,
         clock=log_state.clock,
-        resumed_fingerprint=content,
+        compatibility=Compatibility(resumed_fingerprint=content),
     )
 
 
@@ -186,9 +193,9 @@ def _on_node_joined(log_state: LogState, event: AgentJoined, seq: int) -> LogSta
         seq=seq,
         host=event.host,
         labels=event.labels,
-        gossip=event.gossip_address,
+        gossip_address=event.gossip_address,
         capacity=event.capacity,
-        liveness=event.liveness_address,
+        liveness_address=event.liveness_address,
     )
     if log_state.hosts:
         node = match_hosts({node.node: node}, log_state.hosts)[node.node]
@@ -216,11 +223,15 @@ def _histories_after_join(log_state: LogState, name: str) -> Mapping[str, NodeFa
     if name not in log_state.nodes:
         return log_state.node_histories
     history = log_state.node_histories.get(name, NodeFailureHistory())
-    return put(log_state.node_histories, name, quarantine.rejoined(history, log_state.clock))
+    return put(log_state.node_histories, name, quarantine.record_rejoin(history, log_state.clock))
 
 
 def _retain_node_workers(log_state: LogState, node: str, seq: int) -> LogState:
-    """Retain a node's workers when its agent registers again after the event log was lost."""
+    """Retain a node's workers when its agent registers again after the event log was lost.
+
+    A worker with a lower `seq` than its node appears to belong to a previous agent, and the next
+    `worker.started` would mark it as dead. Raising its `seq` prevents that.
+    """
     retained = {
         name: frozen.replace(worker, seq=max(worker.seq, seq))
         for name, worker in log_state.workers.items()
@@ -279,7 +290,7 @@ def _on_restored(log_state: LogState, event: CheckpointRestored) -> LogState:
     base = log_state.start_step if log_state.has_committed else event.step
     # The other workers sync from this worker.
     if restorer := find_live_worker(log_state, event.worker):
-        log_state = update_worker(log_state, restorer, current=True)
+        log_state = update_worker(log_state, restorer, has_state=True)
     # A state restored from memory was committed, even if the event log does not show that yet.
     has_committed = log_state.has_committed or event.memory
     return frozen.replace(

@@ -34,7 +34,8 @@ class ReachabilityReport(NamedTuple):
     """An agent's report of the nodes that it cannot reach."""
 
     at: float
-    unreachable: tuple[str, ...] | None  # ``None`` if the reporting node is isolated.
+    unreachable: tuple[str, ...]
+    is_isolated: bool  # If so, `unreachable` is no evidence against other nodes.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -73,8 +74,8 @@ class LocalObservations:
             For broken connections, only the first report counts.
         requested_at: When each recent event was queued for publishing, by message ID. This prevents
             duplicate requests.
-        rtt: Latency in milliseconds from each node to other nodes, including a penalty for low
-            bandwidth.
+        latencies: Latency in milliseconds from each node to other nodes, including a penalty for
+            low bandwidth.
         reachability_reports: The latest report of each node that has unreachable peers.
         stalls: The stalled ranks of each node, from its latest heartbeat (restart mode).
         snapshot_parts: The latest `NodeHeartbeat.snapshot_parts` of each node (restart mode).
@@ -90,9 +91,11 @@ class LocalObservations:
         joins_since: Since when workers have been ready for admission.
         ready_since: Since when there has been a quorum but no ring.
         no_ring_since: Since when there has been no ring.
-        gone: Current members that are known to have died or left.
-        gone_since: Since when `gone` has not been empty. It is only read while that holds.
-        gone_changed_at: When `gone` last changed. It is only read while `gone` is not empty.
+        removable: Current members that are known to have died or left.
+        removable_since: Since when `removable` has not been empty. It is only read while that
+            holds.
+        removable_changed_at: When `removable` last changed. It is only read while `removable` is
+            not empty.
         stop_since: Since when a stop has been requested.
         clock_offset: The broker's clock minus the local monotonic clock, in seconds.
         join_traces: The traceparent of each registered worker that has not joined a running ring
@@ -108,7 +111,7 @@ class LocalObservations:
     pending_probes: Mapping[str, PendingProbe] = dataclasses.field(default_factory=dict)
     failure_reported_at: Mapping[tuple[str, str], float] = dataclasses.field(default_factory=dict)
     requested_at: Mapping[str, float] = dataclasses.field(default_factory=dict)
-    rtt: Mapping[str, Mapping[str, float]] = dataclasses.field(default_factory=dict)
+    latencies: Mapping[str, Mapping[str, float]] = dataclasses.field(default_factory=dict)
     reachability_reports: Mapping[str, ReachabilityReport] = dataclasses.field(default_factory=dict)
     stalls: Mapping[str, Mapping[WorkerIncarnation, Stall]] = dataclasses.field(
         default_factory=dict
@@ -127,9 +130,9 @@ class LocalObservations:
     joins_since: float | None = None
     ready_since: float | None = None
     no_ring_since: float | None = None
-    gone: frozenset[str] = frozenset()
-    gone_since: float = 0.0
-    gone_changed_at: float = 0.0
+    removable: frozenset[str] = frozenset()
+    removable_since: float = 0.0
+    removable_changed_at: float = 0.0
     stop_since: float | None = None
     clock_offset: float = 0.0
     join_traces: Mapping[str, str] = dataclasses.field(default_factory=dict)

@@ -85,78 +85,97 @@ def apply_heartbeats(
 
     This copies mappings that grow with the job, so the caller passes heartbeats in batches.
     """
-    windows = dict(local.heartbeat_windows)
-    latest = dict(local.heartbeats)
-    computations = dict(local.computations)
-    rtt = dict(local.rtt)
-    reports = dict(local.reachability_reports)
-    stalls = dict(local.stalls)
-    disconnected = dict(local.disconnected)
-    report_times = local.failure_reported_at
-    last_heartbeat = local.last_heartbeat
-    snapshot_parts = dict(local.snapshot_parts)
-    snapshot_addresses = dict(local.snapshot_addresses)
     interval = INTERVAL if log_state.mode == "ring" else RESTART_MODE_INTERVAL
-
+    batch = _HeartbeatBatch(local, interval)
     for heartbeat, now in heartbeats:
-        # After a total outage, senders that are still reconnecting get a new timeout.
-        if now - last_heartbeat > OUTAGE_INTERVALS * interval:
-            windows = {key: window.restart_timeout(now) for key, window in windows.items()}
-            disconnected = {}
-            report_times = {
+        batch.advance_to(now)
+        if isinstance(heartbeat, NodeHeartbeat):
+            batch.add_node(heartbeat, now)
+        # Ignore a worker that has not registered yet, and an earlier incarnation.
+        elif log_state.is_registered((heartbeat.worker, heartbeat.incarnation)):
+            batch.add_worker(heartbeat, now)
+    return batch.result()
+
+
+class _HeartbeatBatch:
+    """A mutable copy of the fields of `LocalObservations` that heartbeats update."""
+
+    def __init__(self, local: LocalObservations, interval: float) -> None:
+        self._local = local
+        self._interval = interval
+        self._last_heartbeat = local.last_heartbeat
+        self._windows = dict(local.heartbeat_windows)
+        self._disconnected = dict(local.disconnected)
+        self._failure_reported_at = local.failure_reported_at
+        # By worker:
+        self._heartbeats = dict(local.heartbeats)
+        self._computations = dict(local.computations)
+        # By node:
+        self._latencies = dict(local.latencies)
+        self._reports = dict(local.reachability_reports)
+        self._stalls = dict(local.stalls)
+        self._snapshot_parts = dict(local.snapshot_parts)
+        self._snapshot_addresses = dict(local.snapshot_addresses)
+
+    def advance_to(self, now: float) -> None:
+        """Record that any heartbeat has arrived. If it ends an outage, restart all timeouts."""
+        if now - self._last_heartbeat > OUTAGE_INTERVALS * self._interval:
+            self._windows = {
+                key: window.restart_timeout(now) for key, window in self._windows.items()
+            }
+            self._disconnected = {}
+            self._failure_reported_at = {
                 (source, worker): at
-                for (source, worker), at in report_times.items()
+                for (source, worker), at in self._failure_reported_at.items()
                 if source != "unreachable"
             }
-        last_heartbeat = now
+        self._last_heartbeat = now
 
-        if isinstance(heartbeat, NodeHeartbeat):
-            key = node_key(heartbeat.node)
-            if heartbeat.rtt:
-                rtt[heartbeat.node] = _estimate_latencies(heartbeat)
-            if heartbeat.silent or heartbeat.isolated:
-                reports[heartbeat.node] = ReachabilityReport(now, _reported_unreachable(heartbeat))
-            else:
-                reports.pop(heartbeat.node, None)
-            snapshot_parts[heartbeat.node] = heartbeat.snapshot_parts
-            snapshot_addresses[heartbeat.node] = heartbeat.snapshot_address
-            stalls[heartbeat.node] = {
-                (rank.worker, rank.incarnation): rank.stall
-                for rank in heartbeat.ranks
-                if rank.stall is not None
-            }
-        elif log_state.is_registered((heartbeat.worker, heartbeat.incarnation)):
-            key = heartbeat.worker
-            latest[key] = heartbeat
-            _update_computation(computations, heartbeat, now)
+    def add_node(self, heartbeat: NodeHeartbeat, now: float) -> None:
+        node = heartbeat.node
+        if heartbeat.rtt:
+            self._latencies[node] = _estimate_latencies(heartbeat)
+        if heartbeat.silent or heartbeat.isolated:
+            self._reports[node] = ReachabilityReport(now, heartbeat.silent, heartbeat.isolated)
         else:
-            # The worker has not registered yet, or the heartbeat is from an earlier incarnation.
-            continue
+            self._reports.pop(node, None)
+        self._snapshot_parts[node] = heartbeat.snapshot_parts
+        self._snapshot_addresses[node] = heartbeat.snapshot_address
+        self._stalls[node] = {
+            (rank.worker, rank.incarnation): rank.stall
+            for rank in heartbeat.ranks
+            if rank.stall is not None
+        }
+        self._mark_alive(node_key(node), now)
 
-        window = windows.get(key)
-        windows[key] = window.with_heartbeat(now) if window else Window(now, last_received=now)
-        disconnected.pop(key, None)
+    def add_worker(self, heartbeat: WorkerHeartbeat, now: float) -> None:
+        self._heartbeats[heartbeat.worker] = heartbeat
+        _update_computation(self._computations, heartbeat, now)
+        self._mark_alive(heartbeat.worker, now)
 
-    return frozen.replace(
-        local,
-        last_heartbeat=last_heartbeat,
-        heartbeat_interval=interval,
-        heartbeat_windows=windows,
-        heartbeats=latest,
-        computations=computations,
-        disconnected=disconnected,
-        failure_reported_at=report_times,
-        rtt=rtt,
-        reachability_reports=reports,
-        stalls=stalls,
-        snapshot_parts=snapshot_parts,
-        snapshot_addresses=snapshot_addresses,
-    )
+    def _mark_alive(self, key: str, now: float) -> None:
+        window = self._windows.get(key)
+        self._windows[key] = (
+            window.with_heartbeat(now) if window else Window(now, last_received=now)
+        )
+        self._disconnected.pop(key, None)
 
-
-def _reported_unreachable(heartbeat: NodeHeartbeat) -> tuple[str, ...] | None:
-    """Return the nodes that the sender cannot reach, or ``None`` if it is isolated itself."""
-    return None if heartbeat.isolated else heartbeat.silent
+    def result(self) -> LocalObservations:
+        return frozen.replace(
+            self._local,
+            last_heartbeat=self._last_heartbeat,
+            heartbeat_interval=self._interval,
+            heartbeat_windows=self._windows,
+            heartbeats=self._heartbeats,
+            computations=self._computations,
+            disconnected=self._disconnected,
+            failure_reported_at=self._failure_reported_at,
+            latencies=self._latencies,
+            reachability_reports=self._reports,
+            stalls=self._stalls,
+            snapshot_parts=self._snapshot_parts,
+            snapshot_addresses=self._snapshot_addresses,
+        )
 
 
 def _update_computation(
@@ -253,7 +272,7 @@ def _new_world(
         breaks_since=None,
         joins_since=None,
         ready_since=None,
-        gone=frozenset(),
+        removable=frozenset(),
     )
 
 
@@ -306,8 +325,11 @@ def is_unresponsive(
 def has_new_report(local: LocalObservations, heartbeat: NodeHeartbeat) -> bool:
     """Return whether the peers that a node cannot reach differ from those in its last report."""
     report = local.reachability_reports.get(heartbeat.node)
-    previous = () if report is None else report.unreachable
-    return previous != _reported_unreachable(heartbeat)
+    if report is None:
+        return heartbeat.isolated or bool(heartbeat.silent)
+    if report.is_isolated or heartbeat.isolated:
+        return report.is_isolated != heartbeat.isolated
+    return report.unreachable != heartbeat.silent
 
 
 def is_late(local: LocalObservations, key: str, now: float) -> bool:

@@ -23,14 +23,14 @@ class Worker:
 
     Attributes:
         client_id: The broker's ID of the worker's connection; 0 if unknown.
-        has_state_of: The step whose state a rejoining worker holds; -1 if it has none.
+        state_step: The step whose state a rejoining worker holds, if any.
         seq: Stream sequence of the registration, which defines the arrival order.
-        current: Whether this incarnation has the training state, because it has synced or was a
+        has_state: Whether this incarnation has the training state, because it has synced or was a
             member from the start.
         leaving: Whether the worker has announced that it will leave.
         unsaved: Whether the worker is leaving with steps that no checkpoint contains.
-        frozen: The kernel's state of the process, if it is frozen.
-        unreachable: The error of the latest TCP probe that timed out.
+        frozen_state: The kernel's state of the process, if it is frozen.
+        probe_error: The error of the latest TCP probe that timed out.
         content: Fingerprint of the worker's dataset.
         code: Digest of each source file, starting with the script itself.
     """
@@ -41,13 +41,13 @@ class Worker:
     pid: int
     address: str
     client_id: int = 0
-    has_state_of: int = -1
+    state_step: int | None = None
     seq: int = 0
-    current: bool = False
+    has_state: bool = False
     leaving: bool = False
     unsaved: bool = False
-    frozen: str | None = None
-    unreachable: str | None = None
+    frozen_state: str | None = None
+    probe_error: str | None = None
     content: Content = dataclasses.field(default_factory=Content)
     code: Mapping[str, str] = dataclasses.field(default_factory=dict)
 
@@ -85,17 +85,21 @@ class StartedProcess:
 class Node:
     """A node whose agent has joined the run.
 
+    `left` is set after any departure. `lost` and `gave_up` give its cause, as `AgentLeft` has
+    reported it. A lost node returns as soon as one of its processes publishes an event.
+
     Attributes:
         seq: Stream sequence of the agent's latest `node.joined`.
         host: Address of the node's agent.
-        gossip: The agent's gossip address; empty if gossip is disabled.
+        gossip_address: The agent's gossip address; empty if gossip is disabled.
         host_entry: The node's entry in the latest host list.
         listed_as: The name under which the node last appeared in a host list.
         left: Whether the agent has left or was declared lost.
         capacity: Number of workers that the node's CPUs or accelerators support; 0 if unknown.
         lost: Whether the node was declared lost, as opposed to leaving by itself.
         gave_up: Whether the node left because its agent no longer restarts the failed workers.
-        liveness: Restart mode: the address that refuses connections once the agent has died.
+        liveness_address: Restart mode: the address that refuses connections once the agent has
+            died.
     """
 
     node: str
@@ -104,7 +108,7 @@ class Node:
     seq: int = 0
     host: str = ""
     labels: Mapping[str, str] = dataclasses.field(default_factory=dict)
-    gossip: str = ""
+    gossip_address: str = ""
     host_entry: ListedHost | None = None
     listed_as: str | None = None
     left: bool = False
@@ -112,7 +116,7 @@ class Node:
     lost: bool = False
     gave_up: bool = False
     draining: bool = False
-    liveness: str = ""
+    liveness_address: str = ""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -71,7 +71,7 @@ def probe_agents(
             continue
         previous = pending.get(node_key(member.node))
         is_due = previous is None or now - previous.at >= PROBE_INTERVAL
-        address = state.log_state.nodes[member.node].liveness
+        address = state.log_state.nodes[member.node].liveness_address
         if is_due and address:
             pending[node_key(member.node)] = PendingProbe(member.incarnation, now, urgent=False)
             probes.append(

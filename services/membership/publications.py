@@ -93,11 +93,11 @@ def _lost_nodes(log_state: LogState, local: LocalObservations, now: float) -> li
 
     if log_state.mode == "restart":
         # `restart.missing_nodes` decides about the nodes of running ranks.
-        monitored = set(log_state.attempts.running_nodes)
+        monitored_elsewhere = set(log_state.attempts.running_nodes)
     else:
-        # No other check would detect the loss of a worker that has not registered, or that holds
-        # leases and is not a member.
-        monitored = {
+        # The failure detector and the TCP probes cover the nodes of registered workers, except for
+        # workers that only process leased shards.
+        monitored_elsewhere = {
             worker.node
             for worker in log_state.live_workers
             if worker.key not in log_state.leasing_workers
@@ -105,7 +105,7 @@ def _lost_nodes(log_state: LogState, local: LocalObservations, now: float) -> li
     return [
         node
         for name, node in log_state.present_nodes.items()
-        if name not in monitored and node_is_gone(local, name, now, at_least=LOST_AFTER)
+        if name not in monitored_elsewhere and node_is_gone(local, name, now, at_least=LOST_AFTER)
     ]
 
 

@@ -66,8 +66,8 @@ class NodeFailureHistory:
     flaps: int = 0  # Number of rejoins that have not been forgiven.
     flapped_at: float = 0.0  # Time of the latest rejoin.
     backoff_until: float = 0.0  # End of the backoff for flapping.
-    failures: tuple[float, ...] = ()  # The times of recent worker failures.
-    failed: int = 0  # Total number of worker failures.
+    failure_times: tuple[float, ...] = ()  # The times of recent worker failures.
+    total_failures: int = 0  # Total number of worker failures.
     quarantines: int = 0  # Number of quarantines that have not been forgiven.
     quarantined_until: float = 0.0  # End of the latest quarantine.
     reason: str = ""  # Reason for the latest quarantine.
@@ -84,7 +84,7 @@ class Quarantine:
     reason: str  # Human-readable explanation.
 
 
-def rejoined(history: NodeFailureHistory, at: float) -> NodeFailureHistory:
+def record_rejoin(history: NodeFailureHistory, at: float) -> NodeFailureHistory:
     """Record that a node rejoined, either with a new agent or with previously evicted workers."""
     forgiven = int((at - history.flapped_at) // FLAP_DECAY)
     flaps = max(0, history.flaps - forgiven) + 1
@@ -107,7 +107,7 @@ def record_worker_rejoin(history: NodeFailureHistory, at: float) -> NodeFailureH
     """
     if history.rejoins and at - history.flapped_at < SAME_FLAP_SECONDS:
         return history
-    return rejoined(history, at)
+    return record_rejoin(history, at)
 
 
 def backoff_seconds(flaps: int) -> float:
@@ -123,7 +123,7 @@ def is_external(event: WorkerExited) -> bool:
     return -event.code in _EXTERNAL_SIGNALS and not event.out_of_memory
 
 
-def failed(
+def record_failure(
     histories: Mapping[str, NodeFailureHistory],
     node: str,
     at: float,
@@ -140,10 +140,15 @@ def failed(
         return histories
     history = histories.get(node, NodeFailureHistory())
     if at < history.quarantined_until:  # Failures during a quarantine do not extend it.
-        return {**histories, node: dataclasses.replace(history, failed=history.failed + 1)}
+        return {
+            **histories,
+            node: dataclasses.replace(history, total_failures=history.total_failures + 1),
+        }
 
     failures = (*_recent_failures(history, at), at)
-    history = dataclasses.replace(history, failures=failures, failed=history.failed + 1)
+    history = dataclasses.replace(
+        history, failure_times=failures, total_failures=history.total_failures + 1
+    )
     if alone or len(failures) < FAILURE_THRESHOLD:
         return {**histories, node: history}
 
@@ -153,30 +158,30 @@ def failed(
     if max(other_counts, default=0) <= MAX_PEER_FAILURE_RATIO * len(failures):
         span = _format_span(at - failures[0])
         reason = f"{len(failures)} workers failed within {span} (last error: {text})"
-        history = _quarantined(history, at, reason)
+        history = _start_quarantine(history, at, reason)
     return {**histories, node: history}
 
 
-def quarantine(
+def quarantine_node(
     histories: Mapping[str, NodeFailureHistory], node: str, at: float, reason: str
 ) -> Mapping[str, NodeFailureHistory]:
     """Quarantine a node regardless of its failure count, and return the histories of all nodes."""
     history = histories.get(node, NodeFailureHistory())
-    history = dataclasses.replace(history, failed=history.failed + 1)
-    return {**histories, node: _quarantined(history, at, reason)}
+    history = dataclasses.replace(history, total_failures=history.total_failures + 1)
+    return {**histories, node: _start_quarantine(history, at, reason)}
 
 
 def _recent_failures(history: NodeFailureHistory, at: float) -> list[float]:
-    return [failed_at for failed_at in history.failures if at - failed_at < FAILURE_WINDOW]
+    return [failed_at for failed_at in history.failure_times if at - failed_at < FAILURE_WINDOW]
 
 
-def _quarantined(history: NodeFailureHistory, at: float, reason: str) -> NodeFailureHistory:
+def _start_quarantine(history: NodeFailureHistory, at: float, reason: str) -> NodeFailureHistory:
     forgiven = int(max(0.0, at - history.quarantined_until) // QUARANTINE_DECAY)
     number = max(0, history.quarantines - forgiven) + 1
     seconds = quarantine_seconds(number)
     return dataclasses.replace(
         history,
-        failures=(),  # Counting restarts after the quarantine.
+        failure_times=(),  # Counting restarts after the quarantine.
         quarantines=number,
         quarantined_until=at + seconds,
         reason=reason,
@@ -207,7 +212,9 @@ def active_quarantine(history: NodeFailureHistory, at: float) -> Quarantine | No
     if history.quarantined_until - seconds - CLOCK_TOLERANCE <= at < history.quarantined_until:
         reason = f"quarantined for {seconds:g} s: {history.reason}"
         periods.append(
-            Quarantine("failing", history.quarantined_until, seconds, history.failed, reason)
+            Quarantine(
+                "failing", history.quarantined_until, seconds, history.total_failures, reason
+            )
         )
     return max(periods, key=lambda period: period.until, default=None)
 

@@ -24,22 +24,24 @@ REPLACEMENT_TIMEOUT = 300.0
 
 def track_alert(log_state: LogState, alert: Alert) -> LogState:
     """Track the remediation that an alert proposes, such as a drain, until it is resolved."""
-    pending = without(log_state.pending_remediations, alert.incident)
+    pending = without(log_state.remediations.pending, alert.incident)
     if alert.state == "raised" and alert.remedy:
         pending[alert.incident] = alert
-    if pending == log_state.pending_remediations:
+    if pending == log_state.remediations.pending:
         return log_state
-    return dataclasses.replace(log_state, pending_remediations=pending)
+    remediations = dataclasses.replace(log_state.remediations, pending=pending)
+    return dataclasses.replace(log_state, remediations=remediations)
 
 
 def mark_requested(log_state: LogState, event: DrainRequested | JobScaled) -> LogState:
     """Record that the remediation of an alert has been requested."""
     if not event.alert:
         return log_state
-    pending = without(log_state.pending_remediations, event.alert)
-    return dataclasses.replace(
-        log_state, pending_remediations=pending, remediated_at=log_state.clock
+    pending = without(log_state.remediations.pending, event.alert)
+    remediations = dataclasses.replace(
+        log_state.remediations, pending=pending, latest_at=log_state.clock
     )
+    return dataclasses.replace(log_state, remediations=remediations)
 
 
 def record_replacement(log_state: LogState, name: str) -> LogState:
@@ -47,29 +49,34 @@ def record_replacement(log_state: LogState, name: str) -> LogState:
     worker = find_live_worker(log_state, name)
     if worker is None:
         return log_state
-    return dataclasses.replace(
-        log_state, replacing=put(log_state.replacing, name, worker.incarnation)
+    remediations = dataclasses.replace(
+        log_state.remediations,
+        replacing=put(log_state.remediations.replacing, name, worker.incarnation),
     )
+    return dataclasses.replace(log_state, remediations=remediations)
 
 
 def forget_replacements(log_state: LogState) -> LogState:
     """Drop the proposals to replace a rank, because a restart has replaced all ranks."""
     pending = {
         incident: alert
-        for incident, alert in log_state.pending_remediations.items()
+        for incident, alert in log_state.remediations.pending.items()
         if alert.remedy != "replace"
     }
-    return dataclasses.replace(log_state, pending_remediations=pending)
+    remediations = dataclasses.replace(log_state.remediations, pending=pending)
+    return dataclasses.replace(log_state, remediations=remediations)
 
 
 def due_alerts(log_state: LogState, broker_time: float) -> list[Alert]:
     """Return the alerts that may be remediated now. Each mode decides whether that is safe."""
-    is_replacing = any(process not in log_state.endings for process in log_state.replacing.items())
+    is_replacing = any(
+        process not in log_state.endings for process in log_state.remediations.replacing.items()
+    )
     cooldown = REPLACEMENT_TIMEOUT if is_replacing else COOLDOWN
-    if broker_time - log_state.remediated_at < cooldown:
+    if broker_time - log_state.remediations.latest_at < cooldown:
         return []
     return [
-        alert for alert in log_state.pending_remediations.values() if _is_enabled(log_state, alert)
+        alert for alert in log_state.remediations.pending.values() if _is_enabled(log_state, alert)
     ]
 
 

@@ -1,6 +1,8 @@
 """Opens and ends runs on request, and continues a remembered run in a new event log.
 
-All functions are pure.
+A *term* is the number with which a run claims the job's checkpoint directory. A higher term fences
+the runs of all lower terms. To *withdraw* a run is to end it in favor of another run, which may
+take over its nodes and its broker. All functions are pure.
 
 No other process publishes `job.submitted` or `job.finished`. These decisions never wait for
 checkpoint storage, which only the launchers read. See docs/design/runs.md.
@@ -117,10 +119,7 @@ def _end(log_state: LogState, request: RunEndRequested, *, withdrawn: bool = Fal
 def _end_on_request(
     runs: RunRequests, log_state: LogState, request: RunEndRequested
 ) -> JobFinished:
-    """End the run, or withdraw it if it is new and has lost its claim.
-
-    The holders of the term may need the nodes and the broker of such a run.
-    """
+    """End the run, or withdraw it if it is new and another run has claimed its term."""
     is_new = log_state.settings.continuation is None and not runs.has_started
     if request.superseded and is_new:
         return _end(log_state, msgspec.structs.replace(request, outcome="stopped"), withdrawn=True)
@@ -142,14 +141,12 @@ def _open(
 def _continue(
     runs: RunRequests, log_state: LogState, memory: RunRemembered
 ) -> JobFinished | list[Publication]:
-    """Continue a remembered run in the next term, unless a later run may have trained.
-
-    A term is the number with which a run claims the job's checkpoint directory. A higher term
-    fences the runs of all lower terms.
-    """
+    """Continue a remembered run in the next term, unless a later run may have trained."""
     spec = memory.spec
     current = log_state.spec
     current_term = _term_of(current)
+    # Suppose that the remembered run had term 3. A new run in this log then has term 4, and
+    # `has_started` shows whether it has trained. If it has term 5, an unknown run has held term 4.
     has_missed_term = spec.term is not None and current_term > spec.term + 1
     is_continuing = current is not None and current.continuation is not None
     if runs.has_started or has_missed_term or is_continuing:
@@ -160,6 +157,8 @@ def _continue(
 
     first_term = spec.term if spec.continuation is None else spec.continuation.first_term
     term = None if spec.term is None else max(spec.term, current_term) + 1
+    # After generation 42, the new range starts at 1,000,000. After 1,000,007, it starts at
+    # 2,000,000.
     earlier_logs = max(spec.generation_base, generation_of(memory)) // GENERATIONS_PER_LOG + 1
     continuation = Continuation(
         generation_base=earlier_logs * GENERATIONS_PER_LOG,

@@ -60,6 +60,63 @@ class RingAttempt:
     workers: Mapping[str, int]  # The incarnation of each worker that has failed in this attempt.
 
 
+@dataclasses.dataclass(frozen=True, slots=True)
+class Compatibility:
+    """The results of comparing each worker's configuration and data with those of the run."""
+
+    # Dataset fingerprint of the run that this run resumes, if known.
+    resumed_fingerprint: Content = dataclasses.field(default_factory=Content)
+    # Incarnations to reject, each with the reason.
+    refusals: Mapping[WorkerIncarnation, str] = dataclasses.field(default_factory=dict)
+    # Incarnations whose rejection has been published.
+    announced_refusals: frozenset[WorkerIncarnation] = frozenset()
+    # The workers that were accepted although their numerical settings or data differ, each with the
+    # difference.
+    inexact_workers: Mapping[WorkerIncarnation, str] = dataclasses.field(default_factory=dict)
+    # The workers in `inexact_workers` for which `job.inexact` was published.
+    inexact_announced: frozenset[WorkerIncarnation] = frozenset()
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class RingLinks:
+    """The connection failures that outlive a generation of the ring."""
+
+    # Number of link breaks between each sorted pair of live workers.
+    break_counts: Mapping[tuple[str, str], int] = dataclasses.field(default_factory=dict)
+    # Consecutive generations with the same members and no committed step.
+    rebuilds_without_progress: int = 0
+    # The connections between workers that succeeded or failed during the latest attempts to rebuild
+    # the ring.
+    history: LinkHistory = dataclasses.field(default_factory=LinkHistory)
+    # Workers that were evicted in a network partition and have not committed a step since.
+    partitioned: frozenset[str] = frozenset()
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class ScaleRequest:
+    """The latest request to change the run's number of workers."""
+
+    # The number of workers in the latest scale request; ``None`` before the first one.
+    workers: int | None = None
+    # The alert that caused the latest scale request; empty if a user made it.
+    alert: str = ""
+    # The workers per node that the latest scale request needed when it was made.
+    per_node: int = 0
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Remediations:
+    """The corrective actions for alerts."""
+
+    # The active alerts, by incident ID, whose corrective action (such as a drain) has not been
+    # applied yet.
+    pending: Mapping[str, Alert] = dataclasses.field(default_factory=dict)
+    # The incarnation of each worker that will leave once its replacement has joined.
+    replacing: Mapping[str, int] = dataclasses.field(default_factory=dict)
+    # Time of the latest remediation, on the broker's clock.
+    latest_at: float = 0.0
+
+
 @dataclasses.dataclass(frozen=True)
 class LogState:
     """The state of a job's current run, derived from the event log.
@@ -106,21 +163,9 @@ class LogState:
     leasing_workers: frozenset[WorkerIncarnation] = frozenset()
     # How each process stopped taking part in the job.
     endings: Mapping[WorkerIncarnation, Termination] = dataclasses.field(default_factory=dict)
-
-    # --------------------------------------------------------------------- Compatibility of workers
     # Run configuration of the first accepted worker, which all others must match.
     terms: Terms | None = None
-    # Dataset fingerprint of the run that this run resumes, if known.
-    resumed_fingerprint: Content = dataclasses.field(default_factory=Content)
-    # Incarnations to reject, each with the reason.
-    refusals: Mapping[WorkerIncarnation, str] = dataclasses.field(default_factory=dict)
-    # Incarnations whose rejection has been published.
-    announced_refusals: frozenset[WorkerIncarnation] = frozenset()
-    # The workers that were accepted although their numerical settings or data differ, each with the
-    # difference.
-    inexact_workers: Mapping[WorkerIncarnation, str] = dataclasses.field(default_factory=dict)
-    # The workers in `inexact_workers` for which `job.inexact` was published.
-    inexact_announced: frozenset[WorkerIncarnation] = frozenset()
+    compatibility: Compatibility = dataclasses.field(default_factory=Compatibility)
 
     # ----------------------------------------------------------------------------------- Membership
     # The job's latest generation, which may belong to an earlier run.
@@ -134,19 +179,9 @@ class LogState:
     oldest_running_generation: int = 0
     # Whether some current members have formed a ring, and thus hold the training state.
     has_ring: bool = False
-
-    # ---------------------------------------------------------------------------- Links of the ring
     # Broken-link reports of the current generation, in log order.
     breaks: tuple[RingBroken, ...] = ()
-    # Number of link breaks between each sorted pair of live workers.
-    link_break_counts: Mapping[tuple[str, str], int] = dataclasses.field(default_factory=dict)
-    # Consecutive generations with the same members and no committed step.
-    rebuilds_without_progress: int = 0
-    # The connections between workers that succeeded or failed during the latest attempts to rebuild
-    # the ring.
-    link_history: LinkHistory = dataclasses.field(default_factory=LinkHistory)
-    # Workers that were evicted in a network partition and have not committed a step since.
-    partitioned: frozenset[str] = frozenset()
+    links: RingLinks = dataclasses.field(default_factory=RingLinks)
 
     # ------------------------------------------------------------------------ Progress and failures
     # Number of committed steps, including restored steps.
@@ -165,12 +200,7 @@ class LogState:
     ring_attempt: RingAttempt | None = None
 
     # -------------------------------------------------------------------------------------- Scaling
-    # The number of workers in the latest scale request.
-    requested_workers: int | None = None
-    # The alert that caused the latest scale request; empty if a user made it.
-    scaling_alert: str = ""
-    # The workers per node that the latest scale request needed when it was made.
-    requested_per_node: int = 0
+    scale_request: ScaleRequest = dataclasses.field(default_factory=ScaleRequest)
     # Stream sequence of the latest `job.scaled`, for compare-and-set.
     scale_seq: int = 0
     # The latest published number of workers for each node.
@@ -183,13 +213,7 @@ class LogState:
     drains: frozenset[str] = frozenset()
     # Stream sequence of the latest `job.drain`, for compare-and-set.
     drain_seq: int = 0
-    # The active alerts, by incident ID, whose corrective action (such as a drain) has not been
-    # applied yet.
-    pending_remediations: Mapping[str, Alert] = dataclasses.field(default_factory=dict)
-    # The incarnation of each worker that will leave once its replacement has joined.
-    replacing: Mapping[str, int] = dataclasses.field(default_factory=dict)
-    # Time of the latest remediation, on the broker's clock.
-    remediated_at: float = 0.0
+    remediations: Remediations = dataclasses.field(default_factory=Remediations)
 
     # --------------------------------------------------------------------------------- Restart mode
     # The latest attempt, the ready nodes and the failures.
@@ -231,7 +255,7 @@ class LogState:
     @property
     def is_autoscaled(self) -> bool:
         """Whether the latest scale request was made by the autoscaler instead of a user."""
-        return bool(self.scaling_alert)
+        return bool(self.scale_request.alert)
 
     @property
     def slots(self) -> int:
@@ -256,8 +280,8 @@ class LogState:
     @property
     def max_active(self) -> int:
         """The maximum number of active workers."""
-        if self.requested_workers is not None:
-            return self.requested_workers
+        if self.scale_request.workers is not None:
+            return self.scale_request.workers
         return self.settings.max_nodes * self.settings.nproc_per_node
 
     @functools.cached_property
@@ -348,7 +372,9 @@ class LogState:
         if not self.has_ring or not self.is_running:
             return False
         return any(
-            worker.current for worker in self.workers_of(self.members) if worker.worker not in gone
+            worker.has_state
+            for worker in self.workers_of(self.members)
+            if worker.worker not in gone
         )
 
     def has_completed(self) -> bool:

@@ -94,7 +94,7 @@ def update_node(log_state: LogState, node: Node, **changes: Any) -> LogState:
 def count_node_failure(log_state: LogState, node: str, description: str) -> LogState:
     """Count the failure of a ring worker against its node, which may quarantine the node."""
     alone = len(log_state.present_nodes) <= 1
-    histories = quarantine.failed(
+    histories = quarantine.record_failure(
         log_state.node_histories, node, log_state.clock, description, alone=alone
     )
     return frozen.replace(log_state, node_histories=histories)
@@ -112,6 +112,6 @@ def break_counts_with(log_state: LogState, report: RingBroken) -> dict[tuple[str
     """Return the number of link breaks for each pair of workers, including the reported one."""
     low, high = sorted((report.worker, report.peer))
     return {
-        **log_state.link_break_counts,
-        (low, high): log_state.link_break_counts.get((low, high), 0) + 1,
+        **log_state.links.break_counts,
+        (low, high): log_state.links.break_counts.get((low, high), 0) + 1,
     }

@@ -41,12 +41,12 @@ def propose_targets(state: MembershipState) -> TargetsSet | None:
 
 def _describe_targets(log_state: LogState, targets: dict[str, int]) -> str:
     nodes = format_count(len(targets), "node")
-    if log_state.requested_workers is None:
+    if log_state.scale_request.workers is None:
         return f"the host list sets the worker count of {nodes}"
     if log_state.mode == "ring":
-        return f"scaled to {format_count(log_state.requested_workers, 'worker')} on {nodes}"
+        return f"scaled to {format_count(log_state.scale_request.workers, 'worker')} on {nodes}"
     requester = "the autoscaler" if log_state.is_autoscaled else "`reknit scale`"
-    return f"{requester} requested {format_count(log_state.requested_workers, 'rank')}"
+    return f"{requester} requested {format_count(log_state.scale_request.workers, 'rank')}"
 
 
 def target_worker_counts(log_state: LogState, *, lift_temporary: bool = False) -> dict[str, int]:
@@ -57,7 +57,7 @@ def target_worker_counts(log_state: LogState, *, lift_temporary: bool = False) -
     result depends only on the event log, so that two service instances never publish conflicting
     targets. ``lift_temporary`` ignores the temporary restrictions of the world size.
     """
-    if log_state.requested_workers is None:
+    if log_state.scale_request.workers is None:
         return host_slots(log_state)
     slots_by_node = _slots_of_healthy_nodes(log_state)
     if not slots_by_node:
@@ -67,14 +67,16 @@ def target_worker_counts(log_state: LogState, *, lift_temporary: bool = False) -
     if lift_temporary:
         limits = sizes.without_temporary(limits)
     if log_state.is_autoscaled and log_state.mode == "restart":
-        return _whole_nodes(log_state, log_state.requested_workers, slots_by_node, limits)
+        return _whole_nodes(log_state, log_state.scale_request.workers, slots_by_node, limits)
 
     max_workers = {
         name: _scaling_limit(log_state, log_state.nodes[name], slots)
         for name, slots in slots_by_node.items()
     }
     spec = log_state.settings
-    return _distribute_usable(log_state.requested_workers + spec.spares, max_workers, spec, limits)
+    return _distribute_usable(
+        log_state.scale_request.workers + spec.spares, max_workers, spec, limits
+    )
 
 
 def _scaling_limit(log_state: LogState, node: Node, slots: int | None) -> int | None:
@@ -82,7 +84,7 @@ def _scaling_limit(log_state: LogState, node: Node, slots: int | None) -> int | 
     if log_state.mode == "restart" and slots is None:
         # The remaining nodes do not take over the ranks of a lost node, because they may have no
         # GPUs for them.
-        return max(node.nproc, log_state.requested_per_node)
+        return max(node.nproc, log_state.scale_request.per_node)
     # Only autoscaling respects a node's capacity. A user may oversubscribe it.
     if not log_state.is_autoscaled or not node.capacity:
         return slots

@@ -13,7 +13,7 @@ import itertools
 import math
 import re
 import statistics
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from reknit.config.labels import LEVELS
 
@@ -136,29 +136,39 @@ def _order_by_latency(
         return sum(latency(i, j) for i, j in itertools.pairwise(order))
 
     chain = [0]
-    left = original[1:]
-    while left:
+    unvisited = original[1:]
+    while unvisited:
         here = chain[-1]
-        nearest = min(left, key=lambda j: (latency(here, j), j))
-        left.remove(nearest)
+        nearest = min(unvisited, key=lambda j: (latency(here, j), j))
+        unvisited.remove(nearest)
         chain.append(nearest)
 
-    # The closing link may be the worst of all, which one 2-opt move can fix.
-    if closed and count > 3:
-        first = chain[0]
-        last = chain[-1]
-        cost = [
-            latency(left, last) + latency(right, first) - latency(left, right)
-            for left, right in itertools.pairwise(chain[1:-1])
-        ]
-        if min(cost) < latency(last, first):
-            cut = cost.index(min(cost)) + 2
-            chain[cut:] = reversed(chain[cut:])
+    if closed:
+        chain = _improve_closing_link(chain, latency)
     return chain if length(chain) < length(original) else original
+
+
+def _improve_closing_link(ring: list[int], latency: Callable[[int, int], float]) -> list[int]:
+    """Reverse the tail of a ring if that lowers its total latency (one 2-opt move).
+
+    The greedy order ignores the link from its last group to its first. Cutting A B C D E before C
+    gives A B E D C, which replaces the links B-C and E-A with B-E and C-A.
+    """
+    first, last = ring[0], ring[-1]
+
+    def cost(cut: int) -> float:
+        left, right = ring[cut - 1], ring[cut]
+        return latency(left, last) + latency(right, first) - latency(left, right)
+
+    # The links change only if both sides of the cut have at least two groups.
+    best_cut = min(range(2, len(ring) - 1), key=cost, default=None)
+    if best_cut is None or cost(best_cut) >= latency(last, first):
+        return ring
+    return [*ring[:best_cut], *reversed(ring[best_cut:])]
 
 
 def build_topology(log_state: LogState, local: LocalObservations | None = None) -> Topology:
     """Return the locations of a job's nodes, and their measured latencies if `local` is given."""
     if local is None:
         return Topology(log_state.nodes)
-    return Topology(log_state.nodes, local.rtt)
+    return Topology(log_state.nodes, local.latencies)

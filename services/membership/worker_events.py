@@ -70,7 +70,7 @@ def apply_worker_event(log_state: LogState, event: Event, seq: int) -> LogState:
             log_state = _mark_exiting(log_state, event)
         case WorkerExited() if log_state.open:
             log_state = _on_exited(log_state, event)
-        case WorkerFailed() if log_state.open and event.rank < 0:
+        case WorkerFailed() if log_state.open and not event.is_root_cause:
             log_state = _on_failed(log_state, event)
         case WorkerLeasing() if log_state.open:
             process = {(event.worker, event.incarnation)}
@@ -97,12 +97,12 @@ def _apply_to_live_worker(log_state: LogState, worker: Worker, event: Event) -> 
         case WorkerLeaving():
             return _on_leaving(log_state, worker, event)
         case WorkerCaughtUp():
-            return update_worker(log_state, worker, current=True)
+            return update_worker(log_state, worker, has_state=True)
         case WorkerFinished() if log_state.open:
             return _on_finished(log_state, worker, event)
         case WorkerStuck():
             frozen_state = None if event.state[:1] in _RUNNABLE_STATES else event.state
-            return update_worker(log_state, worker, frozen=frozen_state)
+            return update_worker(log_state, worker, frozen_state=frozen_state)
         case WorkerUnreachable(address=worker.address):
             return _on_unreachable(log_state, worker, event)
     return log_state
@@ -208,14 +208,18 @@ def _is_exit_requested(log_state: LogState, worker: Worker) -> bool:
     return log_state.stop_request is not None or log_state.is_leaving(worker)
 
 
+def _keep_clock(log_state: LogState) -> LogState:
+    """Return a copy, since `apply_event` discards the advanced clock if it gets the same object."""
+    return frozen.replace(log_state)
+
+
 def _on_exited(log_state: LogState, event: WorkerExited) -> LogState:
     """Record a process's exit status once, and count the exit if it was unexpected.
 
     An earlier event may already have ended the incarnation. Its cause is kept.
     """
     if log_state.mode == "restart":
-        # `restart.event_handlers` records the exit. Returning a copy keeps the advanced clock.
-        return frozen.replace(log_state)
+        return _keep_clock(log_state)  # `restart.event_handlers` records the exit.
 
     process = _ended_incarnation(log_state, event)
     ending = log_state.endings.get(process)
@@ -240,7 +244,8 @@ def _is_graceful_exit(log_state: LogState, process: WorkerIncarnation, event: Wo
     if event.code == 0 and not log_state.is_registered(process):
         return True  # The script succeeded without joining the ring.
     if ending := log_state.endings.get(process):
-        return ending.is_graceful or ending.evidence.source == "verification"
+        was_refused = ending.evidence.source == "verification"
+        return ending.is_graceful or was_refused
     worker = live_incarnation(log_state, *process)
     return worker is not None and log_state.is_leaving(worker)
 
@@ -396,8 +401,9 @@ def _is_last_step(terms: Terms | None, step: int) -> bool:
     if terms is None:
         return False
     schedule = known_schedule(terms)
-    total_steps = schedule.steps if schedule else 0
-    return step >= total_steps
+    if schedule is None:
+        return True  # The length of the run is unknown, so any step may be the last.
+    return step >= schedule.steps
 
 
 def _on_unreachable(log_state: LogState, worker: Worker, event: WorkerUnreachable) -> LogState:
@@ -406,7 +412,7 @@ def _on_unreachable(log_state: LogState, worker: Worker, event: WorkerUnreachabl
         evidence = make_evidence("unreachable", event.worker, event.observer, event.error)
         return end_worker(log_state, worker, "died", evidence)
     if not event.refused:
-        return update_worker(log_state, worker, unreachable=event.error or "no response")
+        return update_worker(log_state, worker, probe_error=event.error or "no response")
 
     detail = f"connection to {event.address} refused"
     evidence = make_evidence("refused", event.worker, event.observer, detail)

@@ -29,11 +29,12 @@ FLAP_WINDOW = 600.0
 # Each further incident within the window doubles the release time.
 FREE_FLAPS = 2
 # The first release time of a flapping alert, in seconds.
-FIRST_DAMPING = 10.0
+FIRST_FLAPPING_RELEASE = 10.0
 # The longest release time that flapping can cause, in seconds.
-MAX_DAMPING = 300.0
+MAX_FLAPPING_RELEASE = 300.0
 
 _TYPES = {(alert.value.name, alert.value.variant): alert for alert in AlertType}
+# Of two variants of an alert, the one that `AlertType` declares later supersedes the other.
 _PRECEDENCE = {alert: index for index, alert in enumerate(AlertType)}
 
 
@@ -66,6 +67,14 @@ class Finding:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
+class _ReleaseTimer:
+    """Delays the clearing of one active alert."""
+
+    seconds: float = 0.0  # The `release` of the alert's latest finding.
+    absent_since: float | None = None  # Since when the rule has found no problem.
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
 class PendingAlerts:
     """The timers that delay raising and clearing the alerts of one job.
 
@@ -74,11 +83,8 @@ class PendingAlerts:
 
     # The time at which each current finding was first observed.
     found_since: Mapping[tuple[AlertType, str], float] = dataclasses.field(default_factory=dict)
-    # The time at which the condition of each active alert stopped holding.
-    absent_since: Mapping[AlertKey, float] = dataclasses.field(default_factory=dict)
-    # The number of seconds for which the condition of each active alert must be absent before the
-    # alert is cleared.
-    releases: Mapping[AlertKey, float] = dataclasses.field(default_factory=dict)
+    # The timer of each active alert.
+    release_timers: Mapping[AlertKey, _ReleaseTimer] = dataclasses.field(default_factory=dict)
     # When each alert was raised within the flap window.
     raised_at: Mapping[AlertKey, tuple[float, ...]] = dataclasses.field(default_factory=dict)
     # When each publication that may not be in the event log yet was requested, by its ID.
@@ -110,43 +116,78 @@ def reconcile(
     due = _due_findings(detected.values(), found_since, now)
 
     raised_at = _within_flap_window(pending.raised_at, now)
-    absent_since: dict[AlertKey, float] = {}
-    releases: dict[AlertKey, float] = {}
+    timers: dict[AlertKey, _ReleaseTimer] = {}
     events = []
     for key, alert in status.alerts.items():
         active = _TYPES.get((alert.alert, alert.variant))
-        # Another version of reknit raised it, and no rule of this version would ever clear it.
         if active is None:
+            # Another version of reknit raised it, and no rule of this version would ever clear it.
             events.append(_cleared(alert, "resolved"))
-            continue
-        if key in due and _PRECEDENCE[due[key].alert] > _PRECEDENCE[active]:
+        elif key in due and _PRECEDENCE[due[key].alert] > _PRECEDENCE[active]:
             events.append(_cleared(alert, "superseded"))
-            continue
-
-        # The alert stays active until its problem has been absent for the release time.
-        due.pop(key, None)
-        current = detected.get((active, alert.subject))
-        releases[key] = current.release if current is not None else pending.releases.get(key, 0.0)
-        if current is None and active in evaluated:
-            absent_since[key] = pending.absent_since.get(key, now)
-            release = max(releases[key], clear_delay(raised_at.get(key, ())))
-            observed_at = pending.found_since.get((active, alert.subject), absent_since[key])
-            is_replaced = _is_replaced(alert, status, observed_at)
-            if status.finished is not None or is_replaced or now - absent_since[key] >= release:
+        else:
+            timer = pending.release_timers.get(key, _ReleaseTimer())
+            finding = detected.get((active, alert.subject))
+            timers[key] = _advance_timer(timer, finding, now, was_evaluated=active in evaluated)
+            found_at = pending.found_since.get((active, alert.subject))
+            flapping_release = release_for_flapping(raised_at.get(key, ()))
+            if _is_released(timers[key], flapping_release, now) or _is_obsolete(
+                alert, status, timers[key], found_at
+            ):
                 events.append(_cleared(alert, "resolved"))
     events += [
-        _raised(finding, status.alert_numbers.get(key, 0) + 1) for key, finding in due.items()
+        _raised(finding, status.alert_numbers.get(key, 0) + 1)
+        for key, finding in due.items()
+        if key not in timers  # An alert with a timer has already been raised.
     ]
 
     publications = (Publication(event, alert_id(status.job, event)) for event in events)
     new, in_flight = not_yet_requested(publications, pending.in_flight, now)
-    # Remember when each alert was raised, so that `clear_delay` can recognize flapping.
-    for publication in new:
+    return PendingAlerts(found_since, timers, _with_raised(raised_at, new, now), in_flight), new
+
+
+def _advance_timer(
+    timer: _ReleaseTimer, finding: Finding | None, now: float, *, was_evaluated: bool
+) -> _ReleaseTimer:
+    """Run an active alert's timer while its rule finds no problem, and reset it otherwise."""
+    if finding is not None:
+        return _ReleaseTimer(finding.release)
+    if not was_evaluated:
+        return _ReleaseTimer(timer.seconds)
+    if timer.absent_since is None:
+        return _ReleaseTimer(timer.seconds, absent_since=now)
+    return timer
+
+
+def _is_released(timer: _ReleaseTimer, min_seconds: float, now: float) -> bool:
+    if timer.absent_since is None:
+        return False
+    return now - timer.absent_since >= max(timer.seconds, min_seconds)
+
+
+def _is_obsolete(
+    alert: Alert, status: Status, timer: _ReleaseTimer, found_at: float | None
+) -> bool:
+    """Return whether an absent problem cannot return, because its run or process has ended."""
+    if timer.absent_since is None:
+        return False
+    observed_at = timer.absent_since if found_at is None else found_at
+    return status.finished is not None or _is_replaced(alert, status, observed_at)
+
+
+def _with_raised(
+    raised_at: Mapping[AlertKey, tuple[float, ...]],
+    publications: Collection[Publication],
+    now: float,
+) -> dict[AlertKey, tuple[float, ...]]:
+    """Remember when each alert was raised, so that flapping can be recognized."""
+    updated = dict(raised_at)
+    for publication in publications:
         event = publication.event
         if isinstance(event, Alert) and event.state == "raised":
             key = (event.alert, event.subject)
-            raised_at[key] = (*raised_at.get(key, ()), now)
-    return PendingAlerts(found_since, absent_since, releases, raised_at, in_flight), new
+            updated[key] = (*updated.get(key, ()), now)
+    return updated
 
 
 def _due_findings(
@@ -170,15 +211,15 @@ def _is_replaced(alert: Alert, status: Status, observed_at: float) -> bool:
     return status.world_changed_at >= observed_at
 
 
-def clear_delay(raised_at: tuple[float, ...]) -> float:
-    """Return the delay before an alert is cleared, given when it was recently raised.
+def release_for_flapping(raised_at: tuple[float, ...]) -> float:
+    """Return the minimum release time of an alert, given when it was recently raised.
 
-    The delay grows exponentially, so that a flapping alert is reported as one incident.
+    Successive incidents get 0, 0, 10, 20, 40, ... seconds, until a flapping alert stays active.
     """
     extra = len(raised_at) - FREE_FLAPS
     if extra <= 0:
         return 0.0
-    return min(FIRST_DAMPING * 2.0 ** (extra - 1), MAX_DAMPING)
+    return min(FIRST_FLAPPING_RELEASE * 2.0 ** (extra - 1), MAX_FLAPPING_RELEASE)
 
 
 def _within_flap_window(

@@ -37,9 +37,10 @@ class Histogram:
 
     def merge(self, counts: Mapping[int, int], seconds: float) -> Histogram:
         """Return the histogram with further counts by bucket index, and their total seconds."""
-        added = {min(max(index, 0), LAST_BUCKET): count for index, count in counts.items()}
-        merged = tuple(count + added.get(index, 0) for index, count in enumerate(self.counts))
-        return Histogram(merged, self.seconds + seconds)
+        merged = list(self.counts)
+        for index, count in counts.items():
+            merged[min(max(index, 0), LAST_BUCKET)] += count
+        return Histogram(tuple(merged), self.seconds + seconds)
 
     def buckets(self) -> list[tuple[str, float]]:
         """Return Prometheus buckets: pairs of an upper bound and a cumulative count."""
@@ -86,7 +87,8 @@ class Totals:
     def apply(self, event: Event, before: Status, after: Status, wall: float) -> Totals:  # noqa: PLR0911 - One case per event type.
         """Return the totals after one event, given the job status before and after it.
 
-        Duplicate and outdated events are not counted.
+        Steps, membership changes, exits, alerts and failed saves count only if they are new to the
+        status. Recoveries and checkpoints count once per stored event.
         """
         match event:
             case StepsCommitted() if after.committed > before.committed and event.run == after.run:
@@ -119,7 +121,10 @@ class Totals:
         return self
 
     def _committed(self, event: StepsCommitted, before: Status, after: Status) -> Totals:
-        """Add the steps of a ledger record, except those that an earlier record has covered."""
+        """Add the steps of a ledger record, except those that an earlier record has covered.
+
+        A record does not attribute its recomputed slots to steps, so all of them are added.
+        """
         first = max(event.first, before.committed)
         schedule = known_schedule(after.terms)
         samples = 0

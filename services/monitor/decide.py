@@ -37,31 +37,45 @@ FINISHED_INTERVAL = 10.0
 def decide(view: View, item: ReducerInput) -> Decision[View]:
     """Apply one event, heartbeat or timer tick to a job's state, and raise or clear alerts.
 
-    The alert rules are evaluated after each event and twice per second, or once per second in
-    restart mode.
+    The alert rules are evaluated after each event, and on ticks at most every
+    `EVALUATION_INTERVAL`. In restart mode, ticks may be `QUIET_TICK` apart. `item.now` is on the
+    local monotonic clock, `item.at` on the broker's, and `item.wall` on the publisher's.
     """
-    event = item.event
-    now = item.now
     if item.live and view.subscribed_at is None:
-        view = dataclasses.replace(view, subscribed_at=now)
-    if isinstance(event, Heartbeat):
+        view = dataclasses.replace(view, subscribed_at=item.now)
+    if isinstance(item.event, Heartbeat):
         if item.live:
-            view = with_heartbeat(view, event, now)
+            view = with_heartbeat(view, item.event, item.now)
         return Decision(view)
 
     view = flush_heartbeats(view)
-    before = view
-    if isinstance(event, Event):
-        view = with_event(view, event, item)
-        has_ended_run = view.status.finished is event  # The status ignores a stale `JobFinished`.
-        if has_ended_run:
-            view = dataclasses.replace(view, history=view.history.downsampled())
-    elif item.at and abs(item.at - now - view.clock_offset) > CLOCK_TOLERANCE:
-        # The tick shows that the clock offset is wrong. Correct it, and handle the tick again.
-        return decide(dataclasses.replace(view, clock_offset=item.at - now), item)
-    elif now - view.rules_evaluated_at < _evaluation_interval(view):
-        return Decision(view, wake=_silence_ends(view, item.at))
+    if isinstance(item.event, Event):
+        return _on_event(view, item.event, item)
+    return _on_tick(view, item)
 
+
+def _on_event(before: View, event: Event, item: ReducerInput) -> Decision[View]:
+    view = with_event(before, event, item)
+    has_ended_run = view.status.finished is event  # The status ignores a stale `JobFinished`.
+    if has_ended_run:
+        view = dataclasses.replace(view, history=view.history.downsampled())
+    return _decide_outputs(before, view, item)
+
+
+def _on_tick(view: View, item: ReducerInput) -> Decision[View]:
+    """Correct the offset of the broker's clock, and evaluate the rules if they are due."""
+    clock_offset = item.at - item.now
+    if item.at and abs(clock_offset - view.clock_offset) > CLOCK_TOLERANCE:
+        view = dataclasses.replace(view, clock_offset=clock_offset)
+    if item.now - view.rules_evaluated_at < _evaluation_interval(view):
+        return Decision(view, wake=_silence_ends(view, item.at))
+    return _decide_outputs(view, view, item)
+
+
+def _decide_outputs(before: View, view: View, item: ReducerInput) -> Decision[View]:
+    """Return the actions for an input, and the alerts unless a burst of events defers them."""
+    event = item.event
+    now = item.now
     view, notifications = _notifications(before, view, item)
     view, traces = _recovery_traces(view)
     if not item.live:

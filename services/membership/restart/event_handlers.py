@@ -43,7 +43,7 @@ def apply(log_state: LogState, event: Event, seq: int) -> LogState:
         case WorldChanged(run=log_state.run) if before is None:
             log_state = _with_omitted_attempts(log_state, event)
 
-    if isinstance(event, WorkerFailed) and event.rank >= 0:
+    if isinstance(event, WorkerFailed) and event.is_root_cause:
         attempts = _record_failure(log_state.attempts, event)
     else:
         attempts = _apply_to_attempts(log_state, event, seq)
@@ -69,12 +69,18 @@ def _evaluate_if_ended(log_state: LogState, before: Attempt, attempt: Attempt) -
     if before.is_running:
         log_state = _record_progress(log_state, attempt)
 
-    # A hang is reported before the ranks exit, and any other failure afterwards. The decision needs
-    # their last steps.
-    was_handled = before.failure is not None and not before.is_running
-    if attempt.failure is not None and not was_handled:
-        log_state = handle_failure(log_state, attempt, attempt.failure)
+    if _final_failure(before) is None and (failure := _final_failure(attempt)):
+        log_state = handle_failure(log_state, attempt, failure)
     return log_state
+
+
+def _final_failure(attempt: Attempt) -> WorkerFailed | None:
+    """Return the root cause of an attempt once it is published and all ranks have exited.
+
+    A hang is published before the exits, and any other failure after them. The retry decision needs
+    both, so it is made for the one event that completes this condition.
+    """
+    return None if attempt.is_running else attempt.failure
 
 
 def _with_omitted_attempts(log_state: LogState, world: WorldChanged) -> LogState:
@@ -128,7 +134,7 @@ def _record_dead_agent(log_state: LogState, address: str) -> Attempts:
     """
     attempts = log_state.attempts
     for name, node in log_state.nodes.items():
-        if node.liveness == address:
+        if node.liveness_address == address:
             attempts = _record_node_exit(attempts, name, "its agent has died")
             attempts = replace(attempts, dead_agents=attempts.dead_agents | {name})
     return attempts
@@ -184,7 +190,8 @@ def _inherited_attempt(attempts: Attempts, world: WorldChanged, at: float) -> At
     attempt = Attempt(
         world.generation, world.members, lost=lost, planned_stop_reason=reason, started_at=at
     )
-    # An agent that has missed the start of this attempt starts it now.
+    # An agent that missed the original start still offers this attempt's processes as idle. It
+    # starts them when it reads `world`, so they are not available for the next attempt.
     ready = {
         node: report
         for node, report in attempts.ready.items()

@@ -81,7 +81,7 @@ def deferral_of_targets(
     attempt = log_state.attempts.latest
     if attempt is None or not attempt.is_running:
         return None
-    is_scaled_by_user = log_state.requested_workers is not None and not log_state.is_autoscaled
+    is_scaled_by_user = log_state.scale_request.workers is not None and not log_state.is_autoscaled
     if not is_scaled_by_user:
         return None
     if not log_state.targets or not log_state.targets.keys() <= proposed.targets.keys():

@@ -1,13 +1,14 @@
 """Selects the nodes that give a job in restart mode a usable world size. All functions are pure.
 
+A *failed size* is a world size that is suspected of having caused a failure. The job then returns
+to the last size that worked, which ran on the `fallback_nodes`. `world_sizes` maintains both.
+
 See docs/design/resizing.md.
 """
 
 from __future__ import annotations
 
-import functools
 import itertools
-import operator
 from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
@@ -18,14 +19,16 @@ from reknit.job.run import sizes
 from reknit.services.membership.state import LogState
 from reknit.services.membership.topology import natural_sort_key
 
+from .subset_sums import reachable_sizes, select_unequal_nodes
+
 
 def permitted_node_counts(log_state: LogState) -> Sequence[int]:
     """Return the numbers of nodes that may run ranks, in ascending order.
 
-    ``reknit scale`` may exceed a range.
+    If ``--nnodes`` is a range, the targets of a scale request replace its maximum.
     """
     spec = log_state.settings
-    if log_state.requested_workers is None or spec.node_counts:
+    if log_state.scale_request.workers is None or spec.node_counts:
         return spec.permitted_node_counts
     with_ranks = sum(count > 0 for count in log_state.targets.values())
     return range(spec.min_nodes, max(spec.min_nodes, with_ranks) + 1)
@@ -86,10 +89,10 @@ def select_size(
     nodes = _by_preference(log_state, counts)
     permitted = [number for number in permitted_node_counts(log_state) if number <= len(nodes)]
     ordered = {node: counts[node] for node in nodes}
-    # Equal nodes need no table, whose size is cubic in the number of nodes.
+    # Equal nodes need no subset-sum table, whose size is cubic in the number of nodes.
     if len(set(counts.values())) == 1:
         return _select_equal_nodes(ordered, permitted, candidates)
-    return _select_unequal_nodes(ordered, permitted, candidates)
+    return select_unequal_nodes(ordered, permitted, candidates)
 
 
 def _select_equal_nodes(
@@ -101,43 +104,6 @@ def _select_equal_nodes(
         if size in node_count_by_size:
             return dict(itertools.islice(counts.items(), node_count_by_size[size]))
     return {}
-
-
-def _select_unequal_nodes(
-    counts: Mapping[str, int], permitted: Sequence[int], candidates: Iterable[int]
-) -> dict[str, int]:
-    """Return the fewest nodes whose ranks add up to the first possible candidate size.
-
-    Sets of sizes are bit masks, in which bit ``s`` represents the size ``s``.
-    """
-    sizes_by_node_count = _subset_sums(tuple(counts.values()))[0]
-    possible_sizes = 0
-    for number in permitted:
-        possible_sizes |= sizes_by_node_count[number]
-
-    for size in candidates:
-        if _has_bit(possible_sizes, size):
-            fewest = min(
-                number for number in permitted if _has_bit(sizes_by_node_count[number], size)
-            )
-            return _find_subset(counts, node_count=fewest, size=size)
-    return {}
-
-
-def _find_subset(counts: Mapping[str, int], *, node_count: int, size: int) -> dict[str, int]:
-    """Return the earliest ``node_count`` nodes that have exactly ``size`` ranks together."""
-    sums = _subset_sums(tuple(counts.values()))
-    selected: dict[str, int] = {}
-    missing_ranks = size
-    for index, (node, count) in enumerate(counts.items()):
-        missing_nodes = node_count - len(selected)
-        if missing_nodes == 0:
-            break
-        # Take this node if later nodes can supply the remaining ranks.
-        if _has_bit(sums[index + 1][missing_nodes - 1], missing_ranks - count):
-            selected[node] = count
-            missing_ranks -= count
-    return selected
 
 
 def _by_preference(log_state: LogState, nodes: Iterable[str]) -> list[str]:
@@ -158,27 +124,6 @@ def _by_preference(log_state: LogState, nodes: Iterable[str]) -> list[str]:
     return sorted(nodes, key=lambda node: (positions.get(node, len(positions)), node in suspects))
 
 
-@functools.lru_cache(maxsize=8)
-def _subset_sums(counts: tuple[int, ...]) -> list[list[int]]:
-    """Return a table of the sums of all subsets.
-
-    Bit ``s`` of ``table[i][n]`` is set if ``n`` elements of ``counts[i:]`` have the sum ``s``.
-    """
-    rows = [[1] + [0] * len(counts)]
-    for count in reversed(counts):
-        rest = rows[-1]
-        row = [1]  # The empty subset has the sum 0.
-        for number in range(1, len(rest)):
-            with_this_count = rest[number - 1] << count
-            row.append(rest[number] | with_this_count)
-        rows.append(row)
-    return rows[::-1]
-
-
-def _has_bit(bits: int, position: int) -> bool:
-    return position >= 0 and bool(bits >> position & 1)
-
-
 def last_resort(limits: SizeLimits) -> SizeLimits:
     """Return the limits without transient failures, for a job that would otherwise wait."""
     persistent = tuple(failed for failed in limits.failed if failed.is_persistent)
@@ -197,19 +142,9 @@ def could_ever_run(log_state: LogState) -> bool:
         log_state.settings.nproc_per_node,
         *rank_counts(log_state, log_state.nodes).values(),
     }
-    permitted = permitted_node_counts(log_state)
-    sums = 1  # Bit `s` is set if the current number of nodes can have `s` ranks.
-    possible = 0
-    for number in range(1, permitted[-1] + 1):
-        sums = functools.reduce(operator.or_, (sums << count for count in per_node))
-        if number in permitted:
-            possible |= sums
-
+    possible = reachable_sizes(per_node, permitted_node_counts(log_state))
     limits = sizes.without_failures(log_state.attempts.size_limits)
-    return any(
-        _has_bit(possible, size) and sizes.is_usable(limits, size)
-        for size in range(1, possible.bit_length())
-    )
+    return any(sizes.is_usable(limits, size) for size in possible)
 
 
 def reason_against(

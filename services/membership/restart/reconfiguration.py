@@ -129,7 +129,7 @@ def _finish_or_restart(
 ) -> Proposal | None:
     """Return the next event while no rank runs. `attempt` is ``None`` before the first start."""
     log_state = state.log_state
-    if end := _failed_end(log_state, state.local, now):
+    if end := _failure_event(log_state, state.local, now):
         return None if _must_delay_end(state, end, now) else end
     if log_state.stop_request is not None:
         reason = log_state.stop_request.reason or "a stop was requested"
@@ -159,7 +159,7 @@ def _must_delay_end(state: MembershipState, end: JobFinished, now: float) -> boo
     return missing_nodes.delays_final_save(state.log_state, state.local, now)
 
 
-def _failed_end(log_state: LogState, local: LocalObservations, now: float) -> JobFinished | None:
+def _failure_event(log_state: LogState, local: LocalObservations, now: float) -> JobFinished | None:
     """Return the event that ends a failed run, or ``None`` if the run may continue."""
     attempts = log_state.attempts
     if attempts.join_timeout_reason is not None:
@@ -178,9 +178,9 @@ def _failed_end(log_state: LogState, local: LocalObservations, now: float) -> Jo
         return JobFinished(
             run=log_state.run, outcome="failed", reason=reason, root_worker=failure.worker
         )
-    if end := rollbacks.failed_end(log_state, local, now):
+    if end := rollbacks.failure_event(log_state, local, now):
         return end
-    return world_sizes.failed_end(log_state)
+    return world_sizes.failure_event(log_state)
 
 
 def _stop_unsupervised_ranks(

@@ -33,32 +33,45 @@ def _count_failure(log_state: LogState, attempt: Attempt, failure: WorkerFailed)
     """
     log_state = _extend_series(log_state, attempt, failure)
     node = attempt.members[failure.rank].node
-    is_repeated = _is_repeated(log_state, failure)
-    blames_script = is_repeated and not _may_be_faulty(log_state, node, failure)
-    give_up_reason = _reason_to_give_up(log_state, failure, repeated=blames_script)
+    blames_script = _is_repeated(log_state, failure) and not _may_be_faulty(
+        log_state, node, failure
+    )
+    if reason := _reason_to_give_up(log_state, failure, blames_script=blames_script):
+        log_state = _give_up(log_state, failure, reason)
+    else:
+        log_state = _permit_restart(log_state, attempt, node, failure)
+    # This must be last, because the decisions above compare the failure with the previous one.
+    return _remember_failure(log_state, attempt, failure)
 
-    attempts = log_state.attempts
-    if give_up_reason is None:
-        if failure.signature:
-            attempts = _schedule_retry(log_state, attempt)
-            log_state = _count_against_node(log_state, node, failure)
-        log_state = replace(log_state, restarts=log_state.restarts + 1)
 
-    if steps := steps_reached(attempt):
-        attempts = replace(attempts, last_steps=steps)
-    fatal_failure = None if give_up_reason is None else failure
+def _give_up(log_state: LogState, failure: WorkerFailed, reason: str) -> LogState:
+    attempts = replace(log_state.attempts, give_up_reason=reason, fatal_failure=failure)
+    return replace(log_state, attempts=attempts)
+
+
+def _permit_restart(
+    log_state: LogState, attempt: Attempt, node: str, failure: WorkerFailed
+) -> LogState:
+    if failure.is_script_failure:
+        log_state = _count_against_node(log_state, node, failure)
+        log_state = replace(log_state, attempts=_schedule_retry(log_state, attempt))
+    attempts = replace(log_state.attempts, give_up_reason=None, fatal_failure=None)
+    return replace(log_state, attempts=attempts, restarts=log_state.restarts + 1)
+
+
+def _remember_failure(log_state: LogState, attempt: Attempt, failure: WorkerFailed) -> LogState:
+    before = log_state.attempts
     attempts = replace(
-        attempts,
+        before,
         last_signature=failure.signature,
-        restarts_without_progress=attempts.restarts_without_progress + 1,
-        give_up_reason=give_up_reason,
-        fatal_failure=fatal_failure,
+        last_steps=steps_reached(attempt) or before.last_steps,
+        restarts_without_progress=before.restarts_without_progress + 1,
     )
     return replace(log_state, attempts=attempts)
 
 
 def _is_repeated(log_state: LogState, failure: WorkerFailed) -> bool:
-    return bool(failure.signature) and failure.signature == log_state.attempts.last_signature
+    return failure.is_script_failure and failure.signature == log_state.attempts.last_signature
 
 
 def _may_be_faulty(log_state: LogState, node: str, failure: WorkerFailed) -> bool:
@@ -85,16 +98,18 @@ def _count_against_node(log_state: LogState, node: str, failure: WorkerFailed) -
     histories = log_state.node_histories
     if not _is_repeated(log_state, failure):
         alone = not _can_run_without(log_state, node)
-        histories = quarantine.failed(histories, node, log_state.clock, failure.error, alone=alone)
+        histories = quarantine.record_failure(
+            histories, node, log_state.clock, failure.error, alone=alone
+        )
     elif _may_be_faulty(log_state, node, failure):
         reason = f"the same failure occurred twice: {failure.error}"
-        histories = quarantine.quarantine(histories, node, log_state.clock, reason)
+        histories = quarantine.quarantine_node(histories, node, log_state.clock, reason)
     return replace(log_state, node_histories=histories)
 
 
 def _extend_series(log_state: LogState, attempt: Attempt, failure: WorkerFailed) -> LogState:
     """Add a failure of the script to the series, with all nodes on which it has occurred."""
-    if not failure.signature:  # The cause is outside the script.
+    if not failure.is_script_failure:
         return log_state
 
     nodes = set()
@@ -111,13 +126,18 @@ def _extend_series(log_state: LogState, attempt: Attempt, failure: WorkerFailed)
     return replace(log_state, attempts=attempts)
 
 
-def _reason_to_give_up(log_state: LogState, failure: WorkerFailed, *, repeated: bool) -> str | None:
-    """Return why a failure ends the run, or ``None`` if the ranks restart."""
+def _reason_to_give_up(
+    log_state: LogState, failure: WorkerFailed, *, blames_script: bool
+) -> str | None:
+    """Return why a failure ends the run, or ``None`` if the ranks restart.
+
+    `blames_script` means that the failure has repeated, and that no single node explains it.
+    """
     if failure.fatal:
         return "a restart would not help"
     spec = log_state.settings
     if spec.stop_on_repeat:
-        if reason := _describe_lack_of_progress(log_state, failure, repeated=repeated):
+        if reason := _describe_lack_of_progress(log_state, failure, blames_script=blames_script):
             return f"{reason} (set --max-restarts to keep restarting)"
     elif log_state.restarts >= spec.max_restarts:
         limit = format_count(spec.max_restarts, "restart")
@@ -126,7 +146,7 @@ def _reason_to_give_up(log_state: LogState, failure: WorkerFailed, *, repeated: 
 
 
 def _describe_lack_of_progress(
-    log_state: LogState, failure: WorkerFailed, *, repeated: bool
+    log_state: LogState, failure: WorkerFailed, *, blames_script: bool
 ) -> str | None:
     attempts = log_state.attempts
     limit = log_state.settings.max_restarts
@@ -134,9 +154,9 @@ def _describe_lack_of_progress(
         return f"the job made no progress in {format_count(limit, 'restart')}"
 
     series = attempts.series
-    if series is None or not failure.signature:
+    if series is None or not failure.is_script_failure:
         return None
-    if not series.is_exhausted(log_state.clock, attempts.worked_seconds, repeated=repeated):
+    if not series.is_exhausted(log_state.clock, attempts.worked_seconds, repeated=blames_script):
         return None
     seconds = log_state.clock - series.started_at
     return f"the script failed {series.count} times in {seconds:.0f} s without progress"

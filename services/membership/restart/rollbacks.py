@@ -1,6 +1,7 @@
 """Decides what follows from a numerical fault in restart mode. All functions are pure.
 
-A rollback is a planned restart whose ranks check each repeated step. See docs/design/rollback.md.
+A rollback is a planned restart from an earlier step. In the *replay* that follows, the ranks check
+each repeated step. See docs/design/rollback.md.
 """
 
 from __future__ import annotations
@@ -24,7 +25,9 @@ from reknit.services.membership.state import LogState
 from . import health
 from .missing_nodes import RETURN_TIMEOUT, live_nodes
 
-# Ends a loop in which each replay is clean or removes a node, but no later state is ever saved.
+# Limits the rollbacks to the same step. For example, a run returns from a NaN at step 105 to step
+# 100. The replay does not reproduce the fault, but a new one occurs at step 108, before a later
+# state is saved. Each fault appears transient, so this could repeat forever.
 MAX_ROLLBACKS_WITHOUT_PROGRESS = 4
 
 
@@ -62,18 +65,23 @@ def _count_rollback(rollbacks: Rollbacks, fault: NumericalFault) -> Rollbacks:
     """
     count = 1 if fault.good_step > rollbacks.good_step else rollbacks.without_progress + 1
     if fault.kind == "replicas-differ" and count > MAX_ROLLBACKS_WITHOUT_PROGRESS:
-        return Rollbacks(without_replica_comparison(rollbacks.checks))
-    return Rollbacks(rollbacks.checks, fault.good_step, count)
+        checks = without_replica_comparison(rollbacks.checks)
+        return Rollbacks(checks=checks, good_step=0, without_progress=0)
+    return Rollbacks(checks=rollbacks.checks, good_step=fault.good_step, without_progress=count)
 
 
 def cancel_replay(attempts: Attempts) -> Attempts:
     """Forget the latest fault, because an operator has changed the steps that led to it."""
     checks = msgspec.structs.replace(attempts.rollbacks.checks, replay=None)
-    return replace(attempts, rollbacks=Rollbacks(checks))
+    return replace(attempts, rollbacks=Rollbacks(checks=checks, good_step=0, without_progress=0))
 
 
-def failed_end(log_state: LogState, local: LocalObservations, now: float) -> JobFinished | None:
-    """Return the event that ends the run, unless an unhealthy or lost node explains the fault."""
+def failure_event(log_state: LogState, local: LocalObservations, now: float) -> JobFinished | None:
+    """Return the event that ends the run for a numerical fault, or ``None`` if it may continue.
+
+    The run ends if a NaN or Inf has recurred and no unhealthy or lost node explains it. Regardless
+    of the nodes, it also ends when it exceeds `MAX_ROLLBACKS_WITHOUT_PROGRESS`.
+    """
     attempt = log_state.attempts.latest
     if attempt is None or attempt.fault_report is None:
         return None

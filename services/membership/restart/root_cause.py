@@ -1,4 +1,8 @@
-"""Finds the root cause of a failed attempt in restart mode. See docs/design/hangs.md."""
+"""Finds the root cause of a failed attempt in restart mode. See docs/design/hangs.md.
+
+A failure's *signature* is a string that is equal for its repetitions, such as the origin of an
+exception. The retry policy compares signatures. A failure with an external cause has none.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +14,7 @@ from dataclasses import replace
 import msgspec
 
 from reknit.events import Stall, WorkerExited, WorkerFailed
-from reknit.job.run.hangs import NO_NODE, Hang, diagnose
+from reknit.job.run.hangs import NO_SUSPECT_TEXT, Hang, diagnose
 from reknit.job.status.exit_status import describe_exit_code
 from reknit.services.membership import quarantine
 from reknit.services.membership.attempts import Attempt
@@ -25,13 +29,20 @@ _WATCHDOG_TIMEOUT = re.compile(r"collective operation timeout|WorkNCCL::checkTim
 _COMMUNICATION_ERROR = re.compile(r"gloo/transport/|torch\.distributed\.Dist\w*Error")
 
 _UNOBSERVED_WAIT = Stall(seconds=0.0, collective="an unknown operation", open_ended=True)
+# `WorkerFailed` must name a rank even if it is marked as `unattributed`.
+_PLACEHOLDER_RANK = 0
 
 
 def root_cause(attempt: Attempt) -> WorkerFailed | None:
     """Return the failure that has ended an attempt, or ``None`` if all ranks succeeded.
 
     When one rank fails or hangs, its peers usually fail too, with a communication error or (under
-    NCCL) with SIGABRT. Such failures are the root cause only if there is no other.
+    NCCL) with SIGABRT. Such failures are *secondary*. The order of precedence is:
+
+    1. The loss of a node, unless a rank has failed independently of it.
+    2. The first failure that cannot be secondary.
+    3. A timeout, which is diagnosed as a hang.
+    4. A secondary failure.
     """
     failed = [
         exit_ for exit_ in attempt.exits.values() if exit_.error is not None or not exit_.expected
@@ -70,8 +81,20 @@ def _is_independent_of_loss(attempt: Attempt, exit_: WorkerExited) -> bool:
 def hang_failure(attempt: Attempt, hang: Hang) -> WorkerFailed:
     """Return the event that reports a hang as the root cause."""
     if hang.rank is not None:
-        return _failure(attempt, hang.rank, hang.description, hang.stack, f"hang {hang.stack}")
-    failure = _failure(attempt, 0, hang.description, hang.stack, "hang without a suspect")
+        return _failure(
+            attempt,
+            hang.rank,
+            hang.description,
+            traceback=hang.stack,
+            signature=f"hang {hang.stack}",
+        )
+    failure = _failure(
+        attempt,
+        _PLACEHOLDER_RANK,
+        hang.description,
+        traceback=hang.stack,
+        signature="hang without a suspect",
+    )
     return msgspec.structs.replace(failure, unattributed=True)
 
 
@@ -120,7 +143,8 @@ def _timeout_failure(attempt: Attempt, timed_out: Sequence[WorkerExited]) -> Wor
     observed = {exit_.worker for exit_ in timed_out if _was_waiting(exit_)}
     if not observed:
         return hang_failure(
-            attempt, Hang(None, f"after a timeout, {symptom.error}; {NO_NODE}", symptom.traceback)
+            attempt,
+            Hang(None, f"after a timeout, {symptom.error}; {NO_SUSPECT_TEXT}", symptom.traceback),
         )
 
     exits = [attempt.exits[member.worker] for member in attempt.members]
@@ -136,9 +160,10 @@ def _timeout_failure(attempt: Attempt, timed_out: Sequence[WorkerExited]) -> Wor
 
 
 def _final_stall(exit_: WorkerExited) -> Stall | None:
-    """Return a rank's stall.
+    """Return what a rank was waiting for when it exited.
 
-    A rank that failed while communicating was not absent, even if it reported no wait.
+    `diagnose` suspects the ranks that were not waiting in a collective. A communication error shows
+    that a rank was waiting, even if it has reported no stall.
     """
     if _was_communicating(exit_) and not _was_waiting(exit_):
         return _UNOBSERVED_WAIT
@@ -166,7 +191,7 @@ def _secondary_failure(attempt: Attempt, failed: Sequence[WorkerExited]) -> Work
     if own_aborts or len(attempt.nodes) == 1:
         return failure
     # The rank that notices a communication error first is often healthy.
-    text = f"communication failed, and {NO_NODE}; {failure.error}"
+    text = f"communication failed, and {NO_SUSPECT_TEXT}; {failure.error}"
     return msgspec.structs.replace(failure, error=text, unattributed=True)
 
 
@@ -177,7 +202,14 @@ def _exit_failure(attempt: Attempt, exit_: WorkerExited) -> WorkerFailed:
     subject = f"rank {rank} on {exit_.node}"
     if (error := exit_.error) is not None:
         text = f"{subject} failed: {error.summary}"
-        return _failure(attempt, rank, text, error.traceback, error.origin, fatal=error.fatal)
+        return _failure(
+            attempt,
+            rank,
+            text,
+            traceback=error.traceback,
+            signature=error.origin,
+            fatal=error.fatal,
+        )
 
     status = describe_exit_code(exit_.code, out_of_memory=exit_.out_of_memory)
     text = f"{subject} was {status}" if exit_.code < 0 else f"{subject} {status}"
@@ -187,16 +219,16 @@ def _exit_failure(attempt: Attempt, exit_: WorkerExited) -> WorkerFailed:
         return _failure(attempt, rank, text)
     if exit_.out_of_memory:
         return _failure(attempt, rank, text, signature=status)
-    return _failure(attempt, rank, text, exit_.stderr_tail, signature=status)
+    return _failure(attempt, rank, text, traceback=exit_.stderr_tail, signature=status)
 
 
 def _failure(
     attempt: Attempt,
     rank: int,
     error: str,
+    *,
     traceback: str = "",
     signature: str = "",
-    *,
     fatal: bool = False,
 ) -> WorkerFailed:
     member = attempt.members[rank]

@@ -38,8 +38,8 @@ def announce_limit(
         may_grow: Whether the job may restart for further nodes now. See `growth_deferral`.
     """
     size = len(attempt.members)
-    if log_state.requested_workers is not None:
-        reason = _describe_rounding(log_state, size, log_state.requested_workers, limits)
+    if log_state.scale_request.workers is not None:
+        reason = _describe_rounding(log_state, size, log_state.scale_request.workers, limits)
         is_deferred = target_worker_counts(log_state, lift_temporary=True) != log_state.targets
     else:
         reason = _describe_spares(log_state, attempt, rank_counts, limits)

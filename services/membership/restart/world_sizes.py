@@ -183,7 +183,7 @@ def blame_size(
         return blamed
 
     # Uncertain evidence justifies an attempt at another size, but not a wait for nodes.
-    if log_state.requested_workers is not None or has_alternative(
+    if log_state.scale_request.workers is not None or has_alternative(
         blamed, blamed.healthy_nodes, blamed.clock
     ):
         return blamed
@@ -289,7 +289,7 @@ def has_alternative(log_state: LogState, nodes: Iterable[str], broker_time: floa
     return bool(node_selection.select(log_state, rank_counts, limits))
 
 
-def failed_end(log_state: LogState) -> JobFinished | None:
+def failure_event(log_state: LogState) -> JobFinished | None:
     """Return the event that ends a run whose ranks reject every size that ``--nnodes`` permits."""
     attempt = log_state.attempts.latest
     if attempt is None or attempt.rejection is None:

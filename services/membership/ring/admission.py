@@ -61,7 +61,9 @@ def workers_to_admit(
     if not log_state.has_state_source(gone):
         return workers
     quarantined = quarantined_nodes(log_state, local, now)
-    candidates = [worker for worker in workers if worker.current and worker.node not in quarantined]
+    candidates = [
+        worker for worker in workers if worker.has_state and worker.node not in quarantined
+    ]
     return tuple(worker for worker in candidates if not is_suspect(log_state, local, worker, now))
 
 
@@ -74,7 +76,7 @@ def quarantined_with_waiting_workers(
     return {node: quarantine for node, quarantine in quarantined.items() if node in waiting}
 
 
-def admissible_workers(
+def unquarantined_waiting_workers(
     log_state: LogState, local: LocalObservations, now: float
 ) -> tuple[Worker, ...]:
     """Return the waiting workers whose nodes are not quarantined, in arrival order."""
@@ -86,7 +88,7 @@ def syncing_joiners(log_state: LogState, gone: Collection[str]) -> tuple[Worker,
     """Return the joining workers that have not caught up yet, in arrival order."""
     if not log_state.has_state_source(gone):
         return ()
-    return tuple(worker for worker in waiting_workers(log_state) if not worker.current)
+    return tuple(worker for worker in waiting_workers(log_state) if not worker.has_state)
 
 
 def is_admission_due(local: LocalObservations, now: float, *, has_syncing_workers: bool) -> bool:
@@ -97,14 +99,21 @@ def is_admission_due(local: LocalObservations, now: float, *, has_syncing_worker
     return now >= max(local.joins_since + window, local.world_at + QUIET_AFTER_WORLD)
 
 
+def admission_deadlines(local: LocalObservations) -> list[float]:
+    """Return the ends of the windows in which joining workers are batched."""
+    if local.joins_since is None:
+        return []
+    return [local.joins_since + JOIN_WINDOW, local.joins_since + JOIN_SYNC_WINDOW]
+
+
 def is_suspect(log_state: LogState, local: LocalObservations, worker: Worker, now: float) -> bool:
     """Return whether a joining worker shows any sign of failure, such as missed heartbeats."""
     name = worker.worker
     if name in local.disconnected or is_unresponsive(local, name, now):
         return True
-    if worker.frozen and has_open_report(log_state, local, "frozen", name):
+    if worker.frozen_state and has_open_report(log_state, local, "frozen", name):
         return True
-    return bool(worker.unreachable) and has_open_report(log_state, local, "unreachable", name)
+    return bool(worker.probe_error) and has_open_report(log_state, local, "unreachable", name)
 
 
 # ---------------------------------------------------------------------------------- Quorum and size
@@ -139,7 +148,9 @@ def _is_complete(log_state: LogState, workers: Collection[Worker]) -> bool:
         expected = sum(node.nproc for node in log_state.present_nodes.values())
         return 0 < expected <= len(workers) or len(workers) >= log_state.max_active
 
-    refused = {worker for worker, _ in log_state.refusals} - {worker.worker for worker in workers}
+    refused = {worker for worker, _ in log_state.compatibility.refusals} - {
+        worker.worker for worker in workers
+    }
     return len(workers) + len(refused) >= log_state.max_active + log_state.settings.spares
 
 
@@ -154,19 +165,19 @@ def may_start(
     return has_elapsed(local.ready_since, log_state.settings.last_call, now)
 
 
-def members_without(
+def next_members(
     log_state: LogState, gone: Collection[str], *, joiners: Sequence[Worker]
 ) -> tuple[Member, ...]:
     """Return the workers of the next ring, in order, after removing `gone` and adding `joiners`."""
     if not log_state.members_except(gone):
         return first_order(joiners, log_state.max_active, build_topology(log_state))
-    current = {worker.worker for worker in log_state.workers.values() if worker.current}
+    state_holders = {worker.worker for worker in log_state.workers.values() if worker.has_state}
     return next_order(
         log_state.members,
         gone,
         joiners,
         log_state.max_active,
-        current,
+        state_holders,
         topology=build_topology(log_state),
     )
 

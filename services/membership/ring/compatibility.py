@@ -198,16 +198,16 @@ def dataset_difference(log_state: LogState, event: WorkerRegistered) -> str | No
 def dataset_fingerprint(log_state: LogState) -> Content:
     """Return the fingerprint of the job's dataset, with which a resumed run detects changes."""
     if not log_state.has_committed:
-        return log_state.resumed_fingerprint
+        return log_state.compatibility.resumed_fingerprint
     for worker in log_state.workers.values():
-        if worker.key not in log_state.refusals and worker.content.samples:
+        if worker.key not in log_state.compatibility.refusals and worker.content.samples:
             return worker.content
     return Content()
 
 
 def dataset_change(log_state: LogState, event: WorkerRegistered) -> str | None:
     """Describe how the first worker's dataset differs from that of the resumed run."""
-    indices = find_differences(log_state.resumed_fingerprint, event.terms.content)
+    indices = find_differences(log_state.compatibility.resumed_fingerprint, event.terms.content)
     if indices is None:
         return None
     return (

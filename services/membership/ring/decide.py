@@ -32,15 +32,16 @@ from reknit.services.membership.state_updates import update_local
 from reknit.services.membership.targets import propose_targets
 
 from . import reconfiguration, remediation
-from .admission import JOIN_SYNC_WINDOW, JOIN_WINDOW, has_quorum, waiting_workers, workers_to_admit
+from .admission import (
+    admission_deadlines,
+    has_quorum,
+    waiting_workers,
+    workers_to_admit,
+)
 from .compatibility import mismatched_workers
 from .failure_batching import (
-    BURST_WAIT,
-    MAX_BURST_WAIT,
-    PROBE_WAIT,
-    SETTLE_SECONDS,
-    UNSTABLE_WAIT,
     removable_workers,
+    removal_deadlines,
     ring_rebuild_delay,
 )
 from .failure_detector import Verdict, classify_workers
@@ -120,13 +121,13 @@ def _worker_events(
     """Return the events about joining workers that are rejected, differ in numerics or are lost."""
     log_state = state.log_state
     publications = []
-    for process, reason in log_state.refusals.items():
-        if process not in log_state.announced_refusals:
+    for process, reason in log_state.compatibility.refusals.items():
+        if process not in log_state.compatibility.announced_refusals:
             publications.append(_refusal_event(state, process, reason))
     for process, reason in mismatched.items():
         publications.append(_refusal_event(state, process, reason))
-    for process, difference in log_state.inexact_workers.items():
-        if process not in log_state.inexact_announced:
+    for process, difference in log_state.compatibility.inexact_workers.items():
+        if process not in log_state.compatibility.inexact_announced:
             publications.append(_inexact_event(state, process, difference))
 
     lost = _lost_waiting_workers(log_state, state.local, now)
@@ -167,7 +168,7 @@ def _lost_waiting_workers(
     """
     if is_cut_off(local, now):
         return []
-    unreachable = [worker for worker in log_state.waiting if worker.unreachable]
+    unreachable = [worker for worker in log_state.waiting if worker.probe_error]
     return [
         worker
         for worker in unreachable
@@ -184,7 +185,7 @@ def _unreachable_event(state: MembershipState, worker: Worker) -> Publication:
         lost=True,
         error=(
             f"no heartbeat from the worker or its agent for {LOST_AFTER:.0f} s "
-            f"({worker.unreachable})"
+            f"({worker.probe_error})"
         ),
         observer=state.proposer,
     )
@@ -197,10 +198,12 @@ def _update_timers(state: MembershipState, verdict: Verdict, now: float) -> Memb
     """Start or reset the timers that delay evictions, admissions and the start of training."""
     log_state = state.log_state
     local = state.local
-    gone = removable_workers(log_state, verdict)
-    if gone != local.gone:
-        gone_since = local.gone_since if local.gone else now
-        state = update_local(state, gone=gone, gone_changed_at=now, gone_since=gone_since)
+    removable = removable_workers(log_state, verdict)
+    if removable != local.removable:
+        since = local.removable_since if local.removable else now
+        state = update_local(
+            state, removable=removable, removable_changed_at=now, removable_since=since
+        )
 
     alive = log_state.members_except(verdict.gone)
     waiting = [worker.member("active") for worker in waiting_workers(log_state)]
@@ -244,20 +247,17 @@ def _next_wakeup(
     log_state: LogState, local: LocalObservations, verdict: Verdict, now: float
 ) -> float | None:
     """Return the seconds until the next time-critical decision, or ``None`` if there is none."""
-    due = []
+    due = admission_deadlines(local)
     if verdict.gone:
-        due += [check.at + PROBE_WAIT for check in local.pending_probes.values() if check.urgent]
-        due += [local.gone_changed_at + SETTLE_SECONDS, local.gone_since + UNSTABLE_WAIT]
-        due += [local.gone_changed_at + BURST_WAIT, local.gone_since + MAX_BURST_WAIT]
+        due += removal_deadlines(local)
     if verdict.nearly_dead:
         due.append(now + RECHECK_DELAY)
     if local.breaks_since is not None and not verdict.dead:
+        # No death explains the broken link, so its peer is probed, and then the ring is rebuilt.
         due += [
             local.breaks_since + LINK_PROBE_DELAY,
             local.breaks_since + ring_rebuild_delay(log_state),
         ]
-    if local.joins_since is not None:
-        due += [local.joins_since + JOIN_WINDOW, local.joins_since + JOIN_SYNC_WINDOW]
 
     # Include deadlines that have just passed, because floating-point rounding may have kept them
     # from firing.

@@ -96,7 +96,7 @@ def _describe_failures_by_source(verdict: Verdict) -> list[str]:
 def describe_joins(joiners: Sequence[Worker], members: Sequence[Member]) -> list[str]:
     """Describe the workers that joined, joined as spares, or rejoined with training state."""
     spares = {member.worker for member in members if member.role == "spare"}
-    returning = [worker for worker in joiners if worker.has_state_of >= 0]
+    returning = [worker for worker in joiners if worker.state_step is not None]
     new = [worker.worker for worker in joiners if worker not in returning]
 
     clauses = _clause([name for name in new if name not in spares], "joined")
@@ -104,7 +104,7 @@ def describe_joins(joiners: Sequence[Worker], members: Sequence[Member]) -> list
         [name for name in new if name in spares], "joined as a spare", "joined as spares"
     )
     for worker in returning:
-        clauses.append(f"{worker.worker} rejoined with the state of step {worker.has_state_of}")
+        clauses.append(f"{worker.worker} rejoined with the state of step {worker.state_step}")
     return clauses
 
 

@@ -37,7 +37,8 @@ def _record_commit(log_state: LogState, step: int) -> LogState:
 def _worked_seconds(log_state: LogState, record: StepsCommitted) -> float:
     """Return the duration of the run's steps.
 
-    That of the steps before the first known record is an estimate.
+    An abridged replay omits early records, so their duration is extrapolated from the first known
+    one. If that covers steps 90 to 99 in 5 s, the 100 steps are assumed to have taken 50 s.
     """
     if log_state.worked_seconds:
         return log_state.worked_seconds + record.seconds
@@ -59,19 +60,20 @@ def on_ring_broken(log_state: LogState, event: RingBroken) -> LogState:
 def _reset_link_history(log_state: LogState) -> LogState:
     """Reset the history of connection failures, because the ring has completed a step."""
     inside = {member.worker for member in log_state.members}
-    return frozen.replace(
-        log_state,
+    links = frozen.replace(
+        log_state.links,
         rebuilds_without_progress=0,
-        link_history=LinkHistory(),
-        partitioned=log_state.partitioned - inside,
+        history=LinkHistory(),
+        partitioned=log_state.links.partitioned - inside,
     )
+    return frozen.replace(log_state, links=links)
 
 
 def on_ring_changed(log_state: LogState, world: WorldChanged) -> LogState:
     """Apply a new membership of the current run."""
     if log_state.is_inherited(world):
         log_state = _inherit_workers(log_state, world)
-    log_state = _count_break(log_state, world)
+    log_state = _update_link_history(log_state, world)
 
     processes = {key_of(member) for member in world.members}
     for member in log_state.members:
@@ -91,6 +93,8 @@ def on_ring_changed(log_state: LogState, world: WorldChanged) -> LogState:
 def _evict(log_state: LogState, member: Member, world: WorldChanged) -> LogState:
     evidence = [item for item in world.evidence if item.about == member.worker]
     if not evidence:
+        # No detector has reported the worker. The source "join" stands for a fact that follows
+        # from the membership itself.
         evidence = [make_evidence("join", member.worker, world.decided_by, world.reason)]
     log_state = end_worker(log_state, member, "evicted", evidence[0])
 
@@ -106,9 +110,9 @@ def _mark_initial_members(log_state: LogState, world: WorldChanged) -> LogState:
     They then start together from a checkpoint or from initial weights.
     """
     workers = list(log_state.workers_of(world.members))
-    if any(worker.current for worker in workers):
+    if any(worker.has_state for worker in workers):
         return log_state
-    initial = {worker.worker: frozen.replace(worker, current=True) for worker in workers}
+    initial = {worker.worker: frozen.replace(worker, has_state=True) for worker in workers}
     return frozen.replace(log_state, workers={**log_state.workers, **initial})
 
 
@@ -132,28 +136,33 @@ def _inherit_workers(log_state: LogState, world: WorldChanged) -> LogState:
     return frozen.replace(log_state, workers=workers)
 
 
-def _count_break(log_state: LogState, event: WorldChanged) -> LogState:
+def _update_link_history(log_state: LogState, event: WorldChanged) -> LogState:
     """Update the connection failure history of the all-reduce ring after a membership change.
 
     If the same workers reconnect, this counts the retry and records the connection that failed.
     """
     processes = {key_of(member) for member in event.members}
-    if processes < log_state.member_keys and not event.partitioned:
+    has_only_shrunk = processes < log_state.member_keys and not event.partitioned
+    is_rebuild = processes == log_state.member_keys and bool(log_state.breaks)
+    if has_only_shrunk:
         # Removing a dead worker does not repair other links.
-        return frozen.replace(
-            log_state,
-            link_history=log_state.link_history.among({worker for worker, _ in processes}),
+        links = frozen.replace(
+            log_state.links,
+            history=log_state.links.history.among({worker for worker, _ in processes}),
         )
-    if processes != log_state.member_keys or not log_state.breaks:
-        return frozen.replace(
-            log_state,
+        return frozen.replace(log_state, links=links)
+    if not is_rebuild:
+        links = frozen.replace(
+            log_state.links,
             rebuilds_without_progress=0,
-            link_history=LinkHistory(),
-            partitioned=log_state.partitioned | set(event.partitioned),
+            history=LinkHistory(),
+            partitioned=log_state.links.partitioned | set(event.partitioned),
         )
-    return frozen.replace(
-        log_state,
-        rebuilds_without_progress=log_state.rebuilds_without_progress + 1,
-        link_break_counts=break_counts_with(log_state, log_state.breaks[0]),
-        link_history=log_state.link_history.after(log_state.members, log_state.breaks),
+        return frozen.replace(log_state, links=links)
+    links = frozen.replace(
+        log_state.links,
+        rebuilds_without_progress=log_state.links.rebuilds_without_progress + 1,
+        break_counts=break_counts_with(log_state, log_state.breaks[0]),
+        history=log_state.links.history.after(log_state.members, log_state.breaks),
     )
+    return frozen.replace(log_state, links=links)

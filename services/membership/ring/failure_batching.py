@@ -3,9 +3,10 @@
 A death with certain evidence is only delayed for information that arrives within milliseconds: the
 result of a probe in progress or, if several workers died, further deaths, because processes that
 are killed together exit one by one. Other deaths wait until the set of failed workers has been
-stable for `SETTLE_SECONDS` and no other member is unstable, up to `MAX_DELAY`. This is the cut
-detection of Rapid (Suresh et al., 2018). A broken link without a death waits slightly longer, in
-case a death turns out to be the cause.
+stable for `SETTLE_SECONDS`. They also wait up to `UNSTABLE_WAIT` for *unstable* members, against
+which there is some evidence, but not enough for an eviction. This is the cut detection of Rapid
+(Suresh et al., 2018). No removal waits longer than `MAX_DELAY`. A broken link without a death waits
+slightly longer than `SETTLE_SECONDS`, in case a death turns out to be the cause.
 """
 
 from __future__ import annotations
@@ -49,11 +50,11 @@ def is_removal_due(
     gone = removable_workers(log_state, verdict)
     if not gone:
         return False
-    waited = now - local.gone_since
+    waited = now - local.removable_since
     if waited >= MAX_DELAY:
         return True
 
-    is_stable = now - local.gone_changed_at >= SETTLE_SECONDS
+    is_stable = now - local.removable_changed_at >= SETTLE_SECONDS
     if not verdict.certain:
         awaits_unstable = waited < UNSTABLE_WAIT and bool(verdict.unstable)
         return is_stable and not awaits_unstable
@@ -62,10 +63,30 @@ def is_removal_due(
         return is_stable
     if waited < PROBE_WAIT and _has_pending_probes(log_state, local, verdict, now):
         return False
+    return _has_burst_wait_expired(local, verdict, now) or not _is_burst(
+        log_state, local, verdict, now
+    )
 
-    quiet_period = BURST_WAIT + BURST_WAIT_PER_FAILURE * max(0, len(verdict.dead) - 2)
-    has_waited_enough = waited >= MAX_BURST_WAIT or now - local.gone_changed_at >= quiet_period
-    return has_waited_enough or not _is_burst(log_state, local, verdict, now)
+
+def _has_burst_wait_expired(local: LocalObservations, verdict: Verdict, now: float) -> bool:
+    """Return whether deaths have paused: for 30 ms after two, 45 ms after three, and so on."""
+    if now - local.removable_since >= MAX_BURST_WAIT:
+        return True
+    additional_deaths = max(0, len(verdict.dead) - 2)
+    quiet_period = BURST_WAIT + BURST_WAIT_PER_FAILURE * additional_deaths
+    return now - local.removable_changed_at >= quiet_period
+
+
+def removal_deadlines(local: LocalObservations) -> list[float]:
+    """Return the times at which `is_removal_due` should be checked between the regular ticks."""
+    probes = [probe.at + PROBE_WAIT for probe in local.pending_probes.values() if probe.urgent]
+    return [
+        *probes,
+        local.removable_changed_at + SETTLE_SECONDS,
+        local.removable_changed_at + BURST_WAIT,
+        local.removable_since + UNSTABLE_WAIT,
+        local.removable_since + MAX_BURST_WAIT,
+    ]
 
 
 def removable_workers(log_state: LogState, verdict: Verdict) -> frozenset[str]:
@@ -87,7 +108,8 @@ def _has_finished_earlier(log_state: LogState, member: Member) -> bool:
     ending = log_state.termination_of(member)
     if ending is None or ending.how != "finished":
         return False
-    return 0 < ending.generation < log_state.generation
+    is_generation_known = ending.generation > 0  # Generations are numbered from 1.
+    return is_generation_known and ending.generation < log_state.generation
 
 
 def _has_pending_probes(
@@ -132,5 +154,6 @@ def ring_rebuild_delay(log_state: LogState) -> float:
     has_diverged = any(report.diverged for report in log_state.breaks)
     first_delay = DIVERGENCE_REBUILD_DELAY if has_diverged else REBUILD_DELAY
     return min(
-        first_delay * 2.0 ** min(log_state.rebuilds_without_progress, _MAX_DOUBLINGS), MAX_DELAY
+        first_delay * 2.0 ** min(log_state.links.rebuilds_without_progress, _MAX_DOUBLINGS),
+        MAX_DELAY,
     )

@@ -178,8 +178,8 @@ def _collect_evidence(
     yield from _heartbeat_evidence(local, member, reporters, now)
     yield from _connection_evidence(log_state, local, worker, now)
     yield from _neighbor_evidence(log_state, local, member)
-    if worker.frozen and has_open_report(log_state, local, "frozen", worker.worker):
-        detail = f"process is frozen (state {worker.frozen})"
+    if worker.frozen_state and has_open_report(log_state, local, "frozen", worker.worker):
+        detail = f"process is frozen (state {worker.frozen_state})"
         yield make_evidence("frozen", worker.worker, f"agent of {worker.node}", detail)
     if stuck := _stuck_evidence(log_state, local, member, ring_waits, now):
         yield stuck
@@ -212,8 +212,8 @@ def _connection_evidence(
         return
     if worker.worker in local.disconnected:
         yield make_evidence("disconnect", worker.worker, "broker", "disconnected from the broker")
-    if worker.unreachable and has_open_report(log_state, local, "unreachable", worker.worker):
-        detail = f"{worker.address} is unreachable ({worker.unreachable})"
+    if worker.probe_error and has_open_report(log_state, local, "unreachable", worker.worker):
+        detail = f"{worker.address} is unreachable ({worker.probe_error})"
         yield make_evidence("unreachable", worker.worker, "membership", detail)
 
 
@@ -323,7 +323,7 @@ def _waiting_names(waiting: Sequence[WorkerHeartbeat]) -> str:
 def compute_reachability(log_state: LogState, local: LocalObservations, now: float) -> Reachability:
     """Find the nodes that their neighbors cannot reach, from the agents' recent reports."""
     recent = {
-        node: report.unreachable
+        node: None if report.is_isolated else report.unreachable
         for node, report in local.reachability_reports.items()
         if now - report.at < REPORT_TTL
     }
@@ -331,7 +331,7 @@ def compute_reachability(log_state: LogState, local: LocalObservations, now: flo
     if not reports:
         return NO_REPORTS
 
-    names = sorted(name for name, node in log_state.present_nodes.items() if node.gossip)
+    names = sorted(name for name, node in log_state.present_nodes.items() if node.gossip_address)
     watched = _watched(tuple(names), TRAIN)
     isolated = frozenset(recent.keys() - reports.keys())
     relevant = {node: peers for node, peers in reports.items() if node in watched}

@@ -4,6 +4,16 @@ If all workers are alive and reach the broker but not each other, the failure de
 intervenes and no step commits. After several attempts, the largest connected group therefore
 continues and the other workers are evicted. They rejoin as soon as they can sync from a member. A
 node that is evicted repeatedly is treated as flapping.
+
+The number of consecutive failed attempts before an eviction depends on the evidence:
+
+    All failed links involve previously evicted workers.       TRIES_IF_EVICTED_BEFORE
+    No ring order can work, and links fail in both directions. TRIES_IF_SYMMETRIC
+    No ring order can work, and some links fail only one way.  TRIES_IF_NO_ORDER
+    No ring order avoids the failed links; some are untested.  TRIES_BEFORE_EVICTION
+    Some ring order avoids all failed links.                   MAX_TRIES
+
+In the last case, no worker is evicted as long as working links connect all of them.
 """
 
 from __future__ import annotations
@@ -17,17 +27,11 @@ from reknit.services.membership.participants import Worker
 
 from .order import both_directions, exploratory_order, order_without
 
-# Consecutive failed attempts to connect the same members before any are evicted (about 10 s).
-TRIES_BEFORE_EVICTION = 4
-# Replaces `TRIES_BEFORE_EVICTION` once every pair of workers has been tested. A single
-# attempt suffices if every failure occurred in both directions, which indicates a partition rather
-# than packet loss.
-TRIES_IF_NO_ORDER = 2
-# Attempts after which workers are evicted even if untested orders remain.
-MAX_TRIES = 8
-# Replaces `TRIES_BEFORE_EVICTION` if all failed links involve workers that have not committed
-# a step since their last eviction.
 TRIES_IF_EVICTED_BEFORE = 1
+TRIES_IF_SYMMETRIC = 1  # Failures in both directions indicate a partition, and not packet loss.
+TRIES_IF_NO_ORDER = 2
+TRIES_BEFORE_EVICTION = 4  # About 10 s.
+MAX_TRIES = 8
 # The maximum number of failed links that are reported for an evicted worker.
 _MAX_EVIDENCE = 4
 
@@ -37,24 +41,25 @@ def surviving_partition(
     link_history: LinkHistory,
     tries: int,
     workers: Mapping[str, Worker],
-    before: Collection[str] = (),
+    previously_evicted: Collection[str] = (),
 ) -> tuple[Member, ...]:
     """Return the members that continue after `tries` failed attempts to connect, in ring order.
 
     All members are returned until an eviction is due. Then the best connected group survives (see
     `_partition_priority`), and loses further members until some ring order avoids all failed links.
 
-    `before` holds the workers that were evicted in an earlier partition and have not committed a
-    step since. They are evicted sooner.
+    `previously_evicted` holds the workers that were evicted in an earlier partition and have not
+    committed a step since. They are evicted sooner.
     """
     all_members = tuple(members)
     if not link_history.failed_links or tries < TRIES_IF_EVICTED_BEFORE:
         return all_members
     if tries < _tries_before_eviction(members, link_history):
-        return _exclude_previously_evicted(members, before, link_history, workers)
+        return _exclude_previously_evicted(members, previously_evicted, link_history, workers)
 
     groups = _components(members, link_history)
-    may_retry = tries < MAX_TRIES or len(groups) == 1
+    are_all_connected = len(groups) == 1
+    may_retry = tries < MAX_TRIES or are_all_connected
     if may_retry and order_without(members, link_history.failed_links) is not None:
         return all_members
 
@@ -85,19 +90,20 @@ def _tries_before_eviction(members: Sequence[Member], link_history: LinkHistory)
     if order_without(members, link_history.failed_links) is not None:
         return TRIES_BEFORE_EVICTION
     is_symmetric = link_history.failed_links == both_directions(link_history.failed_links)
-    return 1 if is_symmetric else TRIES_IF_NO_ORDER
+    return TRIES_IF_SYMMETRIC if is_symmetric else TRIES_IF_NO_ORDER
 
 
 def _exclude_previously_evicted(
     members: Sequence[Member],
-    before: Collection[str],
+    previously_evicted: Collection[str],
     link_history: LinkHistory,
     workers: Mapping[str, Worker],
 ) -> tuple[Member, ...]:
     """Exclude the workers evicted in an earlier partition, if all failed links involve them."""
-    rest = tuple(member for member in members if member.worker not in before)
+    rest = tuple(member for member in members if member.worker not in previously_evicted)
     are_at_fault = all(
-        source in before or target in before for source, target in link_history.failed_links
+        source in previously_evicted or target in previously_evicted
+        for source, target in link_history.failed_links
     )
     if are_at_fault and any(_has_state(member, workers) for member in rest):
         return rest
@@ -162,7 +168,7 @@ def _partition_priority(
 
 def _has_state(member: Member, workers: Mapping[str, Worker]) -> bool:
     worker = workers.get(member.worker)
-    return worker is not None and worker.current
+    return worker is not None and worker.has_state
 
 
 def _arrival(member: Member, workers: Mapping[str, Worker]) -> int:

@@ -3,6 +3,9 @@
 During training, the membership changes only if a worker has failed or left, a connection has
 broken, a new worker is ready to join, or a spare worker can be activated. Before training, the job
 is reported as paused until `admission.may_start` returns True.
+
+The failure detector's `Verdict` lists the members that are `dead` (failed) or `done` (finished or
+left). Both kinds are `gone`.
 """
 
 from __future__ import annotations
@@ -25,7 +28,6 @@ from reknit.services.membership.topology import build_topology
 
 from . import descriptions, retries
 from .admission import (
-    admissible_workers,
     can_run,
     describe_awaited,
     has_quorum,
@@ -33,10 +35,11 @@ from .admission import (
     is_admission_due,
     is_suspect,
     may_start,
-    members_without,
     needs_final_checkpoint,
+    next_members,
     quarantined_with_waiting_workers,
     syncing_joiners,
+    unquarantined_waiting_workers,
     waiting_workers,
     workers_to_admit,
 )
@@ -84,27 +87,41 @@ def _propose_without_ring(
     """
     log_state = state.log_state
     local = state.local
-    inside = [log_state.workers[member.worker] for member in staying]
-    present = [*inside, *admissible_workers(log_state, local, now)]
-    if not has_quorum(log_state, present):
-        present = [*inside, *waiting_workers(log_state)]
+    members = [log_state.workers[member.worker] for member in staying]
+    candidates = [*members, *unquarantined_waiting_workers(log_state, local, now)]
+    if not has_quorum(log_state, candidates):
+        candidates = [*members, *waiting_workers(log_state)]
 
-    if not removable_workers(log_state, verdict) or is_removal_due(log_state, local, verdict, now):
-        responsive = [worker for worker in present if not is_suspect(log_state, local, worker, now)]
-        state_holders = [worker for worker in responsive if worker.current]
-        must_save = needs_final_checkpoint(
-            log_state, [worker.member("active") for worker in state_holders]
-        )
-        can_continue = must_save or has_quorum(log_state, responsive)
-        if state_holders and can_continue:
-            return _propose_new_ring(state, verdict, responsive, state_holders)
+    has_removals = bool(removable_workers(log_state, verdict))
+    is_batching_failures = has_removals and not is_removal_due(log_state, local, verdict, now)
+    if not is_batching_failures and (resumed := _propose_resume(state, verdict, candidates, now)):
+        return resumed
 
     retry_at = retries.next_attempt_at(log_state, local.broker_time(now))
-    if retry_at is None and may_start(log_state, local, present, now):
-        return _propose_new_ring(state, verdict, present, ())
-    if retry_at is None or removable_workers(log_state, verdict):
-        return _propose_pause(state, verdict, present, now)
+    if retry_at is None and may_start(log_state, local, candidates, now):
+        return _propose_new_ring(state, verdict, candidates, ())
+    if retry_at is None or has_removals:
+        return _propose_pause(state, verdict, candidates, now)
     return _announce_retry(state, verdict, retry_at)
+
+
+def _propose_resume(
+    state: MembershipState, verdict: Verdict, candidates: Sequence[Worker], now: float
+) -> WorldChanged | None:
+    """Return a new ring that continues from the training state of responsive workers, if it can."""
+    log_state = state.log_state
+    responsive = [
+        worker for worker in candidates if not is_suspect(log_state, state.local, worker, now)
+    ]
+    state_holders = [worker for worker in responsive if worker.has_state]
+    if not state_holders:
+        return None
+    must_save = needs_final_checkpoint(
+        log_state, [worker.member("active") for worker in state_holders]
+    )
+    if must_save or has_quorum(log_state, responsive):
+        return _propose_new_ring(state, verdict, responsive, state_holders)
+    return None
 
 
 def _announce_retry(
@@ -138,7 +155,7 @@ def _propose_change(state: MembershipState, verdict: Verdict, now: float) -> Wor
     if not should_admit and not _is_repair_due(log_state, local, verdict, now):
         return None
 
-    members = members_without(log_state, verdict.gone, joiners=admitted)
+    members = next_members(log_state, verdict.gone, joiners=admitted)
     quarantined = quarantined_with_waiting_workers(log_state, local, now)
     has_more_workers = bool(syncing or quarantined)
     if has_more_workers and not can_run(log_state, members):
@@ -147,7 +164,7 @@ def _propose_change(state: MembershipState, verdict: Verdict, now: float) -> Wor
         admitted = waiting_workers(log_state)
         syncing = ()
         quarantined = {}
-        members = members_without(log_state, verdict.gone, joiners=admitted)
+        members = next_members(log_state, verdict.gone, joiners=admitted)
 
     change = _Change(members, descriptions.describe_departures(log_state, verdict))
     if not verdict.gone and is_ring_rebuild_due(log_state, local, verdict, now):
@@ -174,7 +191,7 @@ def _is_repair_due(
     if removable_workers(log_state, verdict):
         return is_removal_due(log_state, local, verdict, now)
     # The members differ if a spare can be promoted.
-    return members_without(log_state, (), joiners=()) != log_state.members
+    return next_members(log_state, (), joiners=()) != log_state.members
 
 
 def _must_resume_to_save(log_state: LogState, verdict: Verdict) -> bool:
@@ -185,9 +202,9 @@ def _must_resume_to_save(log_state: LogState, verdict: Verdict) -> bool:
 
 def _rebuild(log_state: LogState, admitted: Sequence[Worker]) -> _Change:
     """Return the change that repairs a ring in which a link broke, although no worker died."""
-    link_history = log_state.link_history.after(log_state.members, log_state.breaks)
+    link_history = log_state.links.history.after(log_state.members, log_state.breaks)
     partitioned = _partitioned_members(log_state, link_history)
-    members = members_without(log_state, frozenset(partitioned), joiners=admitted)
+    members = next_members(log_state, frozenset(partitioned), joiners=admitted)
     members, rerouting = _reroute_ring(log_state, members, link_history)
 
     clauses = [descriptions.describe_rebuild(log_state)]
@@ -212,9 +229,9 @@ def _partitioned_members(log_state: LogState, link_history: LinkHistory) -> tupl
     survivors = surviving_partition(
         log_state.members,
         link_history,
-        log_state.rebuilds_without_progress,
+        log_state.links.rebuilds_without_progress,
         log_state.workers,
-        log_state.partitioned,
+        log_state.links.partitioned,
     )
     if not can_run(log_state, survivors):
         return ()
@@ -381,9 +398,11 @@ def _first_generation(previous: WorldChanged | None, generation: int) -> int:
     """Return the first generation in which training ran, or ``generation`` if there was none."""
     if previous is None:
         return generation
-    if previous.status == "paused" and previous.first_generation == previous.generation:
-        return generation
-    return previous.first_generation
+    # Until training starts, each paused membership names itself as the first generation.
+    has_never_trained = (
+        previous.status == "paused" and previous.first_generation == previous.generation
+    )
+    return generation if has_never_trained else previous.first_generation
 
 
 def _is_planned(log_state: LogState, verdict: Verdict, status: str) -> bool:

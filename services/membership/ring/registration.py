@@ -32,7 +32,7 @@ from .compatibility import (
 def on_registered(log_state: LogState, event: WorkerRegistered, seq: int) -> LogState:
     """Accept a worker's request to join the job, reject it, or recognize it as a duplicate."""
     process = (event.worker, event.incarnation)
-    if log_state.spec is None or process in log_state.refusals:
+    if log_state.spec is None or process in log_state.compatibility.refusals:
         return log_state
 
     previous = log_state.workers.get(event.worker)
@@ -41,7 +41,10 @@ def on_registered(log_state: LogState, event: WorkerRegistered, seq: int) -> Log
     if process in log_state.endings:
         return log_state
     if reason := _rejection_reason(log_state, event):
-        return frozen.replace(log_state, refusals=put(log_state.refusals, process, reason))
+        updated = frozen.replace(
+            log_state.compatibility, refusals=put(log_state.compatibility.refusals, process, reason)
+        )
+        return frozen.replace(log_state, compatibility=updated)
 
     if previous is not None:
         log_state = _replace_incarnation(log_state, previous, event)
@@ -81,7 +84,7 @@ def _accept(log_state: LogState, event: WorkerRegistered, seq: int) -> LogState:
         pid=event.pid,
         address=event.address,
         client_id=event.client_id,
-        has_state_of=event.has_state_of,
+        state_step=_state_step(event),
         seq=seq,
         content=event.terms.content,
         code=event.terms.code,
@@ -129,12 +132,13 @@ def _record_inexact(log_state: LogState, event: WorkerRegistered) -> LogState:
         difference = numerics_difference(log_state.terms, event.terms)
     if difference is None:
         return log_state
-    return frozen.replace(
-        log_state,
+    updated = frozen.replace(
+        log_state.compatibility,
         inexact_workers=put(
-            log_state.inexact_workers, (event.worker, event.incarnation), difference
+            log_state.compatibility.inexact_workers, (event.worker, event.incarnation), difference
         ),
     )
+    return frozen.replace(log_state, compatibility=updated)
 
 
 def _on_registered_again(
@@ -158,11 +162,11 @@ def _on_registered_again(
         log_state,
         previous,
         client_id=event.client_id,
-        has_state_of=event.has_state_of,
+        state_step=_state_step(event),
         seq=seq,
-        current=False,
-        frozen=None,
-        unreachable=None,
+        has_state=False,
+        frozen_state=None,
+        probe_error=None,
     )
 
 
@@ -197,14 +201,25 @@ def _retire_address(log_state: LogState, event: WorkerRegistered) -> LogState:
 def on_refused(log_state: LogState, event: WorkerRefused) -> LogState:
     """Record that a worker was rejected, either when it registered or later by its peers."""
     process = (event.worker, event.incarnation)
-    log_state = frozen.replace(
-        log_state, announced_refusals=log_state.announced_refusals | {process}
+    updated = frozen.replace(
+        log_state.compatibility,
+        announced_refusals=log_state.compatibility.announced_refusals | {process},
     )
+    log_state = frozen.replace(log_state, compatibility=updated)
     worker = live_incarnation(log_state, *process)
-    if worker is None or process in log_state.refusals:
+    if worker is None or process in log_state.compatibility.refusals:
         return log_state  # The rejection was for a different process with this ID.
 
     detail = "data or results differ from the other workers'"
     evidence = make_evidence("verification", event.worker, "peers", detail)
-    log_state = frozen.replace(log_state, refusals=put(log_state.refusals, process, event.reason))
+    updated = frozen.replace(
+        log_state.compatibility,
+        refusals=put(log_state.compatibility.refusals, process, event.reason),
+    )
+    log_state = frozen.replace(log_state, compatibility=updated)
     return end_worker(log_state, worker, "died", evidence)
+
+
+def _state_step(event: WorkerRegistered) -> int | None:
+    """Return the step whose state a worker holds. The event encodes the absence of one as -1."""
+    return event.has_state_of if event.has_state_of >= 0 else None

@@ -22,9 +22,15 @@ def with_failure(log_state: LogState, failure: Failure) -> RingAttempt:
     A failure beyond the step of the latest attempt follows progress, and starts a new series. If a
     worker that has already failed in that attempt fails again after its restart and the pause, this
     is the next attempt of the same series. Any other failure belongs to the latest attempt.
+
+    Steps are numbered from 0, so the index of a step equals the number of steps before it.
+    `attempt.step` is the number of steps that the run must exceed to have made progress. After a
+    failure in step 7, it is 8: a failure in step 7 or 8 continues the series, and one in step 9
+    starts a new series.
     """
     attempt = log_state.ring_attempt
-    if attempt is None or max(failure.step, failure.committed) > attempt.step:
+    completed_steps = max(failure.step, failure.committed)
+    if attempt is None or completed_steps > attempt.step:
         # The failing step may itself be committed, because a script can raise after its micro-batch
         # loop.
         reached = max(failure.step + 1, failure.committed)
@@ -42,6 +48,7 @@ def with_failure(log_state: LogState, failure: Failure) -> RingAttempt:
 def _failed_attempt(
     log_state: LogState, failure: Failure, series: FailureSeries, step: int
 ) -> RingAttempt:
+    # The series records no nodes, because ring mode counts their failures in `quarantine`.
     series = series.with_failure(frozenset())
     is_last_restart = log_state.restarts + 1 == log_state.settings.max_restarts
     pause = series.next_pause(failure.at, log_state.worked_seconds, is_last_restart=is_last_restart)
@@ -75,4 +82,5 @@ def is_exhausted(log_state: LogState) -> bool:
     attempt = log_state.ring_attempt
     if attempt is None or not log_state.settings.stop_on_repeat:
         return False
+    # Ring mode does not compare errors. Any failure without progress counts as a repetition.
     return attempt.series.is_exhausted(attempt.failed_at, log_state.worked_seconds, repeated=True)

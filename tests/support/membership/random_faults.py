@@ -326,7 +326,9 @@ class FaultInjector:
             for worker_key in now
             if (w := log_state.workers.get(worker_key[0])) and w.key == worker_key
         }
-        current = {worker_key for worker_key in latest if log_state.workers[worker_key[0]].current}
+        current = {
+            worker_key for worker_key in latest if log_state.workers[worker_key[0]].has_state
+        }
         assert current == latest & self.shards.synced, (
             "the membership and shards services disagree on which workers are synced"
         )

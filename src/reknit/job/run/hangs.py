@@ -17,7 +17,7 @@ from reknit.events import Stall
 # Multiplies the timeout for the first step of a loop, which can include compilation, or skipping
 # the batches before a resume.
 FIRST_STEP_FACTOR = 5.0
-NO_NODE = "no node was identified as the cause"
+NO_SUSPECT_TEXT = "no node was identified as the cause"
 # The input shapes of these collectives may differ between healthy ranks, so they are not compared.
 _UNEVEN_COLLECTIVES = ("all_to_all", "gather", "scatter")
 
@@ -87,7 +87,7 @@ def _verdict(
     stack = first.stack if first is not None else ""
     is_every_rank = 1 < len(suspects) == len(nodes)
     if is_every_rank or len({nodes[rank] for rank in suspects}) > 1:
-        return Hang(None, f"{description}; {NO_NODE}", stack)
+        return Hang(None, f"{description}; {NO_SUSPECT_TEXT}", stack)
     return Hang(suspects[0], f"{description}; the cause is on node {nodes[suspects[0]]}", stack)
 
 

@@ -18,8 +18,8 @@ from reknit.services.monitor.alerting import (
     Finding,
     PendingAlerts,
     alert_id,
-    clear_delay,
     reconcile,
+    release_for_flapping,
 )
 from support.services.history import random_history
 from support.services.watched import MonitoredJob, fresh
@@ -67,7 +67,7 @@ def test_flapping_condition_is_damped() -> None:
     assert len(job.events(Alert)) < 12
     job.advance(320)
     assert job.events(Alert)[-1].state == "cleared"
-    assert [clear_delay((1.0,) * n) for n in (0, 1, 2, 3, 4, 20)] == [
+    assert [release_for_flapping((1.0,) * n) for n in (0, 1, 2, 3, 4, 20)] == [
         0.0,
         0.0,
         0.0,

@@ -6,7 +6,7 @@ import pytest
 
 from reknit._compat.flight_recorder import collective_progress
 from reknit.events import Stall
-from reknit.job.run.hangs import NO_NODE, find_hang
+from reknit.job.run.hangs import NO_SUSPECT_TEXT, find_hang
 from reknit.worker.agent.final_stall import FinalStall
 from reknit.worker.process.agent_channel import Progress
 
@@ -60,7 +60,7 @@ def test_hang_names_a_rank_only_if_the_suspects_share_a_node(
 ) -> None:
     hang = find_hang(stalls, "aabb", 30)
     assert hang.rank == rank
-    assert (NO_NODE in hang.description) == (rank is None)
+    assert (NO_SUSPECT_TEXT in hang.description) == (rank is None)
 
 
 @pytest.mark.parametrize(

@@ -42,7 +42,7 @@ def test_syncing_worker_is_admitted_to_avoid_pause() -> None:
     assert (cluster.world.status, cluster.members) == ("running", ["a-0", "c-0"])
     assert "c-0 joined" in cluster.world.reason
     log_state = cluster.services[0].view.log_state
-    assert not log_state.workers["c-0"].current, "c-0 must continue syncing as a member"
+    assert not log_state.workers["c-0"].has_state, "c-0 must continue syncing as a member"
     cluster.register("d-0")
     cluster.run(5.0)
     assert cluster.members == ["a-0", "c-0"]
@@ -79,7 +79,7 @@ def test_waiting_workers_form_ring_when_all_members_are_lost(
     current = {
         name
         for name, w in cluster.services[0].view.log_state.workers.items()
-        if w.current and name in cluster.members
+        if w.has_state and name in cluster.members
     }
     assert current == set(cluster.members)
 
@@ -96,7 +96,7 @@ def test_synced_worker_waits_for_minimum_nodes() -> None:
     assert cluster.until(lambda: cluster.world.status == "running") < 0.1
     assert cluster.members == ["c-0", "d-0"]
     log_state = cluster.services[0].view.log_state
-    assert (log_state.workers["c-0"].current, log_state.workers["d-0"].current) == (True, False)
+    assert (log_state.workers["c-0"].has_state, log_state.workers["d-0"].has_state) == (True, False)
 
 
 def test_frozen_synced_worker_does_not_continue_run() -> None:

@@ -199,7 +199,7 @@ def test_initial_spares_are_synced() -> None:
     cluster.register("d-0")
     cluster.run(1.0)
     log_state = cluster.services[0].view.log_state
-    assert {name for name, w in log_state.workers.items() if w.current} == {"a-0", "b-0", "c-0"}
+    assert {name for name, w in log_state.workers.items() if w.has_state} == {"a-0", "b-0", "c-0"}
 
 
 def test_ring_formation_waits_for_hot_spares() -> None:

@@ -108,12 +108,12 @@ def test_worker_death_does_not_reset_reconnect_attempts() -> None:
     cluster.broken(*min(ring_links(cluster.world.members) & bad))
     play(cluster, bad, 9.0)
     assert len(cluster.members) == 5
-    tried = cluster.services[0].view.log_state.rebuilds_without_progress
+    tried = cluster.services[0].view.log_state.links.rebuilds_without_progress
     assert tried >= 2
     cluster.kill("a-0")
     play(cluster, bad, 1.0)
     assert len(cluster.members) == 4
-    assert cluster.services[0].view.log_state.rebuilds_without_progress == tried
+    assert cluster.services[0].view.log_state.links.rebuilds_without_progress == tried
     play(cluster, bad, 90.0)
     assert sorted(cluster.members) == ["b-0", "c-0"]
 
@@ -310,7 +310,7 @@ def test_surviving_partition_is_connected_and_has_state(
 ) -> None:
     all_members = members("abcdef")
     workers = {
-        m.worker: Worker(m.worker, 1, m.node, 1, m.address, seq=i, current=m.worker in current)
+        m.worker: Worker(m.worker, 1, m.node, 1, m.address, seq=i, has_state=m.worker in current)
         for i, m in enumerate(all_members)
     }
     stay = surviving_partition(

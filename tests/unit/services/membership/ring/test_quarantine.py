@@ -12,10 +12,10 @@ from reknit.services.membership.quarantine import (
     active_quarantine,
     active_quarantines,
     backoff_seconds,
-    failed,
     quarantine_seconds,
+    record_failure,
+    record_rejoin,
     record_worker_rejoin,
-    rejoined,
 )
 from reknit.services.membership.state import LogState
 from support.membership.fake_cluster import EPOCH, FakeCluster, FakeService
@@ -44,9 +44,9 @@ def test_quarantine_doubles_up_to_limit(number: int, seconds: float) -> None:
 def test_fourth_rejoin_triggers_backoff() -> None:
     history = NodeFailureHistory()
     for at in (10.0, 20.0, 30.0):
-        history = rejoined(history, at)
+        history = record_rejoin(history, at)
         assert active_quarantine(history, at) is None
-    history = rejoined(history, 40.0)
+    history = record_rejoin(history, 40.0)
     found = active_quarantine(history, 40.0)
     assert found is not None
     assert (found.kind, found.until, found.seconds, found.count) == ("flapping", 45.0, 5.0, 4)
@@ -58,13 +58,13 @@ def test_fourth_rejoin_triggers_backoff() -> None:
 def test_flap_count_decays_over_time() -> None:
     history = NodeFailureHistory()
     for at in range(6):
-        history = rejoined(history, float(at))
+        history = record_rejoin(history, float(at))
     assert history.flaps == 6
-    assert rejoined(history, 5.0 + 59.0).flaps == 7
-    assert rejoined(history, 5.0 + 61.0).flaps == 6
-    assert rejoined(history, 5.0 + 3 * 60.0).flaps == 4
-    assert rejoined(history, 5.0 + 3600.0).flaps == 1, "the flap count must decay completely"
-    assert rejoined(history, 5.0 + 3600.0).rejoins == 7, (
+    assert record_rejoin(history, 5.0 + 59.0).flaps == 7
+    assert record_rejoin(history, 5.0 + 61.0).flaps == 6
+    assert record_rejoin(history, 5.0 + 3 * 60.0).flaps == 4
+    assert record_rejoin(history, 5.0 + 3600.0).flaps == 1, "the flap count must decay completely"
+    assert record_rejoin(history, 5.0 + 3600.0).rejoins == 7, (
         "the total number of rejoins must not decay"
     )
 
@@ -81,16 +81,16 @@ def test_flapping_during_backoff_never_shortens_it() -> None:
     history = NodeFailureHistory()
     ends = []
     for i in range(12):
-        history = rejoined(history, i * 0.5)
+        history = record_rejoin(history, i * 0.5)
         ends.append(history.backoff_until)
     assert ends == sorted(ends)
     assert history.backoff_until == 11 * 0.5 + 60.0
 
 
 def test_three_failures_quarantine_node_temporarily() -> None:
-    histories = failed(failed({}, "bad", 10.0, BAD), "bad", 100.0, BAD)
+    histories = record_failure(record_failure({}, "bad", 10.0, BAD), "bad", 100.0, BAD)
     assert active_quarantines(histories, 100.0) == {}
-    histories = failed(histories, "bad", 200.0, BAD)
+    histories = record_failure(histories, "bad", 200.0, BAD)
     found = active_quarantines(histories, 200.0)["bad"]
     assert (found.kind, found.until, found.count) == ("failing", 260.0, 3)
     assert (
@@ -104,7 +104,7 @@ def test_quarantine_grows_until_node_has_been_stable() -> None:
         histories: quarantine.Mapping[str, NodeFailureHistory], at: float
     ) -> dict[str, NodeFailureHistory]:
         for i in range(3):
-            histories = failed(histories, "bad", at + i, BAD)
+            histories = record_failure(histories, "bad", at + i, BAD)
         return dict(histories)
 
     once = fail_three_times({}, 0.0)
@@ -139,32 +139,32 @@ def test_only_exits_that_are_not_external_count_against_the_node(
     ):
         log_state = apply_event(log_state, event, seq=1)
     assert len(log_state.failures) == 1
-    assert log_state.node_histories.get("a", NodeFailureHistory()).failed == counts
+    assert log_state.node_histories.get("a", NodeFailureHistory()).total_failures == counts
 
 
 def test_failures_on_all_nodes_quarantine_no_node() -> None:
     histories: quarantine.Mapping[str, NodeFailureHistory] = {}
     for i in range(20):
-        histories = failed(histories, ("a", "b")[i % 2], float(i), BAD)
+        histories = record_failure(histories, ("a", "b")[i % 2], float(i), BAD)
     assert active_quarantines(histories, 20.0) == {}
 
 
 def test_only_node_is_not_quarantined_until_another_joins() -> None:
     histories: quarantine.Mapping[str, NodeFailureHistory] = {}
     for i in range(5):
-        histories = failed(histories, "a", float(i), BAD, alone=True)
+        histories = record_failure(histories, "a", float(i), BAD, alone=True)
     assert active_quarantines(histories, 5.0) == {}
-    assert histories["a"].failed == 5
-    histories = failed(histories, "a", 6.0, BAD)
+    assert histories["a"].total_failures == 5
+    histories = record_failure(histories, "a", 6.0, BAD)
     assert set(active_quarantines(histories, 6.0)) == {"a"}
 
 
 def test_old_failures_expire() -> None:
     histories: quarantine.Mapping[str, NodeFailureHistory] = {}
     for i in range(10):
-        histories = failed(histories, "a", i * 301.0, BAD)
+        histories = record_failure(histories, "a", i * 301.0, BAD)
     assert active_quarantines(histories, 10 * 301.0) == {}
-    assert histories["a"].failed == 10
+    assert histories["a"].total_failures == 10
 
 
 # Quarantine in a cluster

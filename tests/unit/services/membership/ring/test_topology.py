@@ -85,6 +85,6 @@ def test_low_bandwidth_path_is_treated_as_high_latency() -> None:
                 bandwidth={other: rate if node < "c" else 1e9},
             )
             local = apply_heartbeats(LogState(), local, [(heartbeat, 1.0)])
-        return "".join(Topology({}, local.rtt).order("abcd"))
+        return "".join(Topology({}, local.latencies).order("abcd"))
 
     assert (order(1e6), order(1e8)) == ("acbd", "abcd")
