@@ -32,8 +32,6 @@ class AccumulationWait:
         self._stop_deadline: float | None = None
         # The step at which a wait last expired.
         self._expired_step: int | None = None
-        # The step at which non-finite gradients first postponed a snapshot.
-        self._non_finite_step: int | None = None
 
     @property
     def is_waiting(self) -> bool:
@@ -73,16 +71,6 @@ class AccumulationWait:
         is_progressing = measured.step - measured.update_step < _step_limit(measured)
         return is_progressing and _needs_boundary(measured)
 
-    def record_non_finite(self, measured: Measurements, *, snapshot_step: int) -> bool:
-        """Record non-finite gradients, and return whether the snapshot must wait for an update.
-
-        Gradients that outlast an optimizer step belong to an idle optimizer, and must not prevent
-        all further saves.
-        """
-        if self._non_finite_step is None or self._non_finite_step <= snapshot_step:
-            self._non_finite_step = int(measured.step)
-        return measured.update_step <= self._non_finite_step
-
     def _continue_wait(self, measured: Measurements) -> bool:
         """Start or continue the wait, and return whether it has reached a limit."""
         if self._start is None:
@@ -105,6 +93,24 @@ class AccumulationWait:
     def _end(self) -> None:
         self._start = None
         self._stop_deadline = None
+
+
+class NonFiniteWait:
+    """Postpones a snapshot whose accumulated gradients contain NaN or Inf."""
+
+    def __init__(self) -> None:
+        # The step at which non-finite gradients first postponed a snapshot.
+        self._non_finite_step: int | None = None
+
+    def record_non_finite(self, measured: Measurements, *, snapshot_step: int) -> bool:
+        """Record non-finite gradients, and return whether the snapshot must wait for an update.
+
+        Gradients that outlast an optimizer step belong to an idle optimizer, and must not prevent
+        all further saves.
+        """
+        if self._non_finite_step is None or self._non_finite_step <= snapshot_step:
+            self._non_finite_step = int(measured.step)
+        return measured.update_step <= self._non_finite_step
 
 
 def _should_wait(measured: Measurements) -> bool:

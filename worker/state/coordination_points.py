@@ -14,7 +14,7 @@ from reknit._utils.errors import UsageError
 
 from . import schedule
 from .accumulation import declared_batch
-from .accumulation_wait import AccumulationWait
+from .accumulation_wait import AccumulationWait, NonFiniteWait
 from .live_state import Locate
 from .rank_components import RankComponents
 from .snapshot_procedure import SnapshotKind
@@ -34,6 +34,7 @@ class CoordinationPoints:
     def __init__(self, components: RankComponents) -> None:
         self._components = components
         self._accumulation_wait = AccumulationWait()
+        self._non_finite_wait = NonFiniteWait()
         self._resize_window: Callable[[], schedule.ResizeWindow] = lambda: (
             schedule.ResizeWindow.ALWAYS
         )
@@ -51,6 +52,7 @@ class CoordinationPoints:
     def start_training(self) -> None:
         """Discard the schedule of the previous training."""
         self._accumulation_wait = AccumulationWait()
+        self._non_finite_wait = NonFiniteWait()
         self.next_step = 0
 
     def set_resize_window(self, window: Callable[[], schedule.ResizeWindow]) -> None:
@@ -211,7 +213,7 @@ class CoordinationPoints:
             measured = dataclasses.replace(measured, incomplete_update=True)
         plan = components.snapshotter.plan(measured)
         if plan.snapshot and measured.accumulating and not components.guard.has_finite_gradients():
-            is_suspect = self._accumulation_wait.record_non_finite(
+            is_suspect = self._non_finite_wait.record_non_finite(
                 measured, snapshot_step=components.snapshotter.last_snapshot.step
             )
             return components.snapshotter.plan(

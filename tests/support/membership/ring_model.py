@@ -269,7 +269,7 @@ class Workers(FakeCluster):
             decision = recovery_plan.plan_recovery(
                 [p.entry(restorable) for p in ring], SLOTS, world.generation
             )
-            if not decision.leader:
+            if not isinstance(decision, recovery_plan.ColdStart):
                 break
             leader = next(p for p in ring if p.name == decision.leader)
             kept = leader.has_state and leader.step >= max(1, restorable)

@@ -227,6 +227,18 @@ class AuditState:
         self._references = _References()
         self._replays = _Replays()
 
+    def disable(self) -> None:
+        """Take no further part in the scheduled checks."""
+        self.enabled = False
+
+    def mark_proven(self) -> None:
+        """Stop treating this worker as a joining worker whose slots were never compared."""
+        self.unproven = False
+
+    def mark_inexact_reported(self) -> None:
+        """Record that this worker has published that the run is not bitwise reproducible."""
+        self.reported_inexact = True
+
     def covers(self, step: int, slot: int) -> bool:
         """Return whether a micro-batch is compared, so that its digests must be reported."""
         if step == self._view.step:

@@ -135,13 +135,13 @@ class DivergenceHandler:
         audit.accept_verdict(step, verdict)
         if verdict.cause == Cause.NONDETERMINISTIC:
             # The script is not deterministic, so further comparisons would be meaningless.
-            audit.enabled = False
+            audit.disable()
         elif verdict.cause != Cause.INEXACT_KERNELS or audit.reported_inexact:
             return
         if config.worker != verdict.right:  # Only one worker publishes the finding.
             return
 
-        audit.reported_inexact = True
+        audit.mark_inexact_reported()
         samples = self._log.data.samples(step, verdict.slot)
         self._output.publish(
             JobInexact(

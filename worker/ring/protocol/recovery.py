@@ -16,7 +16,7 @@ from .joining import Joining
 from .leaving import Leaving
 from .membership import Membership
 from .output import ProtocolOutput
-from .recovery_plan import HandshakeReport, RecoveryPlan, plan_recovery
+from .recovery_plan import ColdStart, HandshakeReport, RecoveryPlan, UndecidedVote, plan_recovery
 from .recovery_reporter import RecoveryReporter
 from .stages import RingStage, Stages
 from .step_log import StepLog
@@ -73,7 +73,7 @@ class Recovery:
         self._weights = weights
         self._audit = audit
         self._reporter = reporter
-        # The outcome of the latest handshake.
+        # The latest final plan.
         self._plan = RecoveryPlan(step=0)
         # In the current ring, one member had to restore the state for all.
         self._cold_start = False
@@ -148,7 +148,7 @@ class Recovery:
             up_to_date=joining.up_to_date,
             can_resend=log.step - 1 in log.results,
             owners=log.owners,
-            computed=tuple(sorted(log.computed)),
+            computed=tuple(sorted(log.slots.computed)),
             plan=log.plan,
             chain=log.chain,
             initial_digest=initial_digest,
@@ -181,8 +181,7 @@ class Recovery:
         self._leaving.set_leavers(report.worker for report in event.reports if report.leaving)
         try:
             plan = plan_recovery(event.reports, self._config.slots, self._membership.generation)
-            self._plan = plan
-            if plan.leader is None:
+            if not isinstance(plan, ColdStart):
                 self._agree_on_end(event.reports, plan.step)
         except (Diverged, StaleGeneration) as error:
             stages.abort(error)
@@ -190,13 +189,14 @@ class Recovery:
 
         # In the first two cases the handshake is repeated. The members that have nothing to do
         # enter it immediately, and wait there.
-        if plan.leader is not None:
+        if isinstance(plan, ColdStart):
             self._start_from_leader(plan.leader)
-        elif plan.need_digest:
-            if this_worker in plan.need_digest:
+        elif isinstance(plan, UndecidedVote):
+            if this_worker in plan.missing_voters:
                 self._weights.request_digest()
                 stages.enter(RingStage.AWAITING_DIGEST)
         else:
+            self._plan = plan
             self._adopt(plan)
 
     def _start_from_leader(self, leader: str) -> None:
@@ -255,7 +255,7 @@ class Recovery:
 
         # All members have started together, so none of them counts as a joining worker.
         if self._cold_start:
-            self._audit.unproven = False
+            self._audit.mark_proven()
         self._report_diverged_members(plan)
 
         if this_worker in dict(plan.syncing):

@@ -100,11 +100,23 @@ class HandshakeReport(msgspec.Struct, frozen=True, rename=_WIRE_NAMES):
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
+class ColdStart:
+    """No member is up to date. The handshake is repeated once `leader` has provided a state."""
+
+    leader: str
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class UndecidedVote:
+    """The weights for `step` differ. The handshake is repeated once more members have voted."""
+
+    step: int
+    missing_voters: tuple[str, ...]
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
 class RecoveryPlan:
     """How a rebuilt ring resumes: its step, its assignment, and the workers that must sync.
-
-    A plan with a `leader` or with `need_digest` is preliminary: the members only act on that field,
-    and then repeat the handshake.
 
     Attributes:
         step: The step in progress, which follows `furthest_step`.
@@ -117,11 +129,7 @@ class RecoveryPlan:
         reassigned_slots: The number of slots that have changed owners, and must be recomputed.
         kept_slots: The number of computed slots that are kept.
         syncing: Each member that needs the state, and a source for it.
-        leader: If no member is up to date, the member that provides the state. The handshake is
-            then repeated.
         diverged: The members with a wrong result or wrong weights. They have to resync.
-        need_digest: The members whose digests are needed to decide a vote. The handshake is then
-            repeated.
     """
 
     step: int
@@ -134,17 +142,17 @@ class RecoveryPlan:
     reassigned_slots: int = 0
     kept_slots: int = 0
     syncing: tuple[tuple[str, str], ...] = ()
-    leader: str | None = None
     up_to_date: frozenset[str] = frozenset()
     diverged: tuple[Mismatch, ...] = ()
-    need_digest: tuple[str, ...] = ()
 
     def step_of(self, mismatch: Mismatch) -> int:
         """Return the step in which one of the plan's mismatches was found."""
         return self.furthest_step if mismatch.what == "result" else self.step
 
 
-def plan_recovery(reports: Sequence[HandshakeReport], slots: int, generation: int) -> RecoveryPlan:
+def plan_recovery(
+    reports: Sequence[HandshakeReport], slots: int, generation: int
+) -> RecoveryPlan | ColdStart | UndecidedVote:
     """Decide how a rebuilt ring resumes, from the progress reports of its workers in ring order.
 
     Raises:
@@ -158,11 +166,7 @@ def plan_recovery(reports: Sequence[HandshakeReport], slots: int, generation: in
     holders = [report for report in with_state if report.last_result_step == furthest]
     diverged, need_digest = _find_diverged(holders)
     if need_digest:
-        description = (
-            f"the weights for step {furthest + 1} differ; waiting for the digest of "
-            f"{', '.join(need_digest)}"
-        )
-        return RecoveryPlan(furthest + 1, description, furthest, need_digest=need_digest)
+        return UndecidedVote(furthest + 1, need_digest)
 
     wrong = {mismatch.worker for mismatch in diverged}
     intact = [report for report in with_state if report.worker not in wrong]
@@ -368,26 +372,14 @@ def _fill_gaps(
     return nonempty_ranges(owners)
 
 
-def _cold_start(reports: Sequence[HandshakeReport]) -> RecoveryPlan:
+def _cold_start(reports: Sequence[HandshakeReport]) -> ColdStart:
     """Choose the member with the latest state, preferring memory and then the lowest rank."""
 
     def progress(report: HandshakeReport) -> tuple[int, int]:
         available_steps = max(report.last_step_in_memory + 1, report.restorable)
         return available_steps, report.last_step_in_memory
 
-    leader = max(reports, key=progress)
-    if leader.last_step_in_memory >= 0 and leader.last_step_in_memory + 1 >= leader.restorable:
-        action = f"has a snapshot of step {leader.last_step_in_memory} in memory"
-    elif leader.restorable >= 0:
-        action = f"restores the checkpoint of step {leader.restorable}"
-    else:
-        action = "starts from scratch"
-
-    description = (
-        f"no worker has the current state: {leader.worker} {action}, and the other workers sync "
-        "from it"
-    )
-    return RecoveryPlan(0, description, leader=leader.worker)
+    return ColdStart(leader=max(reports, key=progress).worker)
 
 
 def _initial_assignment(

@@ -384,4 +384,4 @@ class RingProtocol:
     def _on_loop_left(self, _: ev.LoopLeft) -> None:
         self.leaving.leave_loop()
         # This worker's slots will be empty, so there is nothing to compare.
-        self.audit.enabled = False
+        self.audit.disable()

@@ -127,7 +127,7 @@ class ProtocolStatus:
     @property
     def computed(self) -> Mapping[int, SlotSum]:
         """This worker's finished slots of `step`, and the sum that contains each."""
-        return self._protocol.log.computed
+        return self._protocol.log.slots.computed
 
     @property
     def results(self) -> Mapping[int, Result]:

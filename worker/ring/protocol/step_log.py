@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import NamedTuple
 
 from reknit._utils.errors import StaleGeneration
 from reknit.events import Range
-from reknit.network.reduction.block_sum import SlotSum
 from reknit.worker.reduction.flat_layout import Shape
-from reknit.worker.ring.collective.step_agreement import SlotNote, SlotPlan
+from reknit.worker.ring.collective.step_agreement import SlotPlan
 
 from . import events as ev
 from . import instructions as op
 from .audit_state import DataQueries
 from .membership import Membership
 from .output import ProtocolOutput
+from .slot_progress import SlotProgress
 from .tasks import Compute, Result
 
 
@@ -36,12 +35,9 @@ class RunEnd(NamedTuple):
 class StepLog:
     """The position of one worker in the sequence of steps.
 
-    It owns the buffers of the results and of the slots.
-
     The ring and the training thread advance separately. A commit advances `step`, and its result
-    stays in `results` until `training_step` has passed it. A slot of `step` is free until
-    `start_slot`, and is `computed` from `add_slots` until the step commits or the slot is
-    reassigned.
+    stays in `results` until `training_step` has passed it. This worker's progress within `step` is
+    in `slots`.
 
     Apart from a commit (`append`), these methods change the position:
 
@@ -81,18 +77,13 @@ class StepLog:
         self.shape = shape
         # The shape of the slots that the training thread computes.
         self.slot_shape = shape
-        # Maps each finished slot of `step` to the gradient sum that includes it.
-        self.computed: dict[int, SlotSum] = {}
-        # The metrics and other data of those slots that the control message carries.
-        self.notes: dict[int, SlotNote] = {}
+        self.slots = SlotProgress(output)
         # The results that are not applied yet, and always the latest one.
         self.results: dict[int, Result] = {}
 
         self._output = output
         self._membership = membership
         self._plan: SlotPlan | None = None
-        # The slots that the training thread has started but not submitted.
-        self._computing: set[int] = set()
         # The slots that this worker took over in a recovery.
         self._reassigned_slots: set[int] = set()
 
@@ -144,9 +135,7 @@ class StepLog:
     def free_slot(self) -> int | None:
         """Return this worker's first slot that the training thread has not started, if any."""
         if self.step < self.total:
-            for slot in self.own_slots():
-                if slot not in self.computed and slot not in self._computing:
-                    return slot
+            return self.slots.first_free(self.own_slots())
         return None
 
     # ---------------------------------------------------------------------------------------- Slots
@@ -158,7 +147,7 @@ class StepLog:
 
     def on_slot_abandoned(self, event: ev.SlotAbandoned) -> None:
         """Make a slot free again."""
-        self._computing.discard(event.slot)
+        self.slots.stop([event.slot])
 
     def on_slot_shape_changed(self, event: ev.SlotShapeChanged) -> None:
         """Record the layout of the slots that follow."""
@@ -166,7 +155,7 @@ class StepLog:
 
     def start_slot(self, slot: int) -> Compute:
         """Assign a free slot to the training thread."""
-        self._computing.add(slot)
+        self.slots.start(slot)
         return Compute(self.step, slot, orphan=slot in self._reassigned_slots)
 
     def add_slots(self, event: ev.SlotsComputed, *, valid: bool) -> bool:
@@ -175,16 +164,15 @@ class StepLog:
         Returns whether it was stored.
         """
         slots = event.sum.slots
-        self._computing.difference_update(slots)
-        missing = set(self.own_slots()) - self.computed.keys()
+        self.slots.stop(slots)
+        missing = set(self.own_slots()) - self.slots.computed.keys()
         is_needed = event.step == self.step and missing.issuperset(slots)
         if not (valid and is_needed):
             # A recovery has made some of these slots obsolete. A sum cannot be divided, so the
             # remaining slots are recomputed.
             self._output.emit(op.ReleaseBuffers((event.sum.buffer,)))
             return False
-        self.computed |= dict.fromkeys(slots, event.sum)
-        self.notes |= {note.slot: note for note in event.notes}
+        self.slots.add(event)
         return True
 
     def assign(self, step: int, owners: tuple[Range, ...]) -> None:
@@ -194,16 +182,14 @@ class StepLog:
         else:
             before = set()
             self.release_slots()
-            self._computing.clear()
+            self.slots.stop_all()
 
         self.step = step
         self.owners = owners
         own = set(self.own_slots())
         # Only slots that are added to an existing share of this step are traced as recomputed.
         self._reassigned_slots = own - before if before else set()
-        self._release_sums(
-            [slot_sum for slot_sum in self.computed.values() if not own.issuperset(slot_sum.slots)]
-        )
+        self.slots.keep_only(own)
 
     def clear_assignment(self) -> None:
         """Stop computing slots until the next assignment."""
@@ -211,16 +197,7 @@ class StepLog:
 
     def release_slots(self) -> None:
         """Release all computed slots."""
-        self._release_sums(self.computed.values())
-
-    def _release_sums(self, sums: Iterable[SlotSum]) -> None:
-        distinct = dict.fromkeys(sums)
-        if distinct:
-            self._output.emit(op.ReleaseBuffers(tuple(slot_sum.buffer for slot_sum in distinct)))
-        for slot_sum in distinct:
-            for slot in slot_sum.slots:
-                del self.computed[slot]
-                self.notes.pop(slot, None)
+        self.slots.release_all()
 
     # -------------------------------------------------------------------------------------- Results
 
@@ -247,10 +224,8 @@ class StepLog:
     def restart_at(self, step: int, owners: tuple[Range, ...], chain: int) -> None:
         """Forget all slots and results, and queue the results from `step` on."""
         # These buffers do not return to the pool, because a link may still be sending them.
-        self.computed.clear()
+        self.slots.forget_all()
         self.results.clear()
-        self.notes.clear()
-        self._computing.clear()
         self.assign(step, owners)
         self.chain = chain
 
@@ -258,7 +233,7 @@ class StepLog:
         """Record that the weights of the training thread contain all steps before `step`."""
         self.training_step = step
         if abandons_slots:
-            self._computing.clear()
+            self.slots.stop_all()
 
     def release_applied_results(self) -> None:
         """Release the results that the training thread has applied."""

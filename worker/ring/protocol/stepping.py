@@ -106,7 +106,7 @@ class Stepping:
     def _is_waiting_for_first_slot(self, step: int) -> bool:
         if self._stages.current is not RingStage.REDUCING or step != self._log.step:
             return False
-        return bool(self._log.own_slots()) and not self._log.computed
+        return bool(self._log.own_slots()) and not self._log.slots.computed
 
     def on_slots_computed(self, event: ev.SlotsComputed) -> None:
         """Pass a sum of slots to the all-reduce."""
@@ -141,7 +141,7 @@ class Stepping:
     def computed_slots(self) -> list[SlotSum] | None:
         """Return the sums of this worker's slots in order, or None until all are computed."""
         slots = self._log.own_slots()
-        computed = self._log.computed
+        computed = self._log.slots.computed
         if not slots:
             return []
         if not self._joining.training_at_step:
@@ -178,7 +178,7 @@ class Stepping:
             chain=log.chain,
             weights_digest=weights_digest,
             optimizer_digest=optimizer_digest,
-            notes=tuple(log.notes[slot] for slot in sorted(log.notes)),
+            notes=tuple(log.slots.notes[slot] for slot in sorted(log.slots.notes)),
             switch_generation=switch,
             has_joining_worker=is_source and not self._checkpoints.is_urgent(now),
             stopping=leaving.stopping,

@@ -199,10 +199,10 @@ class PartialSlot:
             return None
 
         self._handed_out = True
-        sums = [log.computed.get(slot, current.slot_sum) for slot in log.own_slots()]
+        sums = [log.slots.computed.get(slot, current.slot_sum) for slot in log.own_slots()]
         return list(dict.fromkeys(sums))  # Several slots can share one sum.
 
     def _is_computed_except(self, partial_slot: int) -> bool:
         """Return whether all of this worker's other slots of the current step are computed."""
         log = self._protocol.log
-        return all(slot in log.computed for slot in log.own_slots() if slot != partial_slot)
+        return all(slot in log.slots.computed for slot in log.own_slots() if slot != partial_slot)

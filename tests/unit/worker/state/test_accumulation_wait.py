@@ -7,7 +7,12 @@ from dataclasses import fields, replace
 import pytest
 
 from reknit.job.run.grace import accumulation_timeout
-from reknit.worker.state.accumulation_wait import MIN_STEPS, TIMEOUT, AccumulationWait
+from reknit.worker.state.accumulation_wait import (
+    MIN_STEPS,
+    TIMEOUT,
+    AccumulationWait,
+    NonFiniteWait,
+)
 from reknit.worker.state.schedule import Intervals, Measurements, plan
 
 NEVER = 10**9
@@ -67,7 +72,7 @@ def test_stop_leaves_time_for_its_checkpoint() -> None:
 
 
 def test_non_finite_gradients_of_idle_optimizer_do_not_prevent_saves() -> None:
-    wait = AccumulationWait()
+    wait = NonFiniteWait()
     saved = [0]
     for step in range(1, 14):
         if not wait.record_non_finite(

@@ -121,7 +121,7 @@ def keep_slots_after_commit(patch: pytest.MonkeyPatch) -> None:
 
 
 def reduce_without_waiting_for_slots(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Stepping, "computed_slots", lambda self: list(self._log.computed.values()))
+    patch.setattr(Stepping, "computed_slots", lambda self: list(self._log.slots.computed.values()))
 
 
 def forget_wakeup_after_digest(patch: pytest.MonkeyPatch) -> None:

@@ -250,9 +250,9 @@ def test_missing_digest_is_requested_before_any_decision():
         entry("c", 6),
     ]
     d = plan_recovery(entries, 8, 3)
-    assert (d.need_digest, d.diverged, d.owners, d.syncing) == (("c",), (), (), ())
+    assert d == recovery_plan.UndecidedVote(step=7, missing_voters=("c",))
     decided = plan_recovery([*entries[:2], entry("c", 6, weights_digest=2)], 8, 3)
-    assert ([w.worker for w in decided.diverged], decided.need_digest) == (["a"], ())
+    assert [w.worker for w in decided.diverged] == ["a"]
     assert decided.owners == ranges("b:0-8")
 
 
@@ -285,7 +285,7 @@ def test_no_digest_is_requested_when_results_already_identify_diverged_worker():
     ]
     d = plan_recovery(entries, 8, 3)
     assert [(w.worker, w.what) for w in d.diverged] == [("b", "result")]
-    assert d.need_digest == ()
+    assert isinstance(d, recovery_plan.RecoveryPlan)
 
 
 def test_final_states_diverge_only_against_majority():
@@ -332,13 +332,12 @@ def test_diverged_workers_get_no_slots_and_sync_from_healthy_ones(members):
         d = plan_recovery(entries, 8, 3)
     except Diverged:
         return
+    if not isinstance(d, recovery_plan.RecoveryPlan):
+        return
     wrong = {w.worker for w in d.diverged}
     assert not wrong & d.up_to_date
     assert not wrong & {donor for _, donor in d.syncing}
     assert wrong <= dict(d.syncing).keys()
-    if d.need_digest or d.leader:
-        assert not d.owners
-        return
     furthest = [
         e for e in entries if e.worker in d.up_to_date and e.last_result_step == d.furthest_step
     ]
