@@ -149,7 +149,7 @@ def test_checker_detects_stale_gossip_update_overwriting_newer_one(
     suspicion.
     """
     monkeypatch.setattr(
-        members, "newer", lambda update, than: than is None or update.rank != than.rank
+        members, "newer", lambda update, than: than is None or update.precedence != than.precedence
     )
     outcome = play(
         Scenario.parse("nodes 16\nat 0 loss 5%\nat 0 starve 20% for 30\nat 3 mute 2 for 12"), 3

@@ -20,7 +20,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from reknit.checkpoint.manifest import MANIFEST, is_checkpoint_file
-from reknit.checkpoint.restore import latest_state
+from reknit.checkpoint.restore import open_latest
 from reknit.events import CheckpointFailed
 from reknit.services.checkpoint import cleanup
 from reknit.services.checkpoint.decide import Catalog
@@ -70,7 +70,7 @@ def one_round(root: Path, first: int, seconds: float) -> tuple[int, int, list[st
     os.close(reading)
     committed = int.from_bytes(reported[-4:], "big") if reported else first - 1
 
-    restored, skipped = latest_state(root, JOB, run=RUN)
+    restored, skipped = open_latest(root, JOB, run=RUN)
     assert skipped == (), skipped
     found = 0
     if restored is not None:

@@ -37,7 +37,7 @@ class DeathNotices:
         # Worker ID and liveness lock by PID.
         self._living: dict[int, tuple[str, LivenessLock]] = {}
         # Monotonic time of each death.
-        self._dead: dict[ConfirmedExit, float] = {}
+        self._died_at: dict[ConfirmedExit, float] = {}
         # The pending or completed notices, by recipient and reported deaths.
         self._sent: dict[tuple[Member, tuple[ConfirmedExit, ...]], Future[bool]] = {}
 
@@ -58,50 +58,58 @@ class DeathNotices:
             return
         worker, lock = self._living.pop(pid)
         if code != 0:
-            self._dead[ConfirmedExit(worker, pid, lock.note)] = time.monotonic()
+            death = ConfirmedExit(worker, pid, generation=lock.note)
+            self._died_at[death] = time.monotonic()
 
     def poll(self, world: WorldChanged | None) -> str | None:
         """Notify the surviving workers of the deaths that have not caused a membership change.
 
         This method does not block. It returns a message for the console if the notices are new.
         """
-        if world is None or not self._dead:
+        if world is None or not self._died_at:
             return None
 
-        self._dead = {
+        self._died_at = {
             death: since
-            for death, since in self._dead.items()
+            for death, since in self._died_at.items()
             if death.generation >= world.generation
         }
-        due = tuple(
-            death for death, since in self._dead.items() if time.monotonic() - since >= NOTIFY_AFTER
+        deaths = tuple(
+            death
+            for death, since in self._died_at.items()
+            if time.monotonic() - since >= NOTIFY_AFTER
         )
-        dead = bypassed_members(world, due, self._context.min_nodes)
+        bypassed = bypassed_members(world, deaths, self._context.min_nodes)
         survivors = []
-        if dead:
-            survivors = [member for member in world.members if member.worker not in dead]
+        if bypassed:
+            survivors = [member for member in world.members if member.worker not in bypassed]
 
-        previous = self._sent
-        self._sent = {}
-        for member in survivors:
-            notice = previous.get((member, due))
-            if notice is None or _has_failed(notice):
-                notice = self._pool.submit(self._notify, member, world.generation, due)
-            self._sent[member, due] = notice
-        for key in previous.keys() - self._sent.keys():
-            previous[key].cancel()
-
-        is_repeated = not previous.keys().isdisjoint(self._sent)
-        if not dead or is_repeated:
+        is_repeated = any((member, deaths) in self._sent for member in survivors)
+        self._update_notices(survivors, world.generation, deaths)
+        if not bypassed or is_repeated:
             return None
         return (
             "no membership change arrived; notifying the other workers directly to continue "
-            f"without {', '.join(dead)}"
+            f"without {', '.join(bypassed)}"
         )
+
+    def _update_notices(
+        self, survivors: list[Member], generation: int, deaths: tuple[ConfirmedExit, ...]
+    ) -> None:
+        """Send the notices that are new or have failed, and cancel the outdated ones."""
+        previous = self._sent
+        self._sent = {}
+        for member in survivors:
+            notice = previous.get((member, deaths))
+            if notice is None or _has_failed(notice):
+                notice = self._pool.submit(self._notify, member, generation, deaths)
+            self._sent[member, deaths] = notice
+        for key in previous.keys() - self._sent.keys():
+            previous[key].cancel()
 
     def close(self) -> None:
         """Cancel all pending notifications about dead workers."""
-        self._dead = {}
+        self._died_at = {}
         self._pool.shutdown(wait=False, cancel_futures=True)
 
     def _notify(self, member: Member, generation: int, deaths: tuple[ConfirmedExit, ...]) -> bool:
@@ -114,7 +122,7 @@ class DeathNotices:
                 member,
                 hello,
                 context.secret,
-                cancelled=lambda: not self._dead,
+                cancelled=lambda: not self._died_at,
                 tls=MutualTls.of(context),
             ) as sock,
         ):

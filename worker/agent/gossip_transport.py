@@ -165,7 +165,7 @@ class GossipTransport(asyncio.DatagramProtocol):
     def _send(self) -> None:
         assert self.core is not None
         assert self._transport is not None
-        for address, packet in self.core.transmit():
+        for address, packet in self.core.take_packets():
             try:
                 self._transport.sendto(self._codec.encode(packet), address)
             except (OSError, ValueError, WireError) as error:

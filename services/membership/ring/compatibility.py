@@ -12,7 +12,7 @@ from itertools import zip_longest
 import msgspec
 
 from reknit.events import Content, Terms, WorkerRegistered
-from reknit.job.sampling.dataset_content import find_differences
+from reknit.job.sampling.dataset_content import find_differences, is_same_data
 from reknit.services.membership.local_state import LocalObservations
 from reknit.services.membership.participants import Worker, WorkerIncarnation
 from reknit.services.membership.state import LogState
@@ -160,7 +160,7 @@ def minority_datasets(workers: Sequence[Worker]) -> dict[WorkerIncarnation, str]
     groups: list[list[Worker]] = []
     for worker in workers:
         for group in groups:
-            if find_differences(group[0].content, worker.content) is None:
+            if is_same_data(group[0].content, worker.content):
                 group.append(worker)
                 break
         else:
@@ -190,7 +190,7 @@ def dataset_difference(log_state: LogState, event: WorkerRegistered) -> str | No
         return None
 
     reference = min(peers, key=lambda worker: worker.seq)
-    if find_differences(reference.content, event.terms.content) is None:
+    if is_same_data(reference.content, event.terms.content):
         return None
     return _describe_dataset_difference(reference, event.terms.content)
 

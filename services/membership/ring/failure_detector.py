@@ -123,10 +123,10 @@ def classify_workers(log_state: LogState, local: LocalObservations, now: float) 
         # Gossip counts only if heartbeats are late from both the worker and its agent.
         reporters: tuple[str, ...] = ()
         if is_late(local, member.worker, now) and is_late(local, node_key(member.node), now):
-            reporters = reachability.out.get(member.node, ())
+            reporters = reachability.unreachable.get(member.node, ())
             if member.node in reachability.unstable:
                 disputed.add(member.worker)
-        elif member.node in reachability.out and phi > 0.0:
+        elif member.node in reachability.unreachable and phi > 0.0:
             nearly_dead.add(member.worker)
 
         evidence = tuple(

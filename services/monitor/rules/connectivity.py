@@ -149,7 +149,7 @@ def _check_unreachable_nodes(view: View, now: float) -> Iterable[Finding]:
     reports = {name: heartbeat.silent for name, heartbeat in heartbeats.items() if heartbeat.silent}
     if reports:
         reachability = aggregate_reports(reports, observers(heartbeats, TRAIN), TRAIN)
-        for name, reporters in reachability.out.items():
+        for name, reporters in reachability.unreachable.items():
             if name in heartbeats:
                 reasons[name] = (
                     f"{', '.join(reporters)} cannot reach {name}; it is not evicted, because its "

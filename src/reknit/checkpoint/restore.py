@@ -29,7 +29,10 @@ _READ_BYTES = 8 * BLOCK_BYTES  # The amount that one thread reads consecutively.
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Restored:
-    """A checkpoint that has been read into memory and verified."""
+    """A checkpoint that has been read into memory and verified.
+
+    If only some tensors were requested, the rest of `memory` is uninitialized.
+    """
 
     manifest: Manifest
     layout: Layout  # The location of each tensor in `memory`.
@@ -53,7 +56,7 @@ class CheckpointReader:
         encoded = self._data.read_index_file()
         try:
             if self.manifest.has_parts:
-                self.index = self._derive_index_and_segments(encoded)
+                self.index, self._segments = self._derive_index_and_segments(encoded)
             else:
                 self.index = Index.decode(encoded)
         except (StateError, WireError) as error:
@@ -74,8 +77,8 @@ class CheckpointReader:
             self._data.read(self._segments.stored_at[number] + start, piece)
 
     @parsing("the index of the checkpoint")
-    def _derive_index_and_segments(self, encoded: bytes) -> Index:
-        """Build the index of a checkpoint of restart mode, and set `_segments` for `read`.
+    def _derive_index_and_segments(self, encoded: bytes) -> tuple[Index, Segments]:
+        """Return the index of a checkpoint of restart mode, and where its bytes are stored.
 
         `encoded` holds the header of each rank's part. If the state is fully replicated, only the
         description of rank 0 is read.
@@ -102,12 +105,12 @@ class CheckpointReader:
         digests = {part.replicated_digest for part in parts}
         is_replicated = not first.has_shards and len(digests) == 1
         other_ranks = () if is_replicated else range(1, len(parts))
-        self._segments = Segments(parts)
+        segments = Segments(parts)
         with ThreadPoolExecutor(_CONCURRENT_READS, "checkpoint-read") as pool:
             descriptions = map(decode, pool.map(read_description, other_ranks))
-            layout = build_layout(first, descriptions, self._segments)
+            layout = build_layout(first, descriptions, segments)
         layout.check()
-        return Index(layout=layout)
+        return Index(layout=layout), segments
 
 
 def read_checkpoint(
@@ -165,7 +168,7 @@ def _merge_adjacent(entries: Iterable[Entry]) -> Iterator[tuple[int, int]]:
     yield first, end
 
 
-def latest_state(
+def open_latest(
     checkpoint_dir: Path | str, job: str, *, run: str = "", resume: bool = False, after: str = ""
 ) -> tuple[CheckpointReader | None, tuple[str, ...]]:
     """Find and verify a job's latest valid checkpoint.

@@ -38,7 +38,7 @@ JsonLinesFlag = Annotated[
 ]
 
 
-def value(kind: Any) -> Callable[[str | float], Any]:
+def parser_for(kind: Any) -> Callable[[str | float], Any]:
     """Return a typer parser for a type from `reknit.config.value_types`."""
 
     def parse(text: str | float) -> Any:
@@ -50,7 +50,7 @@ def value(kind: Any) -> Callable[[str | float], Any]:
     return parse
 
 
-def settings(**flags: Any) -> Settings:
+def resolve_and_export_settings(**flags: Any) -> Settings:
     """Resolve the settings from the flags, environment and config file, and export them."""
     try:
         directory = Path.cwd()
@@ -80,7 +80,7 @@ def with_settings(function: Callable[..., int]) -> Callable[..., int]:
         for name in _REPEATABLE_SETTINGS:
             if not flags[name]:  # typer passes an empty list if the flag is absent.
                 flags[name] = None
-        return function(settings(**flags), **arguments)
+        return function(resolve_and_export_settings(**flags), **arguments)
 
     expose_flags(wrapper, function, {name: _annotation(name) for name in names})
     return wrapper

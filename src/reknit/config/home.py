@@ -217,7 +217,10 @@ class JobDirectory(ControlDirectory):
             yield lock(fd)
 
     def launchers(self) -> dict[str, bool]:
-        """Map each node that was launched from this directory to whether its launcher runs."""
+        """Map each node that was launched from this directory to whether its launcher runs.
+
+        This briefly takes each free lock. A launcher whose `claim` fails because of that retries.
+        """
         running = {}
         for file in (self.path / "nodes").glob("*.lock"):
             with self.claim(file.stem) as free:

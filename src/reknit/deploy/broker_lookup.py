@@ -1,7 +1,7 @@
 """Finds a job's broker: the one given with `--nats`, the one of `reknit up`, or the job's own.
 
-Commands that inspect a job use `reading`. `reknit run` and `reknit up` lock a control directory
-themselves, and call `start_broker`.
+Commands that inspect a job use `open_broker_for_reading`. `reknit run` and `reknit up` lock a
+control directory themselves, and call `start_broker`.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import time
 import urllib.parse
 from collections.abc import Iterator
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 
@@ -132,7 +133,7 @@ def _without_credentials(nats: str) -> str:
     return ",".join(part.strip().rpartition("@")[2] for part in nats.split(","))
 
 
-def _store_id(directory: ControlDirectory, field: str) -> str | None:
+def _stored_credential(directory: ControlDirectory, field: str) -> str | None:
     """Return a field of the credentials in a broker's store, or None if there is no store."""
     try:
         return str(json.loads((directory.store / "credentials.json").read_text())[field])
@@ -144,7 +145,7 @@ def store_directory(home: Home, job: JobDirectory) -> ControlDirectory | None:
     """Return the local directory with the job's event log, or None for an external broker."""
     endpoint = job.endpoint()
     if endpoint is None:
-        return job if _store_id(job, "password") else None
+        return job if _stored_credential(job, "password") else None
 
     # Find the store that belongs to the job's endpoint. A secured endpoint has no password, and
     # all stores of a rendezvous have the same one, so these are matched by the server's name.
@@ -152,7 +153,7 @@ def store_directory(home: Home, job: JobDirectory) -> ControlDirectory | None:
     field = "server_name" if has_server_name else "password"
     expected = endpoint.store or endpoint.password
     for directory in (home.up, job):
-        if expected and _store_id(directory, field) == expected:
+        if expected and _stored_credential(directory, field) == expected:
             return directory
     return None
 
@@ -211,9 +212,16 @@ def wait_for_store(store: Path) -> None:
         os.close(fd)
 
 
+class OpenBroker(NamedTuple):
+    """A broker from which a job's event log can be read."""
+
+    endpoint: Endpoint
+    was_running: bool  # False if the broker was started only for reading.
+
+
 @contextlib.contextmanager
-def reading(home: Home, job: JobDirectory) -> Iterator[tuple[Endpoint, bool]]:
-    """Yield the endpoint of a job's broker, and whether that broker was already running.
+def open_broker_for_reading(home: Home, job: JobDirectory) -> Iterator[OpenBroker]:
+    """Yield the broker that has a job's event log.
 
     If the broker is not running, a temporary one is started for the duration of the context.
     """
@@ -225,35 +233,37 @@ def reading(home: Home, job: JobDirectory) -> Iterator[tuple[Endpoint, bool]]:
                 f"cannot find the event log of job {job.name!r}",
                 hint="set --nats to the address of the job's broker",
             )
-        yield endpoint, True
+        yield OpenBroker(endpoint, was_running=True)
         return
 
-    # The process that runs a broker holds this lock, so a free lock means that none is running.
-    with directory.control(READ_ONLY_HOLDER, wait=0.3) as acquired:
-        if acquired:
-            with _temporary_broker(directory) as endpoint:
-                yield endpoint, False
-            return
-
-    # Another read-only command may stop its temporary broker at any time, so wait for its lock
-    # instead of connecting. Any other holder runs a lasting broker, which can be shared.
     with contextlib.ExitStack() as stack:
-        deadline = time.monotonic() + READER_TIMEOUT
-        while directory.holder().startswith(READ_ONLY_HOLDER):
-            if stack.enter_context(directory.control(READ_ONLY_HOLDER, wait=0.2)):
-                yield stack.enter_context(_temporary_broker(directory)), False
-                return
-            if time.monotonic() > deadline:
-                raise ControlPlaneUnreachable(
-                    f"the event log of job {job.name!r} is locked by {directory.holder()}"
-                )
+        if _lock_unless_served(directory, job, stack):
+            yield OpenBroker(stack.enter_context(_temporary_broker(directory)), was_running=False)
+            return
         live = directory.endpoint()
         if live is None:
             raise ControlPlaneUnreachable(
                 f"the broker of {directory.path} is starting or stopping",
                 hint="try again in a moment",
             )
-        yield live, True
+        yield OpenBroker(live, was_running=True)
+
+
+def _lock_unless_served(
+    directory: ControlDirectory, job: JobDirectory, stack: contextlib.ExitStack
+) -> bool:
+    """Hold a broker's lock until `stack` closes, or return False if a lasting broker has it."""
+    deadline = time.monotonic() + READER_TIMEOUT
+    while not stack.enter_context(directory.control(READ_ONLY_HOLDER, wait=0.3)):
+        # Another read-only command may stop its temporary broker at any time, so wait for its lock
+        # instead of connecting. Any other holder runs a lasting broker, which can be shared.
+        if not directory.holder().startswith(READ_ONLY_HOLDER):
+            return False
+        if time.monotonic() > deadline:
+            raise ControlPlaneUnreachable(
+                f"the event log of job {job.name!r} is locked by {directory.holder()}"
+            )
+    return True
 
 
 @contextlib.contextmanager

@@ -203,10 +203,10 @@ def _migrate_event_log(secure: Path | None, store: Path, plain_account: str) -> 
     if secure is not None:
         account = read_key(str(key_path(secure))).account
     target = store / "jetstream" / account
-    with contextlib.suppress(ValueError):  # No event log exists yet.
-        (streams,) = store.glob("jetstream/*/streams")
-        if not target.exists():
-            streams.parent.rename(target)
+    # A new store has no account with streams. With several, none is known to have the event log.
+    streams = list(store.glob("jetstream/*/streams"))
+    if len(streams) == 1 and not target.exists():
+        streams[0].parent.rename(target)
 
 
 def binary() -> Path:
@@ -226,7 +226,7 @@ def binary() -> Path:
     raise UsageError(f"the package {_PACKAGE} contains no nats-server for this platform", hint=hint)
 
 
-def write_error(line: str) -> str | None:
+def parse_write_error(line: str) -> str | None:
     """Return the cause if a line of nats-server's log reports a fatal write error."""
     for marker in _WRITE_ERRORS:
         _, found, rest = line.partition(marker)
@@ -434,7 +434,7 @@ class Broker:
         files = self._working_files
         log_size = files.log_size()
         for line in files.log_since(self._checked_log_size, limit=_LOG_SCAN_BYTES):
-            if cause := write_error(line):
+            if cause := parse_write_error(line):
                 self._write_error = cause
         self._checked_log_size = log_size
 

@@ -148,16 +148,28 @@ async def open_job(settings: Settings) -> AsyncIterator[JobReader]:
     If no job is specified, the most recent job is used and its name is printed to stderr.
     """
     home = Home.at(settings.control.home)
+    if settings.control.nats or _is_remote_job(home, settings.job.job):
+        opening = _open_remote_job(home, settings)
+    else:
+        opening = _open_local_job(home, settings.job.job)
+    async with opening as reader:
+        yield reader
+
+
+@contextlib.asynccontextmanager
+async def _open_local_job(home: Home, name: str) -> AsyncIterator[JobReader]:
+    directory = local_job_directory(home, name)
+    with broker_lookup.open_broker_for_reading(home, directory) as (local_broker, live):
+        endpoint = local_broker.acting_as(role="", job=directory.name)
+        async with _connected(endpoint) as bus:
+            yield JobReader(bus, directory.name, directory, live, endpoint)
+
+
+@contextlib.asynccontextmanager
+async def _open_remote_job(home: Home, settings: Settings) -> AsyncIterator[JobReader]:
+    """Look up the job on the broker of `--nats`, or else on that of `reknit up`."""
     control = settings.control
     name = settings.job.job
-    if not control.nats and not _is_remote_job(home, name):
-        directory = local_job_directory(home, name)
-        with broker_lookup.reading(home, directory) as (local_broker, live):
-            endpoint = local_broker.acting_as("", directory.name)
-            async with _connected(endpoint) as bus:
-                yield JobReader(bus, directory.name, directory, live, endpoint)
-        return
-
     broker: Endpoint | None
     if control.nats:
         broker = broker_lookup.parse_endpoint(control.nats, control.nats_replicas)
@@ -174,7 +186,7 @@ async def open_job(settings: Settings) -> AsyncIterator[JobReader]:
     if name:
         name = valid_name(name, "job")
 
-    endpoint = broker.acting_as("", name)
+    endpoint = broker.acting_as(role="", job=name)
     async with _connected(endpoint) as bus:
         job = await _resolve_on_broker(bus, name, endpoint.job)
         yield JobReader(bus, job, home.job(job), live=True, endpoint=endpoint)
@@ -201,7 +213,7 @@ def needs_broker_lookup(settings: Settings) -> bool:
 
 
 def local_job_directory(home: Home, name: str) -> JobDirectory:
-    """Return the local directory of the named job, or of the most recent job if `name` is empty."""
+    """Return a job's local directory. Without a name, select and print the most recent job."""
     jobs = home.jobs()
     if name:
         directory = home.job(name)
@@ -275,7 +287,7 @@ async def _connected(endpoint: Endpoint) -> AsyncIterator[Bus]:
 async def build_status(reader: JobReader) -> tuple[Status, Liveness]:
     """Build a job's status from its events and heartbeats.
 
-    Also return whether any of its nodes is running.
+    Also return the liveness of its nodes: `running`, `absent` or `unknown`.
     """
     status = Status(reader.job)
     log: list[Received] = []
@@ -305,7 +317,7 @@ async def read_timeline(bus: Bus, job: str) -> tuple[Timeline, Status]:
 async def with_heartbeats(reader: JobReader, status: Status) -> tuple[Status, Liveness]:
     """Add heartbeats to a status from the event log.
 
-    Also return whether any of the job's nodes is running.
+    Also return the liveness of its nodes: `running`, `absent` or `unknown`.
     """
     if status.finished is not None:
         return status, ABSENT
@@ -353,7 +365,7 @@ async def open_active_job(
     `advise` returns the next step for a job that is not running, in place of the default hint.
 
     Yields:
-        The reader, the job's status, and whether any of the job's nodes is running.
+        The reader, the job's status, and the liveness of its nodes.
 
     Raises:
         UsageError: If the job has no unfinished run, or if `must_live` is set and none of its nodes

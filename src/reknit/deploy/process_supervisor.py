@@ -159,11 +159,19 @@ def become_supervisor(on_signal: Callable[[int], None]) -> None:
     adopt_orphans()
 
 
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Child:
+    """The running process of a program."""
+
+    process: asyncio.subprocess.Process
+    id: ProcessId
+
+
 class ProcessSupervisor:
     """Starts child processes and restarts them when they exit, until the supervisor is stopped.
 
     Each program has one task, which spans all of its restarts and remains in `_tasks` with the last
-    exit code. The program is in `_processes` only while it runs, and not during a backoff. `stop`
+    exit code. The program is in `_children` only while it runs, and not during a backoff. `stop`
     and `kill` are permanent: a later `start` does nothing. All callbacks run on the event loop.
     """
 
@@ -178,23 +186,20 @@ class ProcessSupervisor:
         self._on_output = on_output
         self._backoff = backoff or Backoff()
         self._tasks: dict[str, asyncio.Task[int]] = {}
-        self._processes: dict[str, asyncio.subprocess.Process] = {}
-        self._process_ids: dict[str, ProcessId] = {}
+        self._children: dict[str, _Child] = {}
         self._tails: dict[str, bytes] = {}  # The latest output of each program that has a log file.
-        self._exit_predicates: dict[str, ExitPredicate | None] = {}
 
-    async def start(self, program: Program, final: ExitPredicate | None = None) -> None:
+    async def start(self, program: Program, is_final_exit: ExitPredicate | None = None) -> None:
         """Start a program under supervision, and return once its process has been spawned.
 
-        After each exit, `final` is called with the exit code. The program is restarted unless
-        `final` returns True.
+        After each exit, the program is restarted unless `is_final_exit` returns True for the exit
+        code. Do not call `stop` before this method has returned or was canceled.
         """
         if self.stopping():
             return
-        self._exit_predicates[program.name] = final
         process = await self._spawn(program)
         self._tasks[program.name] = asyncio.create_task(
-            self._watch(program, process), name=f"supervise {program.name}"
+            self._watch(program, process, is_final_exit), name=f"supervise {program.name}"
         )
 
     def stopping(self) -> bool:
@@ -204,13 +209,15 @@ class ProcessSupervisor:
     @property
     def process_ids(self) -> tuple[ProcessId, ...]:
         """The PID and start time of each running child process."""
-        return tuple(
-            process_id for name, process_id in self._process_ids.items() if name in self._processes
-        )
+        return tuple(child.id for child in self._children.values())
+
+    def _process_of(self, name: str) -> asyncio.subprocess.Process | None:
+        child = self._children.get(name)
+        return child.process if child else None
 
     def pid(self, name: str) -> int | None:
         """Return a program's process ID, or None if it is not running."""
-        process = self._processes.get(name)
+        process = self._process_of(name)
         return process.pid if process else None
 
     def is_supervised(self, name: str) -> bool:
@@ -228,7 +235,7 @@ class ProcessSupervisor:
 
     def signal(self, name: str, number: int) -> bool:
         """Send a signal to a program's process. Return False if the program is not running."""
-        process = self._processes.get(name)
+        process = self._process_of(name)
         if process is None:
             return False
         with contextlib.suppress(ProcessLookupError):
@@ -258,11 +265,11 @@ class ProcessSupervisor:
         This method does not need an event loop.
         """
         self._stopping = True
-        for name in list(self._processes):
+        for name in list(self._children):
             self._kill_session(name)
 
     def _kill_session(self, name: str) -> None:
-        process = self._processes.get(name)
+        process = self._process_of(name)
         if process is None:
             return
         with contextlib.suppress(ProcessLookupError, PermissionError):
@@ -276,7 +283,9 @@ class ProcessSupervisor:
         stderr = asyncio.subprocess.PIPE if program.log is None else asyncio.subprocess.STDOUT
 
         # Schedulers send these signals to warn the ranks. They must not terminate a program that is
-        # still starting.
+        # still starting. The child inherits the mask at the fork, which precedes the first
+        # suspension. The signals are then unblocked, because restoring the previous mask would
+        # leave them blocked if two spawns overlap.
         signal.pthread_sigmask(signal.SIG_BLOCK, USER_SIGNALS)
         try:
             process = await asyncio.create_subprocess_exec(
@@ -291,12 +300,16 @@ class ProcessSupervisor:
         finally:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, USER_SIGNALS)
 
-        self._processes[program.name] = process
-        self._process_ids[program.name] = ProcessId.of(process.pid, program.name)
+        self._children[program.name] = _Child(process, ProcessId.of(process.pid, program.name))
         self._on_change(Notice(program.name, "started", process.pid))
         return process
 
-    async def _watch(self, program: Program, process: asyncio.subprocess.Process) -> int:
+    async def _watch(
+        self,
+        program: Program,
+        process: asyncio.subprocess.Process,
+        is_final_exit: ExitPredicate | None,
+    ) -> int:
         """Restart a program until an exit is final or it fails too often. Return the last code."""
         name = program.name
         failures = 0
@@ -305,8 +318,8 @@ class ProcessSupervisor:
             while True:
                 started = time.monotonic()
                 code = await self._wait_for_exit(program, process)
-                self._processes.pop(name, None)
-                if await self._is_final_exit(name, code):
+                self._children.pop(name, None)
+                if self.stopping() or (is_final_exit is not None and await is_final_exit(code)):
                     self._on_change(Notice(name, "ended", process.pid, code))
                     return code
 
@@ -326,12 +339,6 @@ class ProcessSupervisor:
                 process = await self._spawn(program)
         except asyncio.CancelledError:
             return code
-
-    async def _is_final_exit(self, name: str, code: int) -> bool:
-        if self.stopping():
-            return True
-        predicate = self._exit_predicates[name]
-        return predicate is not None and await predicate(code)
 
     async def _wait_for_exit(self, program: Program, process: asyncio.subprocess.Process) -> int:
         readers = [
@@ -378,7 +385,7 @@ def _last_line(output: bytes) -> str:
     return lines[-1].strip() if lines else ""
 
 
-def sweep(timeout: float = 3.0) -> list[int]:
+def kill_descendants(timeout: float = 3.0) -> list[int]:
     """Kill and reap all descendants of this process.
 
     Returns:

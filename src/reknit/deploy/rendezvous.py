@@ -42,6 +42,8 @@ from .local_addresses import external_address, is_local, is_loopback, node_name,
 _RETRY_INTERVAL = 0.2
 _GREETING_TIMEOUT = 3.0
 _LOCAL_TIMEOUT = 30.0  # Seconds for another launcher on this host to start the broker.
+# Limits the host's part of a node name, to which a tag and a worker number are appended.
+_MAX_HOST_NAME_LENGTH = 44
 
 # Matches the name that `derive_credentials` builds. The groups are the fields of `_Greeting`.
 _SERVER_NAME = re.compile(
@@ -107,7 +109,8 @@ def locate(
 ) -> RendezvousRole:
     """Determine whether this node hosts the rendezvous.
 
-    If it does not, wait until the host has started the broker.
+    If it does not, wait until the host has started the broker. SIGTERM then raises `SystemExit`,
+    from the start of the wait until the launcher installs its handler.
 
     ``job_id``, ``secret`` and ``host`` are empty unless the user has specified them. The host calls
     ``choose_name``, which returns the name of the job and whether it resumes.
@@ -152,7 +155,7 @@ def locate(
         secret=secret or _user_secret(),
         may_host=may_host,
         address=address,
-        node=f"{node_name()[:44]}-{tag}",
+        node=f"{node_name()[:_MAX_HOST_NAME_LENGTH]}-{tag}",
         job_id=job_id,
         resumes=resumes,
     )
@@ -200,9 +203,9 @@ async def connect(role: RendezvousRole, plane: ControlPlane, source: str) -> Bus
 
     greeting = None if plane.hosts_broker else await _read_greeting(rendezvous)
     if greeting is not None:
-        # This node has a store with the same password if it has lost the race for the port, or
-        # hosted an earlier run. The server name keeps commands such as `reknit status` from reading
-        # that store.
+        # The job's local directory has an unused broker store with the same password if this node
+        # has lost the race for the port, or hosted an earlier run. Add the real broker's name to
+        # the endpoint, so that commands such as `reknit status` do not read the local store.
         endpoint = msgspec.structs.replace(endpoint, store=greeting.server_name)
         plane.set_broker_address(endpoint, interface, rendezvous.port, credentials)
 

@@ -177,8 +177,9 @@ class _Supervisor:
             await self._supervisor.stop(5.0)
             self._plane.stop()
             state_files.writer.flush(state_files.FLUSH_TIMEOUT)
-            _remove_runtime_files(self._directory)
-            process_supervisor.sweep()
+            if self._plane.hosts_broker:  # Otherwise, the files belong to another `reknit up`.
+                _remove_runtime_files(self._directory)
+            process_supervisor.kill_descendants()
         return self._exit_code
 
     async def _wait_for_services(self, bus: Bus) -> list[str]:
@@ -263,10 +264,12 @@ def stop(home: Home, timeout: float, *, force: bool) -> int:
         )
 
     processes = [] if up_file is None else [up_file.supervisor, *up_file.children]
-    holder = _holder(directory)
-    if holder is not None:
-        processes.insert(0, holder)
-    survivors = _terminate(processes, timeout)
+    supervisor = _holder(directory)
+    if supervisor is not None:
+        processes.insert(0, supervisor)
+    elif up_file is not None:
+        supervisor = up_file.supervisor
+    survivors = _terminate(supervisor, processes, timeout)
     _remove_runtime_files(directory)
     if survivors:
         names = ", ".join(f"{process.what} (pid {process.pid})" for process in survivors)
@@ -319,14 +322,15 @@ def _holder(directory: ControlDirectory) -> ProcessId | None:
     return ProcessId.of(int(pid), command)
 
 
-def _terminate(processes: list[ProcessId], timeout: float) -> list[ProcessId]:
+def _terminate(
+    supervisor: ProcessId | None, processes: list[ProcessId], timeout: float
+) -> list[ProcessId]:
     """Stop the processes of `reknit up`, and return those that could not be killed.
 
-    The first process is the supervisor, which receives SIGTERM. After `timeout` seconds, all
-    remaining processes receive SIGKILL.
+    The supervisor receives SIGTERM. After `timeout` seconds, the remaining `processes` are killed.
     """
-    if processes:
-        _signal(processes[0], signal.SIGTERM)
+    if supervisor is not None:
+        _signal(supervisor, signal.SIGTERM)
     _wait(processes, timeout)
     for process in processes:
         _signal(process, signal.SIGKILL)

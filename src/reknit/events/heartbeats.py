@@ -13,6 +13,8 @@ INTERVAL = 0.25
 # Replaces `INTERVAL` for agents in restart mode, where no timeout for heartbeats is shorter than
 # two seconds.
 RESTART_MODE_INTERVAL = 0.5
+# Up to this many workers send a heartbeat in every interval, which makes 1,000 per second.
+_FULL_RATE_WORKERS = 250
 
 
 def heartbeat_stride(members: int) -> int:
@@ -26,13 +28,17 @@ def heartbeat_stride(members: int) -> int:
         members: Number of workers in the job. 0 means that the worker has not been admitted yet and
             selects the lowest rate, because the job may be large.
     """
-    if members == 0 or members > 500:
+    if members == 0 or members > 2 * _FULL_RATE_WORKERS:
         return 4
-    return 1 if members <= 250 else 2
+    return 1 if members <= _FULL_RATE_WORKERS else 2
 
 
 class Stall(Part, frozen=True):
-    """The state of a rank that has made no progress in collectives for a while (restart mode)."""
+    """The state of a rank that has made no progress in collectives for a while (restart mode).
+
+    `starting`, `initializing` and `first_step` give the rank's position in its script.
+    `connecting`, `open_ended` and `timed_out` describe the call that `collective` names.
+    """
 
     # Time since the last collective started or completed.
     seconds: float

@@ -80,7 +80,8 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     # Fail the run if a failure persists. Restart mode then counts only failures without progress in
     # between.
     stop_on_repeat: bool = True
-    # Seconds that workers wait for one of them before it is evicted; 0 means no limit.
+    # Seconds that workers wait for one of them before it is evicted. 0 means no limit in restart
+    # mode, and 120 seconds in ring mode.
     stuck_after: float = 120.0
     # Restart mode: seconds for which a node may send no heartbeats, or a rank may be suspended,
     # without a restart.

@@ -15,6 +15,13 @@ class WorldChanged(Event, frozen=True, tag="world.changed"):
     The event lists all current workers and increments the generation number. It is appended with
     compare-and-set on the previous `world.changed` event, so each generation has exactly one
     successor.
+
+    `mode` and `status` determine the effect:
+
+    * Ring mode: The members train (`running`), or keep their processes and wait (`paused`).
+    * Restart mode: All ranks start in the order of `members` (`running`), or stop (`paused`). A
+      pause with `missing_nodes` is followed by the end of the run instead of another attempt.
+    * Both modes: `finished` means that the members have ended the run.
     """
 
     # Number of this membership. It increases with each membership change.
@@ -61,7 +68,7 @@ class WorldChanged(Event, frozen=True, tag="world.changed"):
     first_generation: int = 1
     # Restart mode: how the ranks check their state.
     numerical_checks: NumericalChecks = NumericalChecks()
-    # Restart mode: what the run has learned about its sizes. It is internal.
+    # Restart mode: the limits on the world size, including the sizes at which attempts have failed.
     size_limits: SizeLimits = SizeLimits()
     # Restart mode: the name and the address of each node that runs no ranks, but may hold parts of
     # a snapshot.

@@ -49,8 +49,11 @@ class AgentExitPolicy:
         self._rejection_code: int | None = None
         self._broker_failures = process_supervisor.BrokerFailureCounter()
 
-    async def is_final(self, code: int) -> bool:
-        """Return whether the agent's exit is final. Otherwise, the supervisor restarts it."""
+    async def handle_exit(self, code: int) -> bool:
+        """Record why the agent has exited, and return False if the supervisor must restart it.
+
+        This may call `on_broker_timeout`, or wait briefly for an event that explains the exit.
+        """
         if code == 0 or self._stop_causes.signals or self._stop_causes.fatal_error:
             return True
         if code in (UsageError.exit_code, Unauthorized.exit_code):
@@ -59,7 +62,8 @@ class AgentExitPolicy:
         is_joining_remote_job = not self._plane.hosts_broker and not self._observer.has_joined
         if is_joining_remote_job and self._broker_failures.record_exit(code):
             return True
-        # Only the agent knows whether a ring still trains without the broker.
+        # The agent uses this code after a stop request for missing nodes, and if its ring has
+        # stalled without a broker. If there is no stop request, the broker is thus the cause.
         if code == MISSING_NODES_EXIT_CODE:
             if not self._observer.status.stop_reason:
                 self._on_broker_timeout()

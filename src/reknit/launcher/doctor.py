@@ -74,11 +74,11 @@ def check_machine(read_settings: Callable[[], Settings]) -> list[CheckResult]:
     checks = {
         "python": _check_python,
         "torch": _check_torch,
-        "nats server": _check_nats_server,
+        "nats-server": _check_nats_server,
         "ports": _check_ports,
-        "temporary": _check_temporary,
+        "temporary files": _check_temporary,
         "shared memory": _check_shared_memory,
-        "descriptors": _check_descriptors,
+        "file descriptors": _check_descriptors,
         "cores": _check_cores,
         "clock": _check_clock,
     }
@@ -100,7 +100,7 @@ def _run_check(name: str, check: Callable[[], CheckResult]) -> CheckResult:
         return check()
     except ReknitError as error:
         return CheckResult(name, "fail", str(error), error.hint)
-    except (OSError, ValueError) as error:
+    except (OSError, ValueError, subprocess.TimeoutExpired) as error:
         return CheckResult(name, "fail", str(error))
 
 

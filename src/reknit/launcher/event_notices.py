@@ -71,15 +71,17 @@ class EventNotices:
         return event.mode == "restart" and bool(event.awaiting) and self._is_leaving
 
     def _print_event(self, event: Event, before: Status, after: Status) -> None:
-        awaited = False
+        show_wait_reason = False
         if isinstance(event, WorldChanged):
-            awaited = self._waiting_notices.record_if_due(event.awaiting, time.monotonic())
+            show_wait_reason = self._waiting_notices.record_if_due(event.awaiting, time.monotonic())
         elif isinstance(event, WorkerLeasing):
             message = describe_resumed(before.leases, after.leases)
             if message:
                 self._screen.note(message, "yellow")
 
-        line = line_of(event, slots=after.slots, awaited=awaited, committed=before.committed)
+        line = line_of(
+            event, slots=after.slots, show_wait_reason=show_wait_reason, committed=before.committed
+        )
         if line is not None:
             self._screen.note(*line)
 

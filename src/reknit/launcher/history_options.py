@@ -61,23 +61,28 @@ def select_run(
     if request is None:
         return spec
 
-    # This is the run that `--resume` names. If it is empty or is cleared below, the rollback
-    # applies to the previous run, or to a predecessor if that run has no checkpoint.
-    run = spec.resume_run
+    named_run = spec.resume_run or None
     if last is not None and _repeats_request(last, request):
         spec = replace(spec, history_request=last.history_request)
-        run = ""  # The previous run has already continued the named run.
+        named_run = None  # The previous run has already continued the named run.
     if request.rollback_to is None:
         return spec
+    if last is None:
+        return replace(spec, resume=True)
+    if named_run is not None and not _has_applied_rollback(spec, job, last, request):
+        return replace(spec, resume=True)
 
-    if last is not None:
-        if run:
-            changes = _read_changes(spec, job, (last.first_run, *last.runs))
-            if history.without_repeated_rollback(request, changes) != request:
-                run = ""  # The named run lacks the progress since the rollback.
-        if not run:
-            run = next((earlier for earlier in last.runs if earlier in saved), "")
+    # Use the previous run, or a predecessor if it has no checkpoint. A named run would lack the
+    # progress since an earlier rollback.
+    run = next((earlier for earlier in last.runs if earlier in saved), "")
     return replace(spec, resume=True, resume_run=run)
+
+
+def _has_applied_rollback(
+    spec: JobSubmitted, job: str, last: RunRecord, request: HistoryRequest
+) -> bool:
+    changes = _read_changes(spec, job, (last.first_run, *last.runs))
+    return history.without_repeated_rollback(request, changes) != request
 
 
 def _repeats_request(last: RunRecord, request: HistoryRequest) -> bool:
@@ -111,16 +116,16 @@ def with_history(
         notice += f"; {repetition}"
 
     # Validate the pending requests now, so that an invalid one fails before any rank starts.
-    for request in run_history.pending:
+    for pending in run_history.pending:
         usable = candidates(listed, after=spec.resume_run)
-        if request.rollback_to is not None:
-            target = rollback_target(usable, request.rollback_to)
+        if pending.rollback_to is not None:
+            target = rollback_target(usable, pending.rollback_to)
             notice = (
                 f"rolling back run {spec.resume_run} to step {target.step}, checkpoint "
                 f"{target.checkpoint}"
             )
         try:
-            history.skipped_after(request, run_history.skipped_steps, _latest_finite_step(usable))
+            history.check_skips(pending, run_history.skipped_steps, _latest_finite_step(usable))
         except UsageError as error:
             raise UsageError(str(error), hint=repetition or error.hint) from None
 

@@ -438,7 +438,7 @@ class Launcher:
             host=self._address,
             directory=self._directory,
         )
-        await self._supervisor.start(agent, self._exit_policy.is_final)
+        await self._supervisor.start(agent, self._exit_policy.handle_exit)
         self._record_processes()
         await self._supervise_agent(bus)
         if error := self._exit_policy.rejection_error(self._launch.job, self._node):
@@ -603,7 +603,7 @@ class Launcher:
         if self.has_joined_run:
             state_files.writer.submit(lambda: self._write_run_file(None, ended=self._outcome_text))
         state_files.writer.flush(state_files.FLUSH_TIMEOUT)
-        for pid in process_supervisor.sweep():
+        for pid in process_supervisor.kill_descendants():
             self._notify(f"failed to kill process {pid}: it is blocked in the kernel", warning=True)
 
     def _exit_code(self, outcome: str) -> int:

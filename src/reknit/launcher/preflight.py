@@ -61,7 +61,7 @@ def check_checkpoint_dir(location: Path | str, job: str) -> None:
     resume from memory.
     """
     with contextlib.suppress(StoreUnreachable):
-        _raise_fault(location, lasting_fault(location, job))
+        _raise_fault(location, probe_lasting_fault(location, job))
 
 
 def wait_for_checkpoint_dir(location: str, job: str) -> None:
@@ -76,23 +76,23 @@ def wait_for_checkpoint_dir(location: str, job: str) -> None:
     if not location or is_address(location):
         return
     try:
-        fault = call_with_retries(lambda: _find_fault(location, job), location)
+        fault = call_with_retries(lambda: _probe_location(location, job), location)
     except _TemporaryFault as error:
         hint = "free some space, or set --checkpoint-dir to another directory"
         fault = StorageFault(str(error), hint)
     _raise_fault(location, fault)
 
 
-def lasting_fault(location: Path | str, job: str) -> StorageFault | None:
+def probe_lasting_fault(location: Path | str, job: str) -> StorageFault | None:
     """Return what is wrong with the setting of the checkpoint location, if anything is.
 
     Raises:
         StoreUnreachable: If a directory is full, returns I/O errors or does not respond.
     """
     if is_address(str(location)):
-        return _find_fault(location, job)
+        return _probe_location(location, job)
     try:
-        return call_within(lambda: _find_fault(location, job), location)
+        return call_within(lambda: _probe_location(location, job), location)
     except _TemporaryFault as error:
         raise StoreUnreachable(str(error)) from error
 
@@ -110,7 +110,7 @@ def check_data_dir(directory: str) -> None:
     if is_address(directory):
         fault = "it is a URL, not a local path"
     else:
-        fault = checkpoint_dir_fault(Path(directory).expanduser().absolute(), "data")
+        fault = probe_directory(Path(directory).expanduser().absolute(), subdirectory="data")
     if fault:
         raise UsageError(
             f"cannot cache data in {directory}: {fault}",
@@ -120,15 +120,15 @@ def check_data_dir(directory: str) -> None:
         )
 
 
-def checkpoint_dir_fault(location: Path, job: str, mode: int = 0o777) -> str | None:
-    """Return why a job's files cannot be written to a directory now, or None if they can."""
+def probe_directory(location: Path, subdirectory: str, mode: int = 0o777) -> str | None:
+    """Create `location`, and return why its subdirectory is not writable now, or None if it is."""
     try:
-        return _directory_fault(location, job, mode)
+        return _create_and_probe(location, subdirectory, mode)
     except _TemporaryFault as error:
         return str(error)
 
 
-def _find_fault(location: Path | str, job: str) -> StorageFault | None:
+def _probe_location(location: Path | str, job: str) -> StorageFault | None:
     """Probe a directory, or an object store and its local cache, by writing to it."""
     if is_address(str(location)):
         probe = ObjectPath.at(str(location), _STORE_TIMEOUT) / job / f"probe-{secrets.token_hex(4)}"
@@ -139,20 +139,21 @@ def _find_fault(location: Path | str, job: str) -> StorageFault | None:
             with contextlib.suppress(FileNotFoundError):  # The prefix is still empty.
                 list(probe.parent.iterdir())
         except StoreUnreachable as error:
+            # A wrong endpoint looks like an outage, so this counts as a lasting fault.
             return StorageFault(str(error), error.hint)
-        problem = checkpoint_dir_fault(local_directory(location), job, CACHE_PERMISSIONS)
+        problem = probe_directory(local_directory(location), job, CACHE_PERMISSIONS)
         hint = "set REKNIT_HOME to a writable directory"
     else:
-        problem = _directory_fault(Path(location), job)
+        problem = _create_and_probe(Path(location), job)
         hint = "set --checkpoint-dir to a directory that is writable or can be created"
     return None if problem is None else StorageFault(problem, hint)
 
 
-def _directory_fault(root: Path, job: str, mode: int = 0o777) -> str | None:
+def _create_and_probe(root: Path, job: str, mode: int = 0o777) -> str | None:
     """Create `root` and write a test file. Return the description of a lasting fault, or None."""
     job_directory = root / job
     for path in (*reversed(job_directory.parents), job_directory):
-        if problem := _directory_problem(path):
+        if problem := _why_not_a_directory(path):
             return problem
 
     try:
@@ -177,7 +178,7 @@ def _directory_fault(root: Path, job: str, mode: int = 0o777) -> str | None:
     return None
 
 
-def _directory_problem(path: Path) -> str | None:
+def _why_not_a_directory(path: Path) -> str | None:
     """Return why `path` cannot be a directory, or None if it is one or does not exist."""
     try:
         kind = path.stat().st_mode

@@ -280,23 +280,23 @@ def progress_key(status: Status, *, started: bool = True) -> tuple[object, ...]:
 
 
 def line_of(  # noqa: PLR0911 - one return per event type
-    event: Event, *, slots: int = 0, awaited: bool = True, committed: int = 0
+    event: Event, *, slots: int = 0, show_wait_reason: bool = True, committed: int = 0
 ) -> tuple[str, Color] | None:
     """Return the console message for an event and its color, or None if it is not shown.
 
     Args:
         event: The event to describe.
         slots: Number of micro-batches per step, which determines how many workers are spares.
-        awaited: Whether to mention what a paused run is waiting for.
+        show_wait_reason: Whether to mention what a paused run is waiting for.
         committed: Number of steps that were committed before the event.
     """
     match event:
-        case WorkerFailed() if event.rank >= 0:  # Only failures in restart mode have a rank.
+        case WorkerFailed(is_root_cause=True):
             return f"root cause: {event.error}{_indented(event.traceback)}", "red"
         case WorldChanged(mode="restart"):
             return _restart_membership_line(event)
         case WorldChanged():
-            return _ring_membership_line(event, slots, awaited=awaited)
+            return _ring_membership_line(event, slots, show_wait_reason=show_wait_reason)
         case RingRepaired(without=dead):
             return f"recovered at step {event.step} without {', '.join(dead)}", "yellow"
         case CheckpointCommitted():
@@ -362,7 +362,7 @@ def _alert_line(alert: Alert) -> tuple[str, Color]:
 
 
 def _ring_membership_line(
-    world: WorldChanged, slots: int, *, awaited: bool
+    world: WorldChanged, slots: int, *, show_wait_reason: bool
 ) -> tuple[str, Color] | None:
     if world.status == "finished":
         return None  # The final summary reports this.
@@ -370,14 +370,14 @@ def _ring_membership_line(
         color: Color = "yellow" if world.removed else "cyan"
         return world.reason, color
     if not world.members and not world.removed:
-        if not awaited:
+        if not show_wait_reason:
             return None
         return f"waiting for {world.awaiting or 'workers'}", ""
 
     text = f"{world.reason}; paused"
     if world.members:
         text += f" with {describe_group_size(world.members, slots)}"
-    if awaited and world.awaiting:
+    if show_wait_reason and world.awaiting:
         text += f", waiting for {world.awaiting}"
     return text, "yellow"
 

@@ -121,7 +121,7 @@ class ControlPlaneLocation:
 
 
 def new_run_id() -> str:
-    """Return a unique ID that sorts by the time of submission."""
+    """Return a unique ID that sorts by the local time of submission."""
     return f"{time.strftime('%Y%m%d-%H%M%S')}-{secrets.token_hex(3)}"
 
 

@@ -31,6 +31,12 @@ def choose_starting_point(
 ) -> tuple[JobSubmitted, str]:
     """Decide whether a new run starts from scratch or resumes from a checkpoint.
 
+    The first rule that matches applies:
+
+    1. With `spec.resume`, the run resumes. `spec.resume_run` optionally selects the earlier run.
+    2. With `automatic`, it resumes the previous run if that is unfinished and has a checkpoint.
+    3. It starts at step 0. Unless `spec.fresh` is set, the message lists the unused checkpoints.
+
     Args:
         spec: The `JobSubmitted` event of the new run.
         job: The name of the job.
@@ -40,55 +46,61 @@ def choose_starting_point(
     Returns:
         The updated event, and a message for the user, which may be empty.
     """
-    stored = call_with_retries(
+    all_checkpoints = call_with_retries(
         lambda: list_checkpoints(spec.checkpoint_dir, job), spec.checkpoint_dir
     )
-    saved = {run_of_listed(checkpoint) for checkpoint in stored if checkpoint.is_visible}
-    spec = history_options.select_run(spec, job, last, saved)
+    runs_with_checkpoints = {
+        run_of_listed(checkpoint) for checkpoint in all_checkpoints if checkpoint.is_visible
+    }
+    spec = history_options.select_run(spec, job, last, runs_with_checkpoints)
 
-    listed = [checkpoint for checkpoint in stored if not checkpoint.is_excluded]
-    check_formats(listed, _runs_to_read(spec, last, automatic=automatic))
+    eligible = [checkpoint for checkpoint in all_checkpoints if not checkpoint.is_excluded]
+    check_formats(eligible, _runs_to_read(spec, last, automatic=automatic))
     unfinished_run = None
     if automatic and not spec.resume:
-        unfinished_run = _run_after_rollback(stored, resume.run_to_resume(job, spec, last, saved))
+        unfinished_run = _run_after_rollback(
+            all_checkpoints, resume.run_to_resume(job, spec, last, runs_with_checkpoints)
+        )
 
     if spec.resume:
-        run = _run_after_rollback(stored, spec.resume_run)
-        spec, notice = _resume_on_request(spec, job, run, listed, last)
+        run = _run_after_rollback(all_checkpoints, spec.resume_run)
+        spec, notice = _resume_on_request(spec, job, run, eligible, last)
     elif unfinished_run:
-        spec, notice = _resume_unfinished(spec, job, unfinished_run, listed, last)
+        spec, notice = _resume_unfinished(spec, job, unfinished_run, eligible, last)
     elif spec.fresh:
         notice = ""
     else:
-        notice = _unused_checkpoints_message(group_lineages(_manifests(listed)))
-    return history_options.with_history(spec, job, stored, notice)
+        notice = _unused_checkpoints_message(group_lineages(_manifests(eligible)))
+    return history_options.with_history(spec, job, all_checkpoints, notice)
 
 
-def _run_after_rollback(stored: Sequence[Listed], run: str) -> str:
+def _run_after_rollback(all_checkpoints: Sequence[Listed], run: str) -> str:
     """Return `run`, or its predecessor if a rollback has abandoned all of its checkpoints."""
-    abandoned_runs = {run_of_listed(checkpoint) for checkpoint in stored if checkpoint.is_abandoned}
+    abandoned_runs = {
+        run_of_listed(checkpoint) for checkpoint in all_checkpoints if checkpoint.is_abandoned
+    }
     if run not in abandoned_runs:
         return run
-    usable = candidates(stored, after=run)
+    usable = candidates(all_checkpoints, after=run)
     return run_of_listed(usable[0]) if usable else run
 
 
-def _manifests(listed: Sequence[Listed]) -> list[Manifest]:
-    return [checkpoint.manifest for checkpoint in listed if checkpoint.manifest is not None]
+def _manifests(eligible: Sequence[Listed]) -> list[Manifest]:
+    return [checkpoint.manifest for checkpoint in eligible if checkpoint.manifest is not None]
 
 
-def _problems(listed: Sequence[Listed]) -> list[str]:
-    return [checkpoint.problem for checkpoint in listed if checkpoint.manifest is None]
+def _problems(eligible: Sequence[Listed]) -> list[str]:
+    return [checkpoint.problem for checkpoint in eligible if checkpoint.manifest is None]
 
 
 def _resume_unfinished(
-    spec: JobSubmitted, job: str, run: str, listed: Sequence[Listed], last: RunRecord | None
+    spec: JobSubmitted, job: str, run: str, eligible: Sequence[Listed], last: RunRecord | None
 ) -> tuple[JobSubmitted, str]:
     """Resume the unfinished run of a named job."""
-    manifests = _manifests(listed)
+    manifests = _manifests(eligible)
     if not any(manifest.run == run for manifest in manifests):
         raise CheckpointError(
-            f"failed to resume run {run}: {'; '.join(_problems(listed))}",
+            f"failed to resume run {run}: {'; '.join(_problems(eligible))}",
             hint=f"repair or remove the damaged checkpoints, or {FRESH_START_HINT}",
         )
 
@@ -102,11 +114,11 @@ def _resume_unfinished(
 
 
 def _resume_on_request(
-    spec: JobSubmitted, job: str, run: str, listed: Sequence[Listed], last: RunRecord | None
+    spec: JobSubmitted, job: str, run: str, eligible: Sequence[Listed], last: RunRecord | None
 ) -> tuple[JobSubmitted, str]:
     """Resume the run that `--resume` or `--rollback-to` has selected."""
-    lineage = select_lineage(job, _manifests(listed), run)
-    problems = _problems(listed)
+    lineage = select_lineage(job, _manifests(eligible), run)
+    problems = _problems(eligible)
     if lineage is None:
         if problems:
             # Only unreadable checkpoints exist. The workers will fail and report the cause.
@@ -174,7 +186,7 @@ def _with_lineage(spec: JobSubmitted, lineage: Lineage, last: RunRecord | None) 
     if last is not None and lineage.runs.intersection(last.runs):
         first_run = last.first_run or last.run
     else:
-        first_run = min(lineage.runs)
+        first_run = min(lineage.runs)  # A generated run ID starts with its time of submission.
     saved_size = lineage.latest.workers or None
     return msgspec.structs.replace(
         spec, resume=True, resume_run=lineage.run, resume_size=saved_size, first_run=first_run

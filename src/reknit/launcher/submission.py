@@ -41,7 +41,7 @@ from reknit.job.run.join_policy import ExitDecision, JoinDecision, JoiningNode, 
 from reknit.job.run.resume import RunRecord
 from reknit.job.status.worker_counts import format_worker_counts
 
-from .preflight import lasting_fault, wait_for_checkpoint_dir
+from .preflight import probe_lasting_fault, wait_for_checkpoint_dir
 from .run_spec import LaunchSpec, check_torch_connections
 from .starting_point import FRESH_START_HINT, choose_starting_point, describe_size, with_weights
 from .term_lease import wait_for_next_term
@@ -467,7 +467,7 @@ def check_shared_checkpoint_dir(spec: JobSubmitted, job: str) -> str | None:
     if not directory:
         return None
     try:
-        fault = lasting_fault(directory, job)
+        fault = probe_lasting_fault(directory, job)
         if fault is None:
             has_term = spec.term is not None
             is_shared = call_within(

@@ -44,7 +44,7 @@ _REREAD_TIMEOUT = 0.25
 
 # The last valid contents of each credentials file, by path.
 _last_read: dict[str, Key] = {}
-_reader = BackgroundWriter("credentials")
+_reload_queue = BackgroundWriter("credentials")
 
 
 class Credentials(msgspec.Struct, frozen=True, kw_only=True):
@@ -152,10 +152,10 @@ def read_key(path: str, *, wait: bool = True) -> Key:
     """
     if path not in _last_read:
         _load(path)
-    elif _reader.blocked_seconds < _REREAD_TIMEOUT:
-        _reader.offer(lambda: _load(path))
+    elif _reload_queue.blocked_seconds < _REREAD_TIMEOUT:
+        _reload_queue.offer(lambda: _load(path))
         if wait:
-            _reader.flush(_REREAD_TIMEOUT)
+            _reload_queue.flush(_REREAD_TIMEOUT)
     return _last_read[path]
 
 

@@ -21,7 +21,7 @@ import pytest
 
 from reknit._utils.errors import ControlPlaneUnreachable, ReknitError, UsageError
 from reknit.deploy import embedded_broker
-from reknit.deploy.embedded_broker import write_error
+from reknit.deploy.embedded_broker import parse_write_error
 from support.buses import Broker, binary, joined, numbered, numbers, wait_until
 
 
@@ -284,7 +284,7 @@ finally:
     ],
 )
 def test_write_error_is_extracted_from_server_log(line: str, reason: str | None) -> None:
-    error_text = write_error(line)
+    error_text = parse_write_error(line)
     if reason is None:
         assert error_text is None
     else:

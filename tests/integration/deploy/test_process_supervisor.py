@@ -177,7 +177,7 @@ deadline = time.monotonic() + 30
 while len(psutil.Process().children(recursive=True)) < 3 and time.monotonic() < deadline:
     time.sleep(0.01)
 before = [p.pid for p in psutil.Process().children(recursive=True)]
-left = process_supervisor.sweep(20.0)
+left = process_supervisor.kill_descendants(20.0)
 print(left, len(before), [p.pid for p in psutil.Process().children(recursive=True)], flush=True)
 """
 
@@ -190,5 +190,5 @@ def test_sweep_finds_orphans_in_sessions_of_their_own() -> None:
 
 
 def test_sweep_without_children_does_nothing() -> None:
-    code = "from reknit.deploy.process_supervisor import sweep; assert sweep(0.1) == []"
+    code = "from reknit.deploy.process_supervisor import kill_descendants as k; assert k(0.1) == []"
     subprocess.run([sys.executable, "-c", code], check=True)

@@ -13,12 +13,12 @@ import pytest
 from reknit._utils.errors import UsageError
 from reknit.checkpoint.run_record import RunRecords
 from reknit.events import JobSubmitted
-from reknit.launcher.preflight import check_checkpoint_dir, checkpoint_dir_fault
+from reknit.launcher.preflight import check_checkpoint_dir, probe_directory
 from reknit.launcher.submission import check_shared_checkpoint_dir
 
 
 def test_check_creates_the_directory_and_leaves_it_empty(tmp_path: Path) -> None:
-    assert checkpoint_dir_fault(tmp_path / "a" / "b", "j") is None
+    assert probe_directory(tmp_path / "a" / "b", "j") is None
     assert list((tmp_path / "a" / "b").iterdir()) == []
     (tmp_path / "a" / "b" / "j").mkdir()
     check_checkpoint_dir(tmp_path / "a" / "b", "j")
@@ -28,36 +28,34 @@ def test_check_creates_the_directory_and_leaves_it_empty(tmp_path: Path) -> None
 def test_check_follows_symbolic_links(tmp_path: Path) -> None:
     (tmp_path / "real").mkdir()
     (tmp_path / "link").symlink_to("real")
-    assert checkpoint_dir_fault(tmp_path / "link" / "deeper", "j") is None
+    assert probe_directory(tmp_path / "link" / "deeper", "j") is None
 
 
 def test_check_names_the_path_that_is_not_a_directory(tmp_path: Path) -> None:
     file = tmp_path / "file"
     file.touch()
-    assert checkpoint_dir_fault(file, "j").startswith(f"{file} ")
-    assert checkpoint_dir_fault(file / "deeper", "j").startswith(f"{file} ")
+    assert probe_directory(file, "j").startswith(f"{file} ")
+    assert probe_directory(file / "deeper", "j").startswith(f"{file} ")
     (tmp_path / "own").mkdir()
     (tmp_path / "own" / "j").touch()
-    assert checkpoint_dir_fault(tmp_path / "own", "j").startswith(f"{tmp_path}/own/j ")
+    assert probe_directory(tmp_path / "own", "j").startswith(f"{tmp_path}/own/j ")
     dangling = tmp_path / "dangling"
     dangling.symlink_to(tmp_path / "nowhere")
     for where in (dangling, dangling / "deeper"):
-        assert f"{tmp_path}/nowhere" in checkpoint_dir_fault(where, "j")
+        assert f"{tmp_path}/nowhere" in probe_directory(where, "j")
     loop = tmp_path / "loop"
     loop.symlink_to(loop)
-    assert "Too many levels of symbolic links" in checkpoint_dir_fault(loop, "j")
+    assert "Too many levels of symbolic links" in probe_directory(loop, "j")
 
 
 def test_check_fails_when_directory_cannot_be_created() -> None:
-    assert "No such file or directory" in checkpoint_dir_fault(Path("/proc/x"), "j")
+    assert "No such file or directory" in probe_directory(Path("/proc/x"), "j")
 
 
 def test_concurrent_checks_succeed(tmp_path: Path) -> None:
     found: list[str | None] = []
     threads = [
-        threading.Thread(
-            target=lambda: found.append(checkpoint_dir_fault(tmp_path / "a" / "b", "j"))
-        )
+        threading.Thread(target=lambda: found.append(probe_directory(tmp_path / "a" / "b", "j")))
         for _ in range(16)
     ]
     for thread in threads:
@@ -71,7 +69,7 @@ def test_concurrent_checks_succeed(tmp_path: Path) -> None:
 _OWN_MOUNTS = """
 import subprocess, sys
 from pathlib import Path
-from reknit.launcher.preflight import checkpoint_dir_fault
+from reknit.launcher.preflight import probe_directory
 root = Path(sys.argv[1])
 for name, options in (("locked", "size=1m,ro"), ("full", "size=16k")):
     (root / name).mkdir()
@@ -85,9 +83,9 @@ with open(root / "full" / "filler", "wb", buffering=0) as file:
             file.write(b"x" * 4096)
     except OSError:
         pass
-print(checkpoint_dir_fault(root / "locked", "j"))
-print(checkpoint_dir_fault(root / "locked" / "deeper", "j"))
-print(checkpoint_dir_fault(root / "full", "j"))
+print(probe_directory(root / "locked", "j"))
+print(probe_directory(root / "locked" / "deeper", "j"))
+print(probe_directory(root / "full", "j"))
 """
 
 

@@ -113,7 +113,7 @@ class Net:
 
     def _flush(self, name: str) -> None:
         node = self.nodes[name]
-        for (to, _), packet in node.transmit():
+        for (to, _), packet in node.take_packets():
             self.sent += 1
             if self.passes(name, to):
                 # All paths are alike; `passes` does the partitioning.

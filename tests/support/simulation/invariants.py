@@ -135,12 +135,12 @@ class Invariants:
         before = self._held.get(key)
         if held is None:
             return
-        if before is not None and held.rank < before:
+        if before is not None and held.precedence < before:
             self._report(
                 "views are monotonic",
-                f"{node.name}'s entry for {what.name} went from {before} to {held.rank}",
+                f"{node.name}'s entry for {what.name} went from {before} to {held.precedence}",
             )
-        self._held[key] = held.rank
+        self._held[key] = held.precedence
 
     # Final checks
 

@@ -27,7 +27,7 @@ from reknit.checkpoint.manifest import (
     read_manifest,
     write_manifest,
 )
-from reknit.checkpoint.restore import latest_state, read_checkpoint
+from reknit.checkpoint.restore import open_latest, read_checkpoint
 from reknit.worker.ring.replica.serialization import load
 from reknit.worker.ring.replica.tracked import Tracked
 from support.checkpoints import JOB, Model, latest_verified, save
@@ -39,14 +39,14 @@ def steps(found: tuple[Manifest | None, tuple[str, ...]]) -> int | None:
 
 def test_missing_checkpoints_mean_fresh_start(tmp_path: Path) -> None:
     assert latest_verified(tmp_path / "nowhere", JOB) == (None, ())
-    assert latest_state(tmp_path, JOB) == (None, ())
+    assert open_latest(tmp_path, JOB) == (None, ())
 
 
 def test_latest_checkpoint_is_found_and_restores_state(tmp_path: Path) -> None:
     for step in (10, 20, 30):
         save(tmp_path, step)
     assert steps(latest_verified(tmp_path, JOB)) == 30
-    restored, skipped = latest_state(tmp_path, JOB)
+    restored, skipped = open_latest(tmp_path, JOB)
     assert restored is not None
     assert skipped == ()
     model = Model(0)
@@ -151,7 +151,7 @@ def test_corrupt_latest_checkpoint_falls_back_to_previous(tmp_path: Path, damage
     save(tmp_path, 10)
     save(tmp_path, 20)
     bad = damage(save(tmp_path, 30))
-    for find in (latest_verified, latest_state):
+    for find in (latest_verified, open_latest):
         found, skipped = find(tmp_path, JOB)
         assert found is not None
         manifest = found if isinstance(found, Manifest) else found.manifest
@@ -164,7 +164,7 @@ def test_corrupt_latest_checkpoint_falls_back_to_previous(tmp_path: Path, damage
 @pytest.mark.parametrize("damage", DAMAGE)
 def test_error_is_raised_when_all_checkpoints_are_corrupt(tmp_path: Path, damage) -> None:  # type: ignore[no-untyped-def]
     bad = [damage(save(tmp_path, step)) for step in (10, 20)]
-    for find in (latest_verified, latest_state):
+    for find in (latest_verified, open_latest):
         with pytest.raises(CheckpointError) as caught:
             find(tmp_path, JOB)
         assert all(name in str(caught.value) for name in bad)
@@ -244,7 +244,7 @@ def test_corrupt_lineage_does_not_fall_back_to_other_lineage(tmp_path: Path) -> 
     with pytest.raises(CheckpointError, match="step-00000010") as caught:
         latest_verified(tmp_path, JOB)
     assert "--resume RUN" in caught.value.hint
-    for find in (latest_verified, latest_state):
+    for find in (latest_verified, open_latest):
         with pytest.raises(CheckpointError):
             find(tmp_path, JOB, run="next", resume=True, after="new")
     assert steps(latest_verified(tmp_path, JOB, run="next", resume=True, after="old")) == 100
@@ -287,7 +287,7 @@ def test_checkpoint_of_another_format_is_neither_skipped_nor_deleted(
         path, msgspec.structs.replace(read_manifest(path), format=number, chunks="another schema")
     )
     files = set(path.iterdir())
-    for operation in (lambda: latest_state(tmp_path, JOB), lambda: delete(path)):
+    for operation in (lambda: open_latest(tmp_path, JOB), lambda: delete(path)):
         with pytest.raises(UnsupportedFormat, match=f"{path.name}.*format {number}") as raised:
             operation()
         assert hint in raised.value.hint

@@ -16,6 +16,7 @@ import msgspec
 import torch
 
 from reknit._utils.errors import UnsupportedInRingMode, UsageError
+from reknit.events.common import MAX_ACCUMULATION_KEY
 from reknit.worker.ring.collective.step_agreement import StepDecision
 
 from . import accumulation_schedule
@@ -27,7 +28,6 @@ SQUARED_NORM = "squared_gradient_of_a_slot"
 
 The sample ledger stores it.
 """
-_MAX_ROUNDS_KEY = -1
 """The key in ``Terms.accumulate`` whose value is ``GradientNoise.largest``."""
 _NORM_CHUNK = 1 << 16
 """The number of elements that are converted to fp64 at a time.
@@ -213,7 +213,7 @@ class Accumulation:
     def encode_schedule(self) -> dict[int, int]:
         """Return the schedule in the format of ``Terms.accumulate``."""
         if isinstance(self._schedule, GradientNoise):
-            return {_MAX_ROUNDS_KEY: self._schedule.largest}
+            return {MAX_ACCUMULATION_KEY: self._schedule.largest}
         return self._schedule or {}
 
     def continues_after(self, round_index: int) -> bool:

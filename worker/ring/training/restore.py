@@ -391,14 +391,14 @@ class ReplicaRestorer:
 def wait_for_latest_state(
     directory: str, job: str, *, run: str, resume: bool, after: str, on_error: Callable[[str], None]
 ) -> tuple[CheckpointReader | None, tuple[str, ...]]:
-    """Call ``latest_state``, and retry while the store is unreachable or the local cache is full.
+    """Call ``open_latest``, and retry while the store is unreachable or the local cache is full.
 
     An exception would reach the script and count as its failure, which can fail the run.
     ``on_error`` receives the message of each error.
     """
     while True:
         try:
-            return restore.latest_state(directory, job, run=run, resume=resume, after=after)
+            return restore.open_latest(directory, job, run=run, resume=resume, after=after)
         except StoreUnreachable as error:
             _log.warning(
                 "failed to restore the latest checkpoint; retrying",

@@ -50,7 +50,7 @@ def alerts(
     if context.invoked_subcommand is not None:
         return
 
-    settings = options.settings(job=job, nats=nats)
+    settings = options.resolve_and_export_settings(job=job, nats=nats)
     if follow:
         show = functools.partial(_show, as_json=as_json)
         asyncio.run(for_each_event(settings, show, areas=["monitor"], follow=True))
@@ -99,7 +99,7 @@ def silence(
         typer.Option(
             "--for",
             metavar="TIME",
-            parser=options.value(Duration),
+            parser=options.parser_for(Duration),
             help="How long to mute the alert, such as 30m, 2h or 1d. 0 unmutes it.",
         ),
     ] = "1h",  # type: ignore[assignment]  # typer passes the default through the parser.
@@ -115,7 +115,7 @@ def silence(
     A silenced alert is still raised, displayed and cleared.
     """
     group_flags = context.parent.params if context.parent is not None else {}
-    settings = options.settings(
+    settings = options.resolve_and_export_settings(
         job=job or group_flags.get("job"), nats=nats or group_flags.get("nats")
     )
     if name:

@@ -113,7 +113,10 @@ def with_job_flags(function: Callable[..., int | None]) -> Callable[..., int | N
     @functools.wraps(function)
     def wrapper(**arguments: Any) -> int | None:
         selection = {name: arguments.pop(name) for name in flags}
-        return function(lambda: locate_checkpoints(options.settings(**selection)), **arguments)
+        return function(
+            lambda: locate_checkpoints(options.resolve_and_export_settings(**selection)),
+            **arguments,
+        )
 
     options.expose_flags(wrapper, function, flags)
     return wrapper
@@ -172,7 +175,7 @@ def save(*, job: options.JobFlag = None, nats: options.NatsFlag = None) -> None:
 
     The workers save after one of their next steps. This command does not wait for them.
     """
-    asyncio.run(_request(options.settings(job=job, nats=nats)))
+    asyncio.run(_request(options.resolve_and_export_settings(job=job, nats=nats)))
 
 
 async def _request(settings: Settings) -> None:

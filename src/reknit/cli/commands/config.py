@@ -26,7 +26,7 @@ def show(*, as_json: options.JsonFlag = False) -> None:
 
     The values are resolved for the current directory. Secrets are masked.
     """
-    settings = options.settings()
+    settings = options.resolve_and_export_settings()
     for variable, suggestion in unknown_env(os.environ):
         hint = f"; did you mean {suggestion}?" if suggestion else ""
         output.warn(f"unknown environment variable {variable}{hint}")

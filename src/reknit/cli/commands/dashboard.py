@@ -16,4 +16,4 @@ def dashboard(*, job: options.JobFlag = None, nats: options.NatsFlag = None) -> 
     terminal, the URL includes the access token, which can also control the job. In a pipe or a
     file, it includes a token that only permits viewing, or no token in a secured cluster.
     """
-    return open_dashboard(options.settings(job=job, nats=nats))
+    return open_dashboard(options.resolve_and_export_settings(job=job, nats=nats))

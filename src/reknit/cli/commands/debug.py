@@ -46,7 +46,7 @@ def flip_bit(
         typer.Option(
             "--at-step",
             metavar="STEP",
-            parser=options.value(OptionalIndex),
+            parser=options.parser_for(OptionalIndex),
             help="Earliest step in which to flip the bit. -1 means now.",
         ),
     ] = -1,
@@ -66,7 +66,7 @@ def flip_bit(
         typer.Option(
             "--bit",
             metavar="N",
-            parser=options.value(OptionalIndex),
+            parser=options.parser_for(OptionalIndex),
             help=(
                 "Index of the bit to flip within the tensors of --target. With -1, the worker "
                 "selects a bit."
@@ -92,7 +92,7 @@ def flip_bit(
         at_step=at_step,
         bit=bit,
     )
-    asyncio.run(_inject(options.settings(job=job, nats=nats), request))
+    asyncio.run(_inject(options.resolve_and_export_settings(job=job, nats=nats), request))
 
 
 async def _inject(settings: Settings, request: ChaosRequested) -> None:

@@ -24,7 +24,7 @@ def down(
         typer.Option(
             "--within",
             metavar="SECONDS",
-            parser=options.value(NonNegativeFloat),
+            parser=options.parser_for(NonNegativeFloat),
             help="Seconds to wait before the remaining processes are killed.",
         ),
     ] = _DEFAULT_TIMEOUT,
@@ -37,5 +37,5 @@ def down(
     If jobs are running, the command lists them and stops nothing. The event logs of the jobs are
     kept and remain readable.
     """
-    home = Home.at(options.settings().control.home)
+    home = Home.at(options.resolve_and_export_settings().control.home)
     return shared_control_plane.stop(home, timeout, force=force)

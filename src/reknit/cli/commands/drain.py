@@ -47,7 +47,11 @@ def drain(
     drained; use `reknit stop` instead. Draining the last node saves a final checkpoint and stops
     training.
     """
-    asyncio.run(_drain(options.settings(job=job, nats=nats), target, reason, replace=replace))
+    asyncio.run(
+        _drain(
+            options.resolve_and_export_settings(job=job, nats=nats), target, reason, replace=replace
+        )
+    )
 
 
 async def _drain(settings: Settings, target: str, reason: str, *, replace: bool) -> None:

@@ -19,10 +19,11 @@ from reknit.cli.app import app, command_handler
 from reknit.config.settings import Settings
 from reknit.config.value_types import Duration, InvalidValueError, convert
 from reknit.deploy.job_reader import JobReader, open_job
-from reknit.events import AREAS, Event, JobFinished, kind_of
+from reknit.events import AREAS, Event, JobFinished, JobSubmitted, kind_of
 
 _MAX_FIELD_LENGTH = 120
-_EMPTY_VALUES: tuple[object, ...] = ("", 0, -1, None, [], {})  # 0 also matches False and 0.0.
+# The one-line format omits these values, and 0 also matches False. `--json` shows all fields.
+_EMPTY_VALUES: tuple[object, ...] = ("", 0, -1, None, [], {})
 Show = Callable[[Received], None]
 
 
@@ -58,7 +59,7 @@ def events(
     """Print a job's event log."""
     areas = _parse_areas(area)
     time_from, seq_from = _parse_since(since)
-    settings = options.settings(job=job, nats=nats)
+    settings = options.resolve_and_export_settings(job=job, nats=nats)
     rows: list[dict[str, Any]] = []
 
     def show(received: Received) -> None:
@@ -103,8 +104,8 @@ async def _follow(reader: JobReader, show: Show, areas: Sequence[str] | None) ->
             show(received)
         if isinstance(received.event, JobFinished):
             finished.set()
-        elif is_replaying:
-            # The backlog can contain the end of an earlier run, so only its last event counts.
+        elif is_replaying and isinstance(received.event, JobSubmitted):
+            # The backlog contained the end of an earlier run.
             finished.clear()
 
     subscribed_areas = None if areas is None else sorted({*areas, "job"})

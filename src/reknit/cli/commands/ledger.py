@@ -44,7 +44,9 @@ def verify(
 
     The check reads the job's event log, and exits with code 1 if it fails.
     """
-    proof = exactly_once.prove(_read_ledger(options.settings(job=job, nats=nats)))
+    proof = exactly_once.prove(
+        _read_ledger(options.resolve_and_export_settings(job=job, nats=nats))
+    )
     if as_json:
         output.document(proof.to_dict())
     else:
@@ -75,7 +77,7 @@ def show(
 
     With --sample, show the step, micro-batch index and worker that used the sample in each epoch.
     """
-    history = _read_ledger(options.settings(job=job, nats=nats))
+    history = _read_ledger(options.resolve_and_export_settings(job=job, nats=nats))
     if history is None:
         raise UsageError(
             "the job's event log contains no run", hint="try again after the run has started"

@@ -32,7 +32,7 @@ def report(
     The goodput is the share of the wall time in which the job trained steps that it did not have to
     repeat. The report covers a running or finished job, and the earlier runs that it has resumed.
     """
-    summary = read_job(options.settings(job=job, nats=nats), _read)
+    summary = read_job(options.resolve_and_export_settings(job=job, nats=nats), _read)
     if as_json:
         output.document(summary)
     else:

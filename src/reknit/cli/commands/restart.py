@@ -44,7 +44,7 @@ def restart(
         typer.Option(
             "--rollback-to",
             metavar="STEP",
-            parser=options.value(PositiveInt),
+            parser=options.parser_for(PositiveInt),
             help=(
                 "Continue from the checkpoint of this step, and abandon all later ones. See "
                 "`reknit checkpoints ls`."
@@ -56,7 +56,7 @@ def restart(
         typer.Option(
             "--skip-steps",
             metavar="STEPS",
-            parser=options.value(Steps),
+            parser=options.parser_for(Steps),
             help=get_help_text("skip_steps"),
         ),
     ] = None,
@@ -65,7 +65,7 @@ def restart(
         typer.Option(
             "--wait",
             metavar="SECONDS",
-            parser=options.value(NonNegativeFloat),
+            parser=options.parser_for(NonNegativeFloat),
             help=(
                 "Seconds to wait until the new ranks have started and applied the options. 0 "
                 "returns immediately."
@@ -81,7 +81,7 @@ def restart(
     other script receives SIGTERM and starts again. The restart does not count toward
     --max-restarts. Ring mode does not support this command.
     """
-    settings = options.settings(job=job, nats=nats)
+    settings = options.resolve_and_export_settings(job=job, nats=nats)
     request = create_request(rollback_to, skip_steps)
     asyncio.run(_restart(settings, request, wait))
 

@@ -39,7 +39,9 @@ def scale(
     Workers are started or gracefully removed until the job has the requested number. In restart
     mode, the number is rounded to a usable world size.
     """
-    asyncio.run(_scale(options.settings(job=job, nats=nats), _parse_worker_count(number)))
+    asyncio.run(
+        _scale(options.resolve_and_export_settings(job=job, nats=nats), _parse_worker_count(number))
+    )
 
 
 def _parse_worker_count(text: str) -> int:

@@ -190,7 +190,7 @@ def ls(*, as_json: options.JsonFlag = False) -> None:
 
 
 def _home() -> Home:
-    return Home.at(options.settings().control.home)
+    return Home.at(options.resolve_and_export_settings().control.home)
 
 
 def _check_no_broker_runs(home: Home) -> None:

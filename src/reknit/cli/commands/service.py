@@ -69,7 +69,9 @@ def service(
             hint="use --job, --name, --host and --secret-file only with `reknit service reduction`",
         )
 
-    settings = options.settings(nats=nats, job=job, host=host, secret_file=secret_file)
+    settings = options.resolve_and_export_settings(
+        nats=nats, job=job, host=host, secret_file=secret_file
+    )
     if name == REDUCTION:
         program = _reduction_server(settings, server)
     else:

@@ -46,7 +46,7 @@ def ls(
     Work items (shards) are counted by state: done, held (assigned to a worker), free (unassigned),
     or set aside (failed repeatedly).
     """
-    name, leases = read_job(options.settings(job=job, nats=nats), _read_leases)
+    name, leases = read_job(options.resolve_and_export_settings(job=job, nats=nats), _read_leases)
     _print_rows(progress_of(leases), f"job {name} has no leases", as_json=as_json)
 
 
@@ -60,7 +60,7 @@ def show(
     as_json: options.JsonFlag = False,
 ) -> None:
     """List the work items that are in progress or have failed."""
-    name, leases = read_job(options.settings(job=job, nats=nats), _read_leases)
+    name, leases = read_job(options.resolve_and_export_settings(job=job, nats=nats), _read_leases)
     rows = _rows(_find_lease(leases, lease, name))
     _print_rows(rows, f"lease {lease} has no held or failed shards", as_json=as_json)
 
@@ -96,7 +96,11 @@ def requeue(
 
     If the run has already finished, repeat its `reknit run` command with the same --job instead.
     """
-    asyncio.run(_requeue(options.settings(job=job, nats=nats), lease, tuple(shards or ())))
+    asyncio.run(
+        _requeue(
+            options.resolve_and_export_settings(job=job, nats=nats), lease, tuple(shards or ())
+        )
+    )
 
 
 async def _requeue(settings: Settings, lease: str, numbers: tuple[int, ...]) -> None:

@@ -114,7 +114,7 @@ def status(
             hint="to watch a job, run `reknit dashboard` or `watch reknit status`",
         )
 
-    settings = options.settings(job=job, nats=nats)
+    settings = options.resolve_and_export_settings(job=job, nats=nats)
     if all_jobs:
         _show_jobs(settings, as_json=as_json)
     elif membership:

@@ -52,7 +52,7 @@ def stop(
         typer.Option(
             "--wait",
             metavar="SECONDS",
-            parser=options.value(NonNegativeFloat),
+            parser=options.parser_for(NonNegativeFloat),
             help="Seconds to wait for the job to stop. 0 returns immediately.",
         ),
     ] = 60.0,
@@ -67,7 +67,7 @@ def stop(
     All workers leave at a step boundary, after saving a final checkpoint from which the job can
     resume.
     """
-    settings = options.settings(job=job, nats=nats)
+    settings = options.resolve_and_export_settings(job=job, nats=nats)
     reason = reason or "requested by reknit stop"
     asyncio.run(_stop(settings, reason, immediately=now, force=force, wait=wait))
 

@@ -38,5 +38,5 @@ def up(
     Any number of jobs can use them until you run `reknit down`. If the broker or a service exits,
     it is restarted with the same data and port.
     """
-    settings = options.settings(host=host, port=port)
+    settings = options.resolve_and_export_settings(host=host, port=port)
     return shared_control_plane.start(settings, foreground=foreground)

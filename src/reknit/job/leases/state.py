@@ -96,7 +96,7 @@ def apply_event(state: Leases, event: Event) -> Leases:  # noqa: C901, PLR0911, 
             return dataclasses.replace(state, outcome=event.outcome)
         # After the loss of the event log, no run is known, so the event's run is adopted.
         case WorkerLeasing() if event.run == state.run or not state.run:
-            if event.over:
+            if event.over:  # The worker has left its loop, so the event opens nothing.
                 return state
             return _on_opened(dataclasses.replace(state, run=event.run), event)
         case LeaseGranted():  # A grant from an earlier run also consumes its token.
@@ -112,12 +112,12 @@ def apply_event(state: Leases, event: Event) -> Leases:  # noqa: C901, PLR0911, 
             return _with_lease(state, event.lease, lease)
         case WorkerFailed():
             state = _requeue_worker_shards(state, event.worker, event.incarnation)
-            return _fail_interrupted_shard(state, event.worker, event.error)
+            return _resolve_interrupted_shard(state, event.worker, event.error)
         case WorkerDying():
             return _release_dead_worker(state, event.worker, event.incarnation)
         case WorkerExited():
             state = _release_dead_worker(state, event.worker, event.incarnation)
-            return _fail_interrupted_shard(state, event.worker, _describe_worker_failure(event))
+            return _resolve_interrupted_shard(state, event.worker, _describe_worker_failure(event))
         case WorkerStarted():
             # A new incarnation proves that all earlier ones have exited.
             return _release_dead_worker(state, event.worker, event.incarnation - 1)
@@ -156,7 +156,8 @@ def _reset_for_new_run(state: Leases, event: JobSubmitted) -> Leases:
     for name, lease in state.leases.items():
         # The end of the earlier run does not count as a failure of the interrupted shards.
         released, _ = release_holders(lease, lambda _holder: True)
-        # If some shards succeeded, the script itself works.
+        # The retried shards may all fail again, which must not look like a broken script if other
+        # shards have succeeded. Without retries, the new run has to show that its script works.
         has_succeeded = bool(lease.completed_shards and lease.failures)
         kept[name] = dataclasses.replace(
             requeue_failed(released), failures={}, has_succeeded=has_succeeded
@@ -260,8 +261,8 @@ def _requeue_worker_shards(state: Leases, worker: str, incarnation: int) -> Leas
     return dataclasses.replace(state, leases=leases, interrupted_shards=interrupted_shards)
 
 
-def _fail_interrupted_shard(state: Leases, worker: str, reason: str | None) -> Leases:
-    """Count a failed attempt of the shard that a worker was processing, if there is a reason."""
+def _resolve_interrupted_shard(state: Leases, worker: str, reason: str | None) -> Leases:
+    """Forget the shard that a worker was processing. With a `reason`, count it as a failure."""
     if worker not in state.interrupted_shards:
         return state
     name, shard = state.interrupted_shards[worker]

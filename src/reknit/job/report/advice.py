@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 from reknit._utils.formatting import format_count, format_duration
@@ -17,7 +17,11 @@ MIN_NODE_FAILURES = 3
 
 
 def advise(
-    report: dict[str, Any], incidents: Sequence[dict[str, Any]], *, node_count: int
+    report: dict[str, Any],
+    incidents: Sequence[dict[str, Any]],
+    *,
+    node_count: int,
+    queued_seconds: Mapping[str, float] | None = None,
 ) -> list[str]:
     """Return suggestions about a job's correctness, its nodes, and its lost time, in this order.
 
@@ -25,6 +29,7 @@ def advise(
         report: The job's report without the advice.
         incidents: All of its incidents, of which the report may list only the latest.
         node_count: The number of nodes that have taken part in the latest run.
+        queued_seconds: For each kind of incident, the time in which the job had no nodes at all.
     """
     advice = []
     if report["has_lost_events"]:
@@ -57,7 +62,9 @@ def advise(
                 "it after each failure."
             )
 
-    costs = sorted(_avoidable_costs(report, incidents, node_count), reverse=True)
+    costs = sorted(
+        _avoidable_costs(report, incidents, node_count, queued_seconds or {}), reverse=True
+    )
     min_seconds = MIN_SHARE * report["wall_seconds"]
     return advice + [
         text.format(format_duration(seconds)) for seconds, text in costs if seconds > min_seconds
@@ -65,7 +72,10 @@ def advise(
 
 
 def _avoidable_costs(
-    report: dict[str, Any], incidents: Sequence[dict[str, Any]], node_count: int
+    report: dict[str, Any],
+    incidents: Sequence[dict[str, Any]],
+    node_count: int,
+    queued_seconds: Mapping[str, float],
 ) -> Iterator[tuple[float, str]]:
     """Yield the seconds that each cause has cost, and a suggestion with a placeholder for them."""
 
@@ -76,22 +86,25 @@ def _avoidable_costs(
                 spans += incident["phases"]
         return float(sum(span["seconds"] for span in spans if span["phase"] == phase))
 
+    def waiting_with_nodes(kinds: Collection[str]) -> float:
+        queued = sum(queued_seconds.get(kind, 0.0) for kind in kinds)
+        return seconds("waiting_for_nodes", kinds) - queued
+
     is_ring = report["mode"] == "ring"
     # After a failed run, or the stop of its only node, a job waits for its scheduler. A spare does
     # not shorten that.
     kinds = {"node lost", "resize"}
     if node_count > 1:
         kinds |= {"preemption", "stop"}
-    waiting = seconds("waiting_for_nodes", kinds) - report["seconds_without_nodes"]
     yield (
-        waiting,
+        waiting_with_nodes(kinds),
         (
             "The job waited {} for nodes. Start a spare node, or let it train with fewer nodes "
             "with `--nnodes MIN:MAX`."
         ),
     )
     yield (
-        seconds("waiting_for_nodes", {"failure", "hang"}) - report["seconds_without_nodes"],
+        waiting_with_nodes({"failure", "hang"}),
         (
             "After failures, the job waited {} for new processes and for any `--health-check`. "
             "Check in `reknit status` that the standbys are ready. A spare node helps if nodes "
@@ -112,7 +125,7 @@ def _avoidable_costs(
     remedy = "Take snapshots more often with `State(snapshot_every=...)`."
     if is_ring:
         remedy = "Lower `--checkpoint-every`."
-    yield seconds("repeated_steps", FAILURES), f"Repeating steps after failures took {{}}. {remedy}"
+    yield seconds("repeated_steps", FAILURES), "Repeating steps after failures took {}. " + remedy
     if not is_ring:
         yield (
             seconds("setup", {*FAILURES, "resize"}),

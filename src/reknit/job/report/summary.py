@@ -69,10 +69,15 @@ def summarize(timeline: Timeline, status: Status, now: float | None = None) -> d
         goodput = seconds["training"] / wall
 
     incidents = []
+    queued_seconds: dict[str, float] = defaultdict(float)
     for number, (incident, spans) in enumerate(divided):
         if incident.kind not in ("start", "unexplained"):
             ongoing = is_running and incident is timeline.incident
-            incidents.append(_describe_incident(timeline, status, number, spans, ongoing=ongoing))
+            entry = _describe_incident(timeline, status, number, spans, ongoing=ongoing)
+            incidents.append(entry)
+            queued_seconds[entry["kind"]] += sum(
+                span.seconds for span in spans if not span.has_nodes
+            )
 
     report = {
         "job": status.job,
@@ -91,7 +96,8 @@ def summarize(timeline: Timeline, status: Status, now: float | None = None) -> d
         "incidents": incidents[-MAX_LISTED_INCIDENTS:],
         "nodes": _failing_nodes(incidents),
     }
-    return report | {"advice": advise(report, incidents, node_count=len(status.nodes))}
+    advice = advise(report, incidents, node_count=len(status.nodes), queued_seconds=queued_seconds)
+    return report | {"advice": advice}
 
 
 def trace_name(timeline: Timeline, number: int) -> str:

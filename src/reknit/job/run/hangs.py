@@ -40,13 +40,14 @@ def find_hang(stalls: Sequence[Stall | None], nodes: Sequence[str], timeout: flo
         nodes: The node of each rank.
         timeout: Seconds that a rank must have waited in a collective.
     """
+    # A call such as `recv` is open-ended: it may wait for any time in a healthy job.
     waiting = {rank: stall for rank, stall in _waiting(stalls).items() if not stall.open_ended}
     if not waiting:
         return _find_idle_hang(stalls, nodes, timeout)
     # Creating a communicator is slow in a large job, and also waits for the ranks that still import
     # their packages.
-    has_absent_rank = any(_is_absent(stall, timeout) for stall in stalls)
-    connect_timeout = timeout if has_absent_rank else timeout * FIRST_STEP_FACTOR
+    has_inactive_rank = any(_is_inactive(stall, timeout) for stall in stalls)
+    connect_timeout = timeout if has_inactive_rank else timeout * FIRST_STEP_FACTOR
     overdue = []
     for rank, stall in waiting.items():
         limit = connect_timeout if stall.connecting else timeout
@@ -72,7 +73,7 @@ def _waiting(stalls: Sequence[Stall | None]) -> dict[int, Stall]:
     }
 
 
-def _is_absent(stall: Stall | None, timeout: float) -> bool:
+def _is_inactive(stall: Stall | None, timeout: float) -> bool:
     """Return whether a rank has a process group, but has not used it for ``timeout`` seconds."""
     if stall is None or stall.collective or stall.starting:
         return False
@@ -91,6 +92,11 @@ def _verdict(
     return Hang(suspects[0], f"{description}; the cause is on node {nodes[suspects[0]]}", stack)
 
 
+def _group_ranks(members: tuple[int, ...] | None, size: int) -> Sequence[int]:
+    """Return the ranks of a process group, or all ranks if its members are unknown."""
+    return members or range(size)
+
+
 def _involved_ranks(waiting: Mapping[int, Stall], overdue: Iterable[int], size: int) -> set[int]:
     """Return the overdue ranks and, transitively, the members of the groups in which they wait."""
     involved: set[int] = set()
@@ -100,7 +106,7 @@ def _involved_ranks(waiting: Mapping[int, Stall], overdue: Iterable[int], size: 
         groups = {waiting[rank].members for rank in added if rank in waiting}
         peers: set[int] = set()
         for members in groups:
-            peers.update(members or range(size))
+            peers.update(_group_ranks(members, size))
         added = {rank for rank in peers - involved if rank < size}
     return involved
 
@@ -123,7 +129,7 @@ def _blocking_ranks(waiting: dict[int, Stall], size: int) -> dict[int, Stall]:
     blocking = {
         rank: stall
         for rank, stall in waiting.items()
-        if counts[stall.group, stall.members] == len(stall.members or range(size))
+        if counts[stall.group, stall.members] == len(_group_ranks(stall.members, size))
     }
     return blocking or waiting
 
@@ -150,15 +156,14 @@ def _compare_calls(waiting: dict[int, Stall], size: int) -> tuple[list[int], str
     """Return the suspects and a description of a hang in which no rank is absent."""
     seconds = max(stall.seconds for stall in waiting.values())
     calls = {rank: stall.collective for rank, stall in waiting.items()}
-    names = set(calls.values())
-    if len(names) == 1 and not names.pop().startswith(_UNEVEN_COLLECTIVES):
+    first_call = next(iter(calls.values()))
+    is_same_collective = all(call == first_call for call in calls.values())
+    if is_same_collective and not first_call.startswith(_UNEVEN_COLLECTIVES):
         calls = {
             rank: f"{stall.collective} {stall.shapes}".strip() for rank, stall in waiting.items()
         }
-    frequencies = Counter(calls.values())
-    common = max(frequencies, key=lambda call: frequencies[call])
-    count = frequencies.pop(common)
-    if not frequencies:
+    (common, count), *other_calls = Counter(calls.values()).most_common()
+    if not other_calls:
         subject = "all ranks" if len(calls) == size else _format_ranks(list(calls))
         text = (
             f"{subject} waited in {common} for {seconds:.0f} s, so a device or the network may "
@@ -173,7 +178,8 @@ def _compare_calls(waiting: dict[int, Stall], size: int) -> tuple[list[int], str
     is_comparable = len(positions) == 1 and not has_unknown_position
     minority = [rank for rank, call in calls.items() if call != common]
     majority = [rank for rank, call in calls.items() if call == common]
-    if count in frequencies.values():  # There is no majority.
+    is_tied = any(other_count == count for _, other_count in other_calls)
+    if is_tied:
         listed = format_names([f"rank {rank} waits in {call}" for rank, call in calls.items()], 4)
         text = f"the ranks have waited in different collectives for {seconds:.0f} s: {listed}"
         return list(calls), text

@@ -34,7 +34,11 @@ class RecordedChange(Part, frozen=True):
     target_number: int | None = None
 
     def abandons(self, *, run: str, generation: int, step: int, number: int) -> bool:
-        """Return whether this change abandons a checkpoint, even during its commit."""
+        """Return whether this change abandons a checkpoint, whose commit order is `number`.
+
+        A checkpoint is abandoned if it was started before the rollback, even if its commit ends
+        later, and if it has a later step than the target or was committed after the target.
+        """
         event = self.event
         if event.request.rollback_to is None or self.target_number is None or run not in self.runs:
             return False
@@ -132,6 +136,8 @@ def without_repeated_rollback(
 def skipped_after(request: HistoryRequest, skipped: StepRanges, latest_step: int) -> StepRanges:
     """Return the skipped steps after a request, given those before it and the run's latest step.
 
+    `skip_steps=None` keeps the skipped steps, and an empty value clears them.
+
     Raises:
         UsageError: If the run would never reach one of the additional ranges.
     """
@@ -139,11 +145,19 @@ def skipped_after(request: HistoryRequest, skipped: StepRanges, latest_step: int
         return skipped
     if not request.skip_steps:
         return StepRanges()
+    check_skips(request, skipped, latest_step)
+    return skipped | request.skip_steps
+
+
+def check_skips(request: HistoryRequest, skipped: StepRanges, latest_step: int) -> None:
+    """Raise `UsageError` if a request adds a range to `skipped` that the run would never reach."""
+    if not request.skip_steps:
+        return
     step = latest_step if request.rollback_to is None else request.rollback_to
     for first, last in request.skip_steps.ranges:
         steps = StepRanges.of([(first, last)])
-        is_new = skipped | steps != skipped
-        if is_new and last <= step:
+        is_already_skipped = (skipped | steps) == skipped
+        if not is_already_skipped and last <= step:
             raise UsageError(
                 f"--skip-steps {steps} would have no effect, because training continues after "
                 f"step {step}",
@@ -152,7 +166,6 @@ def skipped_after(request: HistoryRequest, skipped: StepRanges, latest_step: int
                     "from 1"
                 ),
             )
-    return skipped | request.skip_steps
 
 
 def format_flags(request: HistoryRequest) -> str:

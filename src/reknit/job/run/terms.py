@@ -33,7 +33,12 @@ def holds_term(latest: RunRecord | None, run: str, event_log: str) -> bool:
 
 
 def standing(latest: RunRecord | None, spec: JobSubmitted, event_log: str) -> Standing:
-    """Return whether a run holds, may claim or has lost its term, given the latest record."""
+    """Return whether a run holds, may claim or has lost its term, given the latest record.
+
+    A *continuation* is a run that its surviving nodes have registered with a new event log. For
+    example, run A started in term 3, and now requests term 5. It may follow its own term 4, or
+    another run's term 2, but not a term 4 that run B has claimed with another event log.
+    """
     assert spec.term is not None
     if latest is None:
         return "claimable"
@@ -48,9 +53,11 @@ def standing(latest: RunRecord | None, spec: JobSubmitted, event_log: str) -> St
         return "superseded"
     # A continuation is opened without reading the storage, where another submission may have taken
     # over.
-    follows_own_term = latest.run == spec.run or latest.term < (spec.continuation.first_term or 0)
+    follows_own_term = latest.run == spec.run
+    follows_older_run = latest.term < (spec.continuation.first_term or 0)
+    # This same log had opened another run, and has withdrawn it in favor of the continuation.
     follows_withdrawn_run = latest.event_log == event_log
-    may_claim = follows_own_term or follows_withdrawn_run
+    may_claim = follows_own_term or follows_older_run or follows_withdrawn_run
     return "claimable" if may_claim else "superseded"
 
 

@@ -36,10 +36,16 @@ def combine(digests: Iterable[tuple[int, int]], samples: int) -> tuple[int, ...]
     return tuple(sums)
 
 
+def is_same_data(ours: Content, theirs: Content) -> bool:
+    """Return whether two fingerprints agree on all samples that both cover."""
+    return find_differences(ours, theirs) is None
+
+
 def find_differences(ours: Content, theirs: Content) -> tuple[int, ...] | None:
     """Compare two workers' dataset fingerprints, and return the indices of the samples that differ.
 
     Returns `()` if the differing samples cannot be located, and None if no difference is found.
+    Both are falsy, so use `is_same_data` to test for equality.
     """
     shared = sorted(ours.samples.keys() & theirs.samples.keys())
     differing = tuple(
@@ -53,7 +59,12 @@ def find_differences(ours: Content, theirs: Content) -> tuple[int, ...] | None:
 
 
 def _locate(delta: list[int]) -> tuple[int, ...]:
-    """Return the one or two indices that explain a checksum difference, or `()` if more differ."""
+    """Return the one or two indices that explain a checksum difference, or `()` if more differ.
+
+    For example, if sample 1 (binary 01) differs by `x` and sample 3 (binary 11) by `y`, `delta`
+    starts with `[x ^ y, x ^ y, y]`. Bit 0 has the total, so both indices have that bit. Bit 1 has
+    only `y`, so only one index has it. The XOR of the total and `y` gives `x`.
+    """
     total = delta[0]
     bits = delta[1:]
 

@@ -23,7 +23,8 @@ class EpochOrder:
 def split_batches(indices: Sequence[Any], size: int, *, drop_last: bool = False) -> list[Batch]:
     """Split indices into batches of `size`.
 
-    A smaller last batch is dropped if `drop_last` is set.
+    A smaller last batch is dropped if `drop_last` is set. Otherwise, a single remaining sample is
+    added to the previous batch, which then exceeds `size`.
     """
     batches = [list(indices[start : start + size]) for start in range(0, len(indices), size)]
     if drop_last:
@@ -35,6 +36,10 @@ def split_by_rank(
     indices: Sequence[Any], ranks: int, size: int, *, padding: int = 0, drop_last: bool = False
 ) -> list[Batch]:
     """Split a distributed sampler's order into batches, ordered by step and then by rank.
+
+    For example, the indices 0 to 7 for 2 ranks with a size of 2 give `[0, 2]`, `[1, 3]`, `[4, 6]`
+    and `[5, 7]`. If the last index is padding, `[5]` is merged into `[4, 6, 5]`, so a batch can
+    exceed `size`.
 
     Args:
         indices: The indices of all ranks, in which position `p` belongs to rank `p % ranks`.
@@ -50,9 +55,11 @@ def split_by_rank(
     end = per_rank - per_rank % size if drop_last else per_rank
     for start in range(0, end, size):
         stop = min(start + size, per_rank)
+        # The positions `[start, stop)` of all ranks are contiguous in the interleaved order.
         step_indices = indices[start * ranks : min(stop * ranks, unpadded)]
         rank_batches = (list(step_indices[rank::ranks]) for rank in range(ranks))
         step = [batch for batch in rank_batches if batch]
+        # Merge only the single samples that result from dropping the padding.
         if stop - start > 1:
             step = _merge_singletons(step)
         batches += step

@@ -27,35 +27,46 @@ def split(
     """
     if not workers:
         raise UsageError("a micro-batch assignment needs at least one worker")
-    share = list(weights) if weights is not None else [1.0] * len(workers)
-    total = sum(share)
-    if len(share) != len(workers) or min(share) < 0 or total <= 0:
+    weights = list(weights) if weights is not None else [1.0] * len(workers)
+    total = sum(weights)
+    if len(weights) != len(workers) or min(weights) < 0 or total <= 0:
         raise UsageError(
-            f"invalid load balancing weights {share}: expected {len(workers)} non-negative values "
-            "with a positive sum"
+            f"invalid load balancing weights {weights}: expected {len(workers)} non-negative "
+            "values with a positive sum"
         )
 
-    ideal = [slots * weight / total for weight in share]
-    minimums = [int(weight > 0) for weight in share]
-    if sum(minimums) > slots:
-        minimums = [0] * len(share)
-    counts = [max(int(exact), minimum) for exact, minimum in zip(ideal, minimums, strict=True)]
-    by_remainder = sorted(range(len(workers)), key=lambda i: (counts[i] - ideal[i], i))
-    while sum(counts) < slots:
-        for i in by_remainder:
-            if sum(counts) < slots and share[i] > 0:
-                counts[i] += 1
-    while sum(counts) > slots:
-        reducible = [j for j in range(len(counts)) if counts[j] > minimums[j]]
-        i = max(reducible, key=lambda j: (counts[j] - ideal[j], j))
-        counts[i] -= 1
-
+    counts = _apportion(slots, weights)
     ranges = []
     first = 0
     for worker, count in zip(workers, counts, strict=True):
         ranges.append(Range(worker=worker, first=first, end=first + count))
         first += count
     return tuple(ranges)
+
+
+def _apportion(slots: int, weights: Sequence[float]) -> list[int]:
+    """Round the proportional numbers of micro-batches to integers whose sum is `slots`."""
+    total = sum(weights)
+    ideal = [slots * weight / total for weight in weights]
+    minimums = [int(weight > 0) for weight in weights]
+    if sum(minimums) > slots:
+        minimums = [0] * len(weights)
+    counts = [max(int(exact), minimum) for exact, minimum in zip(ideal, minimums, strict=True)]
+
+    # Give the remaining micro-batches to the workers that rounding has reduced most.
+    by_remainder = sorted(range(len(weights)), key=lambda i: (counts[i] - ideal[i], i))
+    while sum(counts) < slots:
+        for i in by_remainder:
+            if sum(counts) < slots and weights[i] > 0:
+                counts[i] += 1
+
+    # The minimums can cause an excess. For example, the ideal counts 3.8, 0.1 and 0.1 become 3, 1
+    # and 1 for 4 slots, which this loop corrects to 2, 1 and 1.
+    while sum(counts) > slots:
+        reducible = [j for j in range(len(counts)) if counts[j] > minimums[j]]
+        i = max(reducible, key=lambda j: (counts[j] - ideal[j], j))
+        counts[i] -= 1
+    return counts
 
 
 def shares(slots: int, seconds: Sequence[float]) -> tuple[int, ...]:

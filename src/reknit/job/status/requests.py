@@ -154,7 +154,7 @@ def restart(status: Status, request: HistoryRequest | None) -> JobRestartRequest
             ),
         )
     if not status.history.pending:  # A pending rollback will change the step.
-        history.skipped_after(request, status.history.skipped_steps, status.reported.step)
+        history.check_skips(request, status.history.skipped_steps, status.reported.step)
     return JobRestartRequested(
         run=status.run, reason=f"an operator ran `reknit restart {flags}`", request=request
     )

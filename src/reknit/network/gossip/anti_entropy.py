@@ -30,7 +30,7 @@ def split_into_batches(
 ) -> Iterator[tuple[MemberUpdate, ...]]:
     """Split membership updates into batches of at most `budget` bytes, starting at a random update.
 
-    At most `MAX_BATCHES` batches are yielded.
+    At most `MAX_BATCHES` batches are yielded. Each update must fit into `budget` by itself.
     """
     pending = list(updates)
     if not pending:
@@ -73,7 +73,7 @@ class AntiEntropy:
             if self._view.named_at(address) is None:
                 self._contact(address)
 
-    def compare(self, name: str, digest: int, now: float) -> None:
+    def sync_if_different(self, name: str, digest: int, now: float) -> None:
         """Start synchronizing with a peer if the hash of its member list differs.
 
         Nothing is sent while recent updates, which may still be spreading, could explain the
@@ -82,23 +82,23 @@ class AntiEntropy:
         handler = self._handler
         min_interval = self._outbox.preset.sync_interval
         if digest == self._view.digest:
-            handler.settled = True
+            handler.mark_synced()
             return
         if now - self._synced_at < min_interval:
             return
-        if handler.settled and now - handler.last_update_at < min_interval:
+        if handler.is_synced and now - handler.last_update_at < min_interval:
             return
 
         self._synced_at = now
-        self._outbox.send(name, (Sync(self._view.sums()),), handler.own_update)
+        self._outbox.send_to_member(name, (Sync(self._view.bucket_digests()),), handler.own_update)
 
     def answer(self, name: str, source: Address, sync: Sync) -> None:
         """Reply to a sync request with the parts of the member list that differ."""
-        local_sums = self._view.sums()
+        local_sums = self._view.bucket_digests()
         buckets = differing_buckets(local_sums, sync.sums)
         if not sync.answer:
             self._outbox.answer(name, source, Sync(local_sums, answer=True))
-        updates = self._view.parts(buckets) if buckets else ()
+        updates = self._view.updates_in_buckets(buckets) if buckets else ()
         for batch in split_into_batches(updates, self._outbox.budget(name), self._outbox.rng):
             self._outbox.post_updates(source, name, batch)
 
@@ -112,10 +112,12 @@ class AntiEntropy:
         target = self._outbox.rng.choice(targets)
         if isinstance(target, MemberUpdate):
             # No probe has sequence number 0, so the reply cannot be mistaken for a probe's.
-            self._outbox.send(target.name, (Ping(0, self._view.digest),), target)
+            self._outbox.send_to_member(target.name, (Ping(0, self._view.digest),), target)
         else:
             self._contact(target)
 
     def _contact(self, address: Address) -> None:
         """Start a sync with a node whose name is unknown. Any node accepts the empty name."""
-        self._outbox.post(address, "", (Sync(self._view.sums()),), self._handler.own_update)
+        self._outbox.send_to_address(
+            address, "", (Sync(self._view.bucket_digests()),), self._handler.own_update
+        )

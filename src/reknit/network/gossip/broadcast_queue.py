@@ -51,12 +51,11 @@ class BroadcastQueue:
             del self._levels[level][name]
 
     def take(
-        self, budget: int, size: int, first: MemberUpdate | None = None
+        self, budget: int, cluster_size: int, first: MemberUpdate | None = None
     ) -> tuple[MemberUpdate, ...]:
         """Return up to `budget` bytes of queued updates, and count them as transmitted.
 
-        `first` takes priority and is not counted. The cluster size `size` determines the retransmit
-        limit.
+        `first` takes priority and is not counted. `cluster_size` determines the retransmit limit.
         """
         taken: list[MemberUpdate] = []
         if first is not None and first.size <= budget:
@@ -73,17 +72,22 @@ class BroadcastQueue:
                 budget -= entry.size
                 selected.append((transmits, entry))
 
-        limit = self._multiple * max(1, math.ceil(math.log10(size + 1)))
+        limit = self._multiple * max(1, math.ceil(math.log10(cluster_size + 1)))
+        # The entries were selected latest first. Reversing them preserves their order in a level.
         for transmits, entry in reversed(selected):
-            name = entry.update.name
-            del self._levels[transmits][name]
-            if transmits + 1 >= limit:
-                del self._transmits_by_name[name]
-            else:
-                if transmits + 1 == len(self._levels):
-                    self._levels.append({})
-                self._levels[transmits + 1][name] = entry
-                self._transmits_by_name[name] = transmits + 1
-            if first is None or name != first.name:
+            self._count_transmission(entry, transmits, limit)
+            if first is None or entry.update.name != first.name:
                 taken.append(entry.update)
         return tuple(taken)
+
+    def _count_transmission(self, entry: _Entry, transmits: int, limit: int) -> None:
+        """Move an entry to the next level, or remove it after `limit` transmissions."""
+        name = entry.update.name
+        del self._levels[transmits][name]
+        if transmits + 1 >= limit:
+            del self._transmits_by_name[name]
+        else:
+            if transmits + 1 == len(self._levels):
+                self._levels.append({})
+            self._levels[transmits + 1][name] = entry
+            self._transmits_by_name[name] = transmits + 1

@@ -1,4 +1,4 @@
-"""Encodes packets as authenticated datagrams of at most 1,400 bytes.
+"""Encodes packets as authenticated datagrams of at most 1,400 bytes (1,416 during a key rotation).
 
     4  magic number and version
    16  sender ID, which each process chooses at random
@@ -79,14 +79,13 @@ class PacketCodec:
         self._counter = 0
         self._replay = ReplayFilter()
 
-    def use(self, *secrets: str) -> None:
+    def use(self, secret: str, rotation_secret: str | None = None) -> None:
         """Set the secret that authenticates gossip packets.
 
         During a key rotation, pass both secrets to accept either.
         """
-        self._keys = [
-            hmac.digest(secret.encode(), b"reknit gossip", "sha256") for secret in secrets
-        ]
+        secrets = [secret] if rotation_secret is None else [secret, rotation_secret]
+        self._keys = [hmac.digest(each.encode(), b"reknit gossip", "sha256") for each in secrets]
 
     def encode(self, packet: Packet) -> bytes:
         """Encode a packet as an authenticated datagram."""
@@ -106,14 +105,7 @@ class PacketCodec:
         Raises:
             InvalidDatagramError: If the datagram is malformed, forged or replayed.
         """
-        size = len(data)
-        if data.startswith(_ROTATION_MAGIC):
-            size -= _TAG_SIZE  # The second tag does not count toward the limit.
-        if not data.startswith((_MAGIC, _ROTATION_MAGIC)) or not OVERHEAD <= size <= MAX_DATAGRAM:
-            raise InvalidDatagramError("not a gossip datagram of this protocol version")
-
-        body = data[: size - _TAG_SIZE]
-        received_tags = (data[len(body) : size], data[-_TAG_SIZE:])
+        body, received_tags = _split_datagram(data)
         pairs = itertools.product(self._tags(body), received_tags)
         if not any(hmac.compare_digest(expected, received) for expected, received in pairs):
             raise InvalidDatagramError(
@@ -128,3 +120,16 @@ class PacketCodec:
 
     def _tags(self, body: bytes) -> list[bytes]:
         return [hmac.digest(key, body, "sha256")[:_TAG_SIZE] for key in self._keys]
+
+
+def _split_datagram(data: bytes) -> tuple[bytes, list[bytes]]:
+    """Return the authenticated part of a datagram, and its one or two tags."""
+    size = len(data)
+    if data.startswith(_ROTATION_MAGIC):
+        size -= _TAG_SIZE  # The second tag does not count toward the limit.
+    if not data.startswith((_MAGIC, _ROTATION_MAGIC)) or not OVERHEAD <= size <= MAX_DATAGRAM:
+        raise InvalidDatagramError("not a gossip datagram of this protocol version")
+
+    body = data[: size - _TAG_SIZE]
+    tags = [data[start : start + _TAG_SIZE] for start in range(len(body), len(data), _TAG_SIZE)]
+    return body, tags

@@ -62,7 +62,7 @@ class UpdateHandler:
         outbox: PacketOutbox,
         now: float,
         *,
-        settled: bool,
+        is_synced: bool,
         on_event: Callable[[GossipEvent], None],
         schedule: Callable[[float], None],
         degrade: Callable[[], None],
@@ -78,7 +78,7 @@ class UpdateHandler:
             port=port,
             by=me.name,
         )
-        self.settled = settled  # Other members' updates are forwarded only after the initial sync.
+        self.is_synced = is_synced
         self.last_update_at = now  # Time of the latest new update.
         self._me = me.name
         self._outbox = outbox
@@ -93,6 +93,10 @@ class UpdateHandler:
         if self._view.put(self.own_update, now):
             self._broadcasts.enqueue(self.own_update)
 
+    def mark_synced(self) -> None:
+        """End the initial sync, during which the updates about other members are not forwarded."""
+        self.is_synced = True
+
     def apply(self, update: MemberUpdate, now: float) -> None:
         """Apply a membership update, and queue it for broadcast if it is new."""
         if update.name == self._me:
@@ -101,7 +105,7 @@ class UpdateHandler:
 
         before = self._view.get(update.name)
         is_suspect = update.state == MemberState.SUSPECT
-        if is_suspect and before is not None and update.rank == before.rank:
+        if is_suspect and before is not None and update.precedence == before.precedence:
             suspicion = self._suspicions.get(update.name)
             if suspicion is not None and suspicion.confirm(update.by):
                 self._broadcast(update, now)
@@ -144,7 +148,7 @@ class UpdateHandler:
         if len(self._broadcasts) and now >= self._next_gossip:
             self._next_gossip = now + self._preset.gossip_interval
             for name in self._outbox.random_members(self._preset.fanout):
-                self._outbox.send(name, ())
+                self._outbox.send_to_member(name, ())
 
     def extend(self, seconds: float) -> None:
         """Give suspected nodes more time to respond, after the local process was suspended."""
@@ -178,7 +182,7 @@ class UpdateHandler:
         if update.epoch > own.epoch and update.address == own.address:
             # The update is about an earlier process at this address, so the clock must have been
             # set back.
-            self._outbox.me = dataclasses.replace(self._outbox.me, epoch=update.epoch + 1)
+            self._outbox.advance_epoch(update.epoch + 1)
             self.own_update = msgspec.structs.replace(
                 own, epoch=self._outbox.me.epoch, incarnation=0
             )
@@ -188,7 +192,7 @@ class UpdateHandler:
             self._on_event(GossipEvent("superseded", update.name, f"{update.host}:{update.port}"))
         elif update.epoch < own.epoch:
             self._broadcast(own, now)
-        elif update.rank > own.rank:
+        elif update.precedence > own.precedence:
             self._degrade_health()
             self.own_update = msgspec.structs.replace(own, incarnation=update.incarnation + 1)
             self._view.put(self.own_update, now)
@@ -209,7 +213,7 @@ class UpdateHandler:
     def _broadcast(self, update: MemberUpdate, now: float) -> None:
         """Queue an update for gossip, unless it is about a peer and precedes the initial sync."""
         self.last_update_at = now
-        if self.settled or update.name == self._me:
+        if self.is_synced or update.name == self._me:
             if not len(self._broadcasts):
                 self._next_gossip = max(self._next_gossip, now)
             self._broadcasts.enqueue(update)

@@ -21,12 +21,12 @@ from .config import Preset
 class LocalHealth:
     """A score that is 0 for a healthy node, and rises when the node may be slow itself."""
 
-    maximum: int
+    max_multiplier: int  # The largest factor by which `scaled` lengthens a timeout.
     score: int = 0
 
     def degrade(self, by: int = 1) -> None:
         """Raise the score, which lengthens probe timeouts."""
-        self.score = min(self.maximum - 1, self.score + by)
+        self.score = min(self.max_multiplier - 1, self.score + by)
 
     def improve(self) -> None:
         """Lower the score after a successful probe, which shortens probe timeouts again."""
@@ -50,7 +50,7 @@ class Suspicion:
     # Number of independent confirmations that reduce the timeout to the minimum.
     needed: int
     # The nodes that suspect the member.
-    by: set[str]
+    accusers: set[str]
     # When the member is declared dead unless it refutes.
     deadline: float = dataclasses.field(init=False)
 
@@ -60,9 +60,9 @@ class Suspicion:
 
     def confirm(self, name: str) -> bool:
         """Record that a node shares the suspicion, and return whether the timeout shrinks."""
-        if name in self.by or len(self.by) > self.needed:
+        if name in self.accusers or len(self.accusers) > self.needed:
             return False
-        self.by.add(name)
+        self.accusers.add(name)
         self.deadline = self._compute_deadline()
         return True
 
@@ -74,7 +74,7 @@ class Suspicion:
     def _compute_deadline(self) -> float:
         if self.needed < 1:
             return self.since + self.maximum
-        confirmations = len(self.by) - 1
+        confirmations = len(self.accusers) - 1
         if confirmations >= self.needed:
             return self.since + self.minimum
 
@@ -90,8 +90,10 @@ def suspect(preset: Preset, size: int, by: str, now: float) -> Suspicion:
     minimum = (
         preset.suspicion_multiplier * max(1.0, math.log10(max(1, size))) * preset.probe_interval
     )
-    # Neither the suspect nor its first accuser can confirm, which leaves `size - 2` nodes.
+    # As in memberlist, expect one confirmation per probe interval of the base timeout, less two
+    # intervals as a margin. A multiplier of 4 thus needs 2 confirmations.
     needed = int(preset.suspicion_multiplier) - 2
+    # Neither the suspect nor its first accuser can confirm, which leaves `size - 2` nodes.
     if size - 2 < needed:
         needed = 0  # The cluster is too small for confirmations.
     maximum = minimum * preset.max_suspicion_multiplier if needed else minimum

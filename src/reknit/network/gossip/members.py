@@ -1,9 +1,9 @@
 """Data structures that store the nodes of a gossip cluster and their liveness states.
 
-Each node has a version, the tuple (epoch, incarnation, state), which is compared lexicographically
-and never decreases. The epoch is the start time of the node's process. The incarnation is a counter
-that a node increments to announce that it is alive after being suspected of failure. Two lists are
-merged by keeping the higher version of each node, so merging is commutative and idempotent.
+Each update has a precedence, the tuple (epoch, incarnation, state), which is compared
+lexicographically. The epoch identifies the node's process. The incarnation is a counter that a node
+increments to announce that it is alive after being suspected of failure. Two lists are merged by
+keeping each node's update with the higher precedence, so merging is commutative and idempotent.
 
 A `MemberList` consists of an immutable snapshot (`Roster`) and the updates received since. Equal
 snapshots are shared within a process, which saves memory and time in simulations of ten thousand
@@ -64,7 +64,7 @@ class MemberUpdate(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return self.host, self.port
 
     @property
-    def rank(self) -> tuple[int, int, int]:
+    def precedence(self) -> tuple[int, int, int]:
         """The sort key that decides which of two membership updates about a node is newer.
 
         The higher key wins.
@@ -103,7 +103,7 @@ def with_state(update: MemberUpdate, state: MemberState, by: str) -> MemberUpdat
 
 def newer(update: MemberUpdate, than: MemberUpdate | None) -> bool:
     """Return whether a membership update supersedes another update about the same node."""
-    return than is None or update.rank > than.rank
+    return than is None or update.precedence > than.precedence
 
 
 def _bucket_of(name: str) -> int:
@@ -117,6 +117,14 @@ def _bucket_of(name: str) -> int:
 def _ring_position(ring: int, name: str) -> int:
     """Return a node's position on the hash ring with the given number."""
     return xxhash.xxh3_64_intdigest(name.encode(), seed=ring + 1)
+
+
+def _ring_distance(start: int, end: int, step: int) -> int:
+    """Return the distance between two positions, forward (`step` 1) or backward (-1).
+
+    From 5 to 3, it is 2 backward, and `2**64 - 2` forward.
+    """
+    return (step * (end - start)) % (1 << 64)
 
 
 class HashRing:
@@ -288,7 +296,7 @@ class MemberList:
                 yield update
         yield from self._recent_updates.values()
 
-    def count(self) -> int:
+    def entry_count(self) -> int:
         """Return the number of entries that `at` can index, including absent nodes."""
         return len(self._roster.names) + len(self._added_names)
 
@@ -321,14 +329,14 @@ class MemberList:
             nearest = next((other for other in walk if self.present(other)), name)
             candidates = [other for other in (nearest, *self._added_names) if other != name]
             distances = {
-                step * (_ring_position(number, other) - position) % 2**64: other
+                _ring_distance(position, _ring_position(number, other), step): other
                 for other in candidates
             }
             if distances:
                 neighbors[distances[min(distances)]] = None
         return tuple(neighbors)
 
-    def sums(self) -> tuple[int, ...]:
+    def bucket_digests(self) -> tuple[int, ...]:
         """Return a checksum of each hash bucket, for comparison with another node's list."""
         sums = list(self._roster.sums)
         for name, update in self._recent_updates.items():
@@ -339,7 +347,7 @@ class MemberList:
                 sums[bucket] ^= before.digest()
         return tuple(sums)
 
-    def parts(self, buckets: frozenset[int]) -> Iterator[MemberUpdate]:
+    def updates_in_buckets(self, buckets: frozenset[int]) -> Iterator[MemberUpdate]:
         """Yield the updates about the nodes whose names fall into the given hash buckets."""
         if len(buckets) == BUCKETS:
             yield from self.known()
@@ -357,7 +365,7 @@ class MemberList:
         while self._tombstones:
             name, departed_at = next(iter(self._tombstones.items()))
             if departed_at > before:
-                return
+                break
             del self._tombstones[name]
             update = self._recent_updates.get(name)
             if update is None:
@@ -379,7 +387,7 @@ class MemberList:
                 dead.append(update)
         return (*dead, *self._dead_addresses.values())
 
-    def settle(self, now: float, quiet: float) -> None:
+    def compact(self, now: float, quiet: float) -> None:
         """Compact the list into a shared roster once it has not changed for `quiet` seconds."""
         if not self._recent_updates or self._tombstones or now - self.changed_at < quiet:
             return

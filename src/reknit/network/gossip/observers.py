@@ -82,8 +82,8 @@ class Reachability:
     """The unreachable and the unstable nodes, according to the nodes that monitor them."""
 
     # The unreachable nodes, each with the observers that reported it.
-    out: Mapping[str, tuple[str, ...]]
-    # Nodes with at least L but fewer than H reports.
+    unreachable: Mapping[str, tuple[str, ...]]
+    # The nodes whose reports reach the low threshold, but not the high one.
     unstable: frozenset[str]
 
 
@@ -150,6 +150,7 @@ def _classify(
     unreachable = set()
     unstable = set()
     for subject, reporters in reported_by.items():
+        # Scale the thresholds to the number of observers: 7 of 10 becomes 3 of 4, for example.
         voters = min(max(1, len(watched_by[subject])), preset.rings)
         high_threshold = max(1, math.ceil(preset.unreachable_reports * voters / preset.rings))
         low_threshold = max(1, math.ceil(preset.unstable_reports * voters / preset.rings))

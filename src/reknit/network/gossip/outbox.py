@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import random
 from typing import Final
 
@@ -13,6 +14,9 @@ from .members import MemberList, MemberState, MemberUpdate
 from .messages import Message, Packet, header_size, size_of
 
 MAX_PACKET: Final = 1400 - 64  # Maximum packet size in bytes, excluding authentication.
+# Rejection sampling is used only with more than this many candidates per requested member.
+_MIN_CANDIDATES_PER_MEMBER: Final = 2
+_MAX_DRAWS_PER_MEMBER: Final = 8
 
 
 class PacketOutbox:
@@ -23,24 +27,28 @@ class PacketOutbox:
     """
 
     def __init__(self, me: LocalNode, view: MemberList, preset: Preset, rng: random.Random) -> None:
-        self.me = me  # Replaced with a higher epoch if the clock turns out to have been set back.
+        self.me = me
         self.view = view
         self.preset = preset
         self.rng = rng
         self.broadcasts = BroadcastQueue(preset.retransmit_multiplier)
         self._packets: list[tuple[Address, Packet]] = []
 
+    def advance_epoch(self, epoch: int) -> None:
+        """Send all further packets with a higher epoch."""
+        self.me = dataclasses.replace(self.me, epoch=epoch)
+
     def random_members(self, number: int, *exclude: str) -> list[str]:
         """Return up to `number` random live nodes, except the local node and `exclude`."""
-        size = self.view.count()
+        size = self.view.entry_count()
         excluded = {self.me.name, *exclude}
-        if size <= 2 * number + len(excluded):
+        if size <= _MIN_CANDIDATES_PER_MEMBER * number + len(excluded):
             candidates = [name for name in self.view.names() if name not in excluded]
             return self.rng.sample(candidates, min(number, len(candidates)))
 
         # Rejection sampling avoids listing all members of a large cluster.
         chosen: dict[str, None] = {}
-        for _ in range(8 * number):
+        for _ in range(_MAX_DRAWS_PER_MEMBER * number):
             name = self.view.at(self.rng.randrange(size))
             if name not in excluded and self.view.present(name):
                 chosen[name] = None
@@ -54,20 +62,20 @@ class PacketOutbox:
         self._packets = []
         return packets
 
-    def send(
-        self, name: str, messages: tuple[Message, ...], first: MemberUpdate | None = None
+    def send_to_member(
+        self, name: str, messages: tuple[Message, ...], priority_update: MemberUpdate | None = None
     ) -> None:
         """Queue a gossip packet with these messages for the named node, if its address is known.
 
-        The packet includes the membership update `first`. By default, that is any update that
-        claims the recipient has failed or left, so that the recipient can refute it.
+        The packet includes `priority_update`. By default, that is any update that claims that the
+        recipient has failed or left, so that the recipient can refute it.
         """
         member = self.view.get(name)
         if member is None:
             return
-        if first is None and member.state != MemberState.ALIVE:
-            first = member
-        self.post(member.address, name, messages, first)
+        if priority_update is None and member.state != MemberState.ALIVE:
+            priority_update = member
+        self.send_to_address(member.address, name, messages, priority_update)
 
     def answer(self, name: str, source: Address, message: Message) -> None:
         """Queue a reply to a gossip packet.
@@ -75,16 +83,20 @@ class PacketOutbox:
         If the sender is suspected of failure, the reply includes that suspicion, so that the sender
         can refute it.
         """
-        self.post(source, name, (message,), self.failure_update_for(name))
+        self.send_to_address(source, name, (message,), self.failure_update_for(name))
 
-    def post(
-        self, address: Address, name: str, messages: tuple[Message, ...], first: MemberUpdate | None
+    def send_to_address(
+        self,
+        address: Address,
+        name: str,
+        messages: tuple[Message, ...],
+        priority_update: MemberUpdate | None,
     ) -> None:
-        """Queue a packet, and fill its free space with `first` and other membership updates."""
+        """Queue a packet, and fill its free space with `priority_update` and queued updates."""
         updates: tuple[MemberUpdate, ...] = ()
-        if first is not None or len(self.broadcasts):
+        if priority_update is not None or len(self.broadcasts):
             free_bytes = self.budget(name) - sum(map(size_of, messages))
-            updates = self.broadcasts.take(free_bytes, self.view.size, first)
+            updates = self.broadcasts.take(free_bytes, self.view.size, priority_update)
         self._packets.append(
             (address, Packet(self.me.name, self.me.epoch, name, messages, updates))
         )

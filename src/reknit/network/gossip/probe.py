@@ -44,9 +44,9 @@ class ProbeOrder:
 
     def next(self, view: MemberList) -> str | None:
         """Return the next node to ping, or ``None`` if there are no other live nodes."""
-        for _ in range(view.count() + self._remaining + 1):
-            if self._remaining == 0 or self._size > view.count():
-                self._start_round(view.count())
+        for _ in range(view.entry_count() + self._remaining + 1):
+            if self._remaining == 0 or self._size > view.entry_count():
+                self._start_round(view.entry_count())
             if self._size == 0:
                 return None
             self._remaining -= 1
@@ -125,7 +125,7 @@ class Prober:
         self._probe = Probe(
             target, seq, indirect_at=now + self._preset.probe_timeout, ends_at=ends_at
         )
-        self._outbox.send(name, (Ping(seq, self._view.digest),))
+        self._outbox.send_to_member(name, (Ping(seq, self._view.digest),))
         self._next_probe_at = max(self._next_probe_at, now + self._preset.probe_interval)
 
     def acknowledged(self, ack: Ack) -> Probe | None:
@@ -181,4 +181,4 @@ class Prober:
         probe.indirect_probes = len(helpers)
         probe.indirect_at = math.inf
         for name in helpers:
-            self._outbox.send(name, (request,))
+            self._outbox.send_to_member(name, (request,))

@@ -4,7 +4,7 @@
     gossip.join([("10.0.0.2", 7000)])
     gossip.on_packet(now, packet, source)  # For each received packet.
     gossip.on_timer(now)                   # At `gossip.due()` or later.
-    gossip.transmit()                      # After either call: the packets to send.
+    gossip.take_packets()                  # After either call: the packets to send.
     gossip.take_events()                   # After either call: the events for the agent.
 
 All times are seconds on the caller's monotonic clock. A late timer call is detected and does not
@@ -102,7 +102,7 @@ class Gossip:
         self._handler = UpdateHandler(
             self._outbox,
             now,
-            settled=roster is not None,
+            is_synced=roster is not None,
             on_event=self._emit,
             schedule=self._schedule,
             degrade=self._health.degrade,
@@ -128,7 +128,7 @@ class Gossip:
 
     # Input and output
 
-    def transmit(self) -> list[tuple[Address, Packet]]:
+    def take_packets(self) -> list[tuple[Address, Packet]]:
         """Return the packets that the caller must send, with their addresses."""
         return self._outbox.take()
 
@@ -145,12 +145,12 @@ class Gossip:
     def leave(self, now: float) -> None:
         """Announce that this node is leaving.
 
-        The caller should send the packets from `transmit` and then stop.
+        The caller should send the packets from `take_packets` and then stop.
         """
         self._handler.leave(now)
         self._has_left = True
         for name in self._outbox.random_members(4 * self._preset.fanout):
-            self._outbox.send(name, (), self._handler.own_update)
+            self._outbox.send_to_member(name, (), self._handler.own_update)
 
     def on_packet(self, now: float, packet: Packet, source: Address) -> None:
         """Apply the membership updates of a received packet, and handle its messages."""
@@ -160,7 +160,7 @@ class Gossip:
         sender = self.view.get(packet.sender)
         if sender is not None and packet.epoch < sender.epoch:
             # Notify the sender that it has been superseded.
-            self._outbox.post(source, packet.sender, (), sender)
+            self._outbox.send_to_address(source, packet.sender, (), sender)
             return
 
         for update in packet.updates:
@@ -220,14 +220,15 @@ class Gossip:
         if now >= self._next_housekeeping:
             self._next_housekeeping = now + _HOUSEKEEPING_INTERVAL
             self.view.forget(now - self._preset.tombstone_seconds)
-            self.view.settle(now, _QUIET_SECONDS)
+            self.view.compact(now, _QUIET_SECONDS)
             if now - self._started_at > 2 * _QUIET_SECONDS:
-                self._handler.settled = True
+                self._handler.mark_synced()
 
     # Rings
 
     def _update_subjects(self, now: float) -> None:
         self._watched_version = self.view.version
+        # This changes only the number of rings and the thresholds, which no component reads.
         self._preset = self._base_preset.for_size(self.view.size)
         self.observer.watch(self.view.successors(self._outbox.me.name, self._preset.rings), now)
         subjects = set(self.observer.subjects)
@@ -240,13 +241,13 @@ class Gossip:
         self.rounds += 1
         ping = (Ping(seq),)
         for name in self.observer.subjects:
-            self._outbox.send(name, ping)
+            self._outbox.send_to_member(name, ping)
 
     def _handle_ping(self, name: str, source: Address, ping: Ping, now: float) -> None:
         """Acknowledge a ping, and compare the member lists if it carries a digest."""
         if ping.view:
             self._outbox.answer(name, source, Ack(ping.seq, self.view.digest))
-            self._anti_entropy.compare(name, ping.view, now)
+            self._anti_entropy.sync_if_different(name, ping.view, now)
         else:
             self._outbox.answer(name, source, Ack(ping.seq))
 
@@ -265,7 +266,7 @@ class Gossip:
 
         probe = self._prober.acknowledged(ack)
         if probe is not None and ack.view and name == probe.target.name:
-            self._anti_entropy.compare(name, ack.view, now)
+            self._anti_entropy.sync_if_different(name, ack.view, now)
         relay = self._relays.pop(ack.seq, None)
         if relay is not None:
             self._outbox.answer(relay.requester, relay.address, Ack(relay.seq))
@@ -275,7 +276,7 @@ class Gossip:
         seq = next(self._sequence)
         self._relays[seq] = _Relay(requester, source, request.seq, now + self._preset.probe_timeout)
         self._schedule(now + self._preset.probe_timeout)
-        self._outbox.post(
+        self._outbox.send_to_address(
             (request.host, request.port),
             request.name,
             (Ping(seq),),

@@ -85,7 +85,7 @@ class GossipCluster:
             for name, one in self.reports.items()
             if name != ignoring and not one["isolated"]
         }
-        return set(aggregate_reports(reports, observers(NAMES, FAST), FAST).out)
+        return set(aggregate_reports(reports, observers(NAMES, FAST), FAST).unreachable)
 
     def agrees(self, names: Collection[str] = tuple(NAMES)) -> bool:
         """Return whether these nodes consider exactly each other alive."""

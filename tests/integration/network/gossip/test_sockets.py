@@ -71,7 +71,7 @@ def test_nodes_discover_each_other_and_remove_failed_nodes() -> None:
 
             def unreachable() -> set[str]:
                 reports = {name: node.report()["silent"] for name, node in nodes.items()}
-                return set(aggregate_reports(reports, watched, FAST).out)
+                return set(aggregate_reports(reports, watched, FAST).unreachable)
 
             await until(lambda: unreachable() == lost, "exactly the failed nodes are unreachable")
             await until(lambda: agree(nodes), "all nodes have removed the failed nodes")

@@ -319,7 +319,7 @@ class Node:
         """Send pending gossip packets, report gossip events, and schedule the next timer."""
         gossip = self.gossip
         assert gossip is not None
-        out = gossip.transmit()
+        out = gossip.take_packets()
         if out:
             self._cluster.send_packets(self, out)
         events = gossip.take_events()

@@ -66,7 +66,7 @@ def test_views_converge_regardless_of_update_order(
         views.append(view)
         rng.shuffle(received)  # type: ignore[attr-defined]
     assert len({view.digest for view in views}) == 1
-    assert len({view.sums() for view in views}) == 1
+    assert len({view.bucket_digests() for view in views}) == 1
     assert len({tuple(sorted(view.names())) for view in views}) == 1
     assert {view.size for view in views} == {len(list(views[0].names()))}
 
@@ -79,22 +79,25 @@ def test_settling_does_not_change_view(received: list[MemberUpdate]) -> None:
     before = (
         sorted(view.names()),
         view.digest,
-        view.sums(),
+        view.bucket_digests(),
         {n: view.successors(n, 3) for n in view.names()},
     )
     view.forget(1.0)
-    view.settle(100.0, 5.0)
+    view.compact(100.0, 5.0)
     assert before == (
         sorted(view.names()),
         view.digest,
-        view.sums(),
+        view.bucket_digests(),
         {n: view.successors(n, 3) for n in view.names()},
     )
     # Earlier updates are still reflected, unless the node has been forgotten.
     for update in received:
         held = view.get(update.name)
         assert (
-            held is None or held.rank >= update.rank or not held.present or update.present is False
+            held is None
+            or held.precedence >= update.precedence
+            or not held.present
+            or update.present is False
         )
 
 
@@ -103,7 +106,7 @@ def test_equal_views_share_one_roster() -> None:
     for view in (one, two):
         for name in NAMES:
             view.put(alive(name), 0.0)
-        view.settle(10.0, 5.0)
+        view.compact(10.0, 5.0)
     assert one._roster is two._roster
 
 
@@ -113,7 +116,7 @@ def test_observer_assignment_is_same_for_settled_and_unsettled_views() -> None:
     for name in names:
         incremental.put(alive(name), 0.0)
         settled.put(alive(name), 0.0)
-    settled.settle(10.0, 5.0)
+    settled.compact(10.0, 5.0)
     settled.put(with_state(alive("n7"), MemberState.DEAD, "n1"), 20.0)
     incremental.put(with_state(alive("n7"), MemberState.DEAD, "n1"), 20.0)
     for view in (incremental, settled):

@@ -88,9 +88,9 @@ def test_every_node_has_observers_other_than_itself() -> None:
 def test_subject_is_unstable_between_thresholds_and_unreachable_above() -> None:
     subject = next(name for name, watchers in WATCHED.items() if len(watchers) == 5)
     found = [aggregate_reports(reports(subject, n), WATCHED, TRAIN) for n in range(6)]
-    assert [list(c.out) for c in found] == [[], [], [], [], [subject], [subject]]
+    assert [list(c.unreachable) for c in found] == [[], [], [], [], [subject], [subject]]
     assert [subject in c.unstable for c in found] == [False, False, True, True, False, False]
-    assert found[4].out[subject] == tuple(sorted(WATCHED[subject][:4]))
+    assert found[4].unreachable[subject] == tuple(sorted(WATCHED[subject][:4]))
 
 
 def test_unreachable_observer_counts_as_agreeing() -> None:
@@ -101,7 +101,7 @@ def test_unreachable_observer_counts_as_agreeing() -> None:
         for observer in WATCHED[victim]:
             if observer not in (subject, *dead):
                 reported_by.setdefault(observer, []).append(victim)
-    assert set(aggregate_reports(reported_by, WATCHED, TRAIN).out) == {subject, *dead}
+    assert set(aggregate_reports(reported_by, WATCHED, TRAIN).unreachable) == {subject, *dead}
 
 
 def test_unhealthy_observers_abstain_and_thresholds_shrink() -> None:
@@ -114,10 +114,10 @@ def test_unhealthy_observers_abstain_and_thresholds_shrink() -> None:
             )
             for number in range(6 - isolated)
         }
-        assert [number for number, found in reported_by.items() if subject in found.out] == list(
-            range(needed, 6 - isolated)
-        )
-    assert not aggregate_reports({}, WATCHED, TRAIN, watchers).out
+        assert [
+            number for number, found in reported_by.items() if subject in found.unreachable
+        ] == list(range(needed, 6 - isolated))
+    assert not aggregate_reports({}, WATCHED, TRAIN, watchers).unreachable
 
 
 def test_reports_about_self_and_unknown_nodes_are_ignored() -> None:
@@ -127,7 +127,7 @@ def test_reports_about_self_and_unknown_nodes_are_ignored() -> None:
 def test_two_nodes_have_one_observer_each() -> None:
     watched = observers(["a", "b"], TRAIN)
     assert watched == {"a": ("b",), "b": ("a",)}
-    assert set(aggregate_reports({"a": ["b"]}, watched, TRAIN).out) == {"b"}
+    assert set(aggregate_reports({"a": ["b"]}, watched, TRAIN).unreachable) == {"b"}
 
 
 @settings(max_examples=50)
@@ -135,5 +135,5 @@ def test_two_nodes_have_one_observer_each() -> None:
 def test_unreported_node_is_never_unreachable(reported_by: dict[str, set[str]]) -> None:
     found = aggregate_reports(reported_by, WATCHED, TRAIN)
     reported = {subject for subjects in reported_by.values() for subject in subjects}
-    assert set(found.out) | found.unstable <= reported
-    assert not set(found.out) & found.unstable
+    assert set(found.unreachable) | found.unstable <= reported
+    assert not set(found.unreachable) & found.unstable

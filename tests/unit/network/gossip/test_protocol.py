@@ -42,7 +42,7 @@ def test_crash_is_reported_within_timeout(seed: int, preset: object) -> None:
 
     def out() -> bool:
         reports = {name: node.observer.silent for name, node in net.nodes.items()}
-        return set(aggregate_reports(reports, watched, net.preset).out) == {"n3", "n4"}
+        return set(aggregate_reports(reports, watched, net.preset).unreachable) == {"n3", "n4"}
 
     assert net.until(out) <= net.preset.silence_timeout + 0.1
     net.until(net.agree, 15.0)
@@ -107,7 +107,7 @@ def test_failed_link_between_two_nodes_evicts_neither() -> None:
     watched = observers(net.nodes, TRAIN)
     assert not aggregate_reports(
         {n: g.observer.silent for n, g in net.nodes.items()}, watched, TRAIN
-    ).out
+    ).unreachable
 
 
 def test_restart_under_same_name_takes_effect_immediately() -> None:
@@ -216,12 +216,12 @@ def test_misaddressed_and_stale_packets_are_ignored() -> None:
     net.add_many(3)
     net.run(1.0)
     node = net.nodes["n0"]
-    node.transmit()
+    node.take_packets()
     node.on_packet(net.now, Packet("n1", 1, "n2", (Ping(1),)), address("n1"))
     node.on_packet(net.now, Packet("n0", 1, "n0", (Ping(1),)), address("n0"))
-    assert node.transmit() == []
+    assert node.take_packets() == []
     node.on_packet(net.now, Packet("n1", 0, "n0", (Ping(1),)), address("n1"))
-    [(_, reply)] = node.transmit()
+    [(_, reply)] = node.take_packets()
     assert reply.parts == ()
     assert [r.epoch for r in reply.updates] == [1]
 

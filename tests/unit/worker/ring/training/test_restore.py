@@ -19,7 +19,7 @@ def test_restore_waits_for_the_store_but_reports_damaged_checkpoints(
         (None, ()),
         CheckpointError("damaged"),
     ]
-    monkeypatch.setattr("reknit.checkpoint.restore.latest_state", Mock(side_effect=attempts))
+    monkeypatch.setattr("reknit.checkpoint.restore.open_latest", Mock(side_effect=attempts))
     monkeypatch.setattr(restore, "_RETRY_PAUSE", 0.0)
     errors: list[str] = []
     found = restore.wait_for_latest_state(
