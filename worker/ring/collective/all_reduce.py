@@ -132,7 +132,7 @@ class GradientChunkSource(Protocol):
     def wait(self, end: int, /) -> None:
         """Block until these bytes are ready or `partial` changes.
 
-        Raises the same errors as `ready`.
+        Raises the same errors as `take_ready_sums`.
         """
 
     def fileno(self) -> int:
