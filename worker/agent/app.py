@@ -74,11 +74,18 @@ from .decision.inputs import (
     Ticked,
 )
 from .decision.standbys import needs_standby
-from .decision.state import AgentState, Health, initial_state, next_incarnation
+from .decision.state import (
+    AgentConfig,
+    AgentState,
+    Health,
+    initial_state,
+    next_incarnation,
+)
 from .forkserver import Forkserver
 from .gossip_transport import GossipTransport
 from .group_saver import GroupSaver
 from .health_check import HealthCheck
+from .import_records import StandbyRole
 from .local_workers import LocalWorkers
 from .node_reporter import HeartbeatSources, NodeReporter
 from .node_resources import available_memory, worker_capacity
@@ -89,7 +96,7 @@ from .ranks import Ranks
 from .ring_saver import RingSaver
 from .saver import Saver
 from .snapshot_store import SnapshotStore
-from .standbys import AgentCallbacks, StandbyRole, Standbys
+from .standbys import AgentCallbacks, Standbys
 from .tracing import TracingPublisher
 from .worker_process import ForkedProcess, WorkerProcess, worker_spec
 
@@ -205,7 +212,7 @@ class Agent:
     def _create_standbys(self) -> Standbys:
         callbacks = AgentCallbacks(
             fork=self._fork_standby,
-            share=self._start_shared_forkserver,
+            start_forkserver=self._start_shared_forkserver,
             is_shared=functools.partial(self._forkserver.has_shared, ready=True),
             publish=self._publish_imports,
             report=self._report,
@@ -338,7 +345,10 @@ class Agent:
                     self._state = replace(self._state, joined_seq=received.seq)
                     bus.post(context.job, self._registration(bus, is_reregistration=True))
             case AgentJoined(
-                is_reregistration=True, node=context.node, host=context.host, pid=self._state.pid
+                is_reregistration=True,
+                node=context.node,
+                host=context.host,
+                pid=self._state.config.pid,
             ):
                 self._update_last_will(received.seq)
                 self._dispatch(Registered(received.seq, time.monotonic()))
@@ -702,7 +712,7 @@ class Agent:
 
     def _prepare_standbys(self, nodes: tuple[str, ...], workers: tuple[str, ...]) -> None:
         with suppress(UsageError):  # Starting the ranks reports that there are too few devices.
-            self._standbys.expect(self._ranks.roles(nodes, workers) or None)
+            self._standbys.plan_roles(self._ranks.roles(nodes, workers) or None)
 
     async def _fork_standby(
         self, worker: str, role: StandbyRole, plan: StandbyPlan
@@ -757,20 +767,22 @@ def _initial_state(context: AgentContext) -> AgentState:
         context.job,
         context.run,
         context.nproc,
-        grace=context.grace,
-        evict_grace=context.evict_grace,
-        host=context.host,
-        pid=os.getpid(),
+        AgentConfig(
+            grace=context.grace, evict_grace=context.evict_grace, host=context.host, pid=os.getpid()
+        ),
     )
     health = Health() if context.health_check else None
     return replace(
         state,
+        config=replace(
+            state.config,
+            node_rank=context.ranks.node_rank,
+            allow_remote=context.ranks.allow_remote_ranks,
+            unresponsive_timeout=context.unresponsive_timeout,
+            join_timeout=context.join_timeout,
+            failure_grace=context.failure_grace,
+        ),
         training_mode=context.mode,
-        node_rank=context.ranks.node_rank,
-        allow_remote=context.ranks.allow_remote_ranks,
-        unresponsive_timeout=context.unresponsive_timeout,
-        join_timeout=context.join_timeout,
-        failure_grace=context.failure_grace,
         health=health,
     )
 

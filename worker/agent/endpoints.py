@@ -45,9 +45,9 @@ def probe_response(state: AgentState, path: str) -> tuple[HTTPStatus, str]:
 
 
 def _takes_part(record: WorkerRecord) -> bool:
-    if record.phase != "alive" or record.leaving:
+    if record.phase != "alive" or record.participation.leaving:
         return False
-    return record.member or record.leasing
+    return record.participation.is_member or record.participation.leasing
 
 
 async def serve_probes(

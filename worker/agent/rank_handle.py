@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import enum
 import os
 import signal
 import socket
@@ -21,36 +22,122 @@ from .final_stall import FinalStall
 from .progress import RankProgress
 from .worker_process import WorkerProcess
 
+_OUTSIDE_LOOP = agent_channel.Looping(looping=False)
+
+
+class StopPhase(enum.Enum):
+    """The progress of the agent's request that a rank stop."""
+
+    NOT_REQUESTED = enum.auto()
+    DEFERRED = enum.auto()  # The signal waits until the rank has saved or left its loop.
+    SIGNALED = enum.auto()
+
+
+class RankStop:
+    """Chooses a rank's stop signal, and defers it while the rank saves its state.
+
+    Only `request` and `send_deferred_signal` send anything. The other methods record what the rank
+    has reported.
+    """
+
+    def __init__(self, channel: socket.socket) -> None:
+        self._channel = channel
+        self._phase = StopPhase.NOT_REQUESTED
+        # The agent's stop signal, or an external SIGTERM that the rank has handed back.
+        self._deferred_signal: int | None = None
+        self._loop = _OUTSIDE_LOOP  # The rank's latest report on `state.loop()`.
+        self._uses_sigkill = False
+        self._has_saved = False
+
+    @property
+    def phase(self) -> StopPhase:
+        """The current phase."""
+        return self._phase
+
+    @property
+    def is_looping(self) -> bool:
+        """Whether the script is in `state.loop()`, where it can save before it stops."""
+        return self._loop.looping
+
+    def request(
+        self,
+        running: WorkerProcess,
+        number: int,
+        message: agent_channel.StopRequested,
+        *,
+        graceful: bool,
+    ) -> None:
+        """Send the rank `message` if it can save, and otherwise the signal `number`."""
+        self._phase = StopPhase.DEFERRED
+        self._deferred_signal = number
+        if graceful and self.is_looping and not self._uses_sigkill:
+            with suppress(ConnectionError):
+                agent_channel.send(self._channel, message)
+        else:
+            self.send_deferred_signal(running)
+
+    def observe_loop(self, message: agent_channel.Looping) -> None:
+        """Record that the script has entered or left its loop."""
+        self._loop = message
+        if message.sigterm_pending and self._deferred_signal is None:
+            self._deferred_signal = signal.SIGTERM
+
+    def mark_saved(self) -> None:
+        """Record that the rank has saved, and waits for the signal and for `SignalSent`."""
+        self._has_saved = True
+
+    def use_sigkill(self) -> None:
+        """Replace the stop signal with SIGKILL, so that the script's handler cannot save."""
+        self._uses_sigkill = True
+
+    def send_deferred_signal(self, running: WorkerProcess) -> None:
+        """Send the deferred signal, if any, to the rank's process group.
+
+        SIGKILL directly follows a SIGTERM that would have ended the process without `State`.
+        """
+        number = self._deferred_signal
+        self._deferred_signal = None
+        if number is None:
+            return
+        if self._phase is StopPhase.DEFERRED:
+            self._phase = StopPhase.SIGNALED
+
+        if self._uses_sigkill:
+            number = signal.SIGKILL
+        else:
+            with suppress(OSError):
+                agent_channel.send(self._channel, agent_channel.Terminating())
+        try:
+            os.killpg(running.handle.pid, number)
+        except ProcessLookupError:  # The process has not created its group yet, or has exited.
+            running.signal(number)
+        if number == signal.SIGTERM and self._loop.replaces_sigterm:
+            # A rank that is blocked in a collective would not run the handler.
+            running.signal(signal.SIGKILL)
+        if self._has_saved:
+            with suppress(ConnectionError):
+                agent_channel.send(self._channel, agent_channel.SignalSent())
+
 
 @dataclasses.dataclass(slots=True)
 class RankProcess:
     """The agent's handle of one restart-mode process, which is either idle or running a rank.
 
-    `Ranks` updates the fields from the rank's control messages. To stop the rank, it sets
-    `stop_requested` and `deferred_signal`. It then calls `send_deferred_signal`, either immediately
-    or, in a graceful stop, once the rank has saved or left its loop.
-
     Attributes:
         channel: The control socket.
-        port: Reserved for the store of rank 0, or for TensorFlow's server.
+        reserved_socket: Reserved for the store of rank 0, or for TensorFlow's server.
         started_at: Monotonic time at which the script was started; None while the process is idle.
         progress: The latest periodic report.
         training: The rates and the idle time that are derived from the reports.
         error: The exception that the script raised before any stop request.
         unsaved_result: Why the final checkpoint is not durable.
         attached: The script uses `reknit.State`.
-        step_counter: The file descriptor of the step counter of `reknit.State`.
-        looping: The script is in `state.loop()`, and can save before it stops.
-        replaces_sigterm: `State` defers a SIGTERM that would otherwise end the process immediately.
-        awaits_kill: SIGKILL replaces the stop signal, so that the script's handler cannot save, for
-            example before a rollback.
+        step_counter_fd: The file descriptor of the step counter of `reknit.State`.
         is_saving: It is writing a final checkpoint.
-        ready_to_stop: It has saved, and waits for the signal.
-        deferred_signal: The stop signal, until it has been sent.
     """
 
     channel: socket.socket
-    port: socket.socket
+    reserved_socket: socket.socket
     incarnation: int
     started_at: float | None = None
     progress: Progress | None = None
@@ -59,35 +146,32 @@ class RankProcess:
     error: RankError | None = None
     replication_error: str | None = None
     unsaved_result: str | None = None
-    stop_requested: bool = False
     attached: bool = False
-    step_counter: int | None = None
-    looping: bool = False
-    replaces_sigterm: bool = False
-    awaits_kill: bool = False
+    step_counter_fd: int | None = None
     is_saving: bool = False
-    ready_to_stop: bool = False
-    deferred_signal: int | None = None
+    stop: RankStop = dataclasses.field(init=False)
+
+    def __post_init__(self) -> None:
+        self.stop = RankStop(self.channel)
 
     @property
     def address(self) -> str:
         """The address of the port that is reserved for this rank process, as ``host:port``."""
-        return join(*self.port.getsockname()[:2])
+        return join(*self.reserved_socket.getsockname()[:2])
 
     @property
     def stack(self) -> str:
         """The latest Python stack that the rank has reported, which may be empty."""
         return "" if self.progress is None else self.progress.stack
 
-    @property
-    def can_save(self) -> bool:
-        """Whether the rank may save its state before it stops."""
-        return self.looping and not self.awaits_kill
+    def observe_loop(self, message: agent_channel.Looping) -> None:
+        """Record that the script has entered or left `state.loop()`."""
+        self.stop.observe_loop(message)
+        self.training.observe_looping(time.monotonic(), looping=message.looping)
 
-    @property
-    def was_signaled(self) -> bool:
-        """Whether the stop signal has been sent."""
-        return self.stop_requested and self.deferred_signal is None
+    def end_loop(self) -> None:
+        """Record that the rank runs no further step, because it waits to be stopped."""
+        self.observe_loop(_OUTSIDE_LOOP)
 
     def observe_progress(self, progress: Progress, now: float) -> None:
         """Record a periodic report of the rank."""
@@ -104,7 +188,7 @@ class RankProcess:
         `NodeProgress`.
         """
         assert self.started_at is not None
-        self.training.observe_counter(step_counter.read(self.step_counter))
+        self.training.observe_counter(step_counter.read(self.step_counter_fd))
         stall = None if self.progress is None else self.progress.stall
         stall = self.training.with_idle_time(stall, time.monotonic(), stall_after)
         if stall is not None:
@@ -124,32 +208,9 @@ class RankProcess:
             saving_seconds=self.training.counter.saving_before,
         )
 
-    def send_deferred_signal(self, running: WorkerProcess) -> None:
-        """Send the stop signal to the rank's process group, if one is pending."""
-        number = self.deferred_signal
-        self.deferred_signal = None
-        if number is None:
-            return
-
-        if self.awaits_kill:
-            number = signal.SIGKILL
-        else:
-            with suppress(OSError):
-                agent_channel.send(self.channel, agent_channel.Terminating())
-        try:
-            os.killpg(running.handle.pid, number)
-        except ProcessLookupError:  # The process has not created its group yet, or has exited.
-            running.signal(number)
-        if number == signal.SIGTERM and self.replaces_sigterm:
-            # A rank that is blocked in a collective would not run the handler.
-            running.signal(signal.SIGKILL)
-        if self.ready_to_stop:
-            with suppress(ConnectionError):
-                agent_channel.send(self.channel, agent_channel.SignalSent())
-
     def close(self) -> None:
         """Close the control socket, the reserved port and the step counter."""
         self.channel.close()
-        self.port.close()
-        if self.step_counter is not None:
-            os.close(self.step_counter)
+        self.reserved_socket.close()
+        if self.step_counter_fd is not None:
+            os.close(self.step_counter_fd)

@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import os
-import signal
 import socket
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -23,7 +22,6 @@ from reknit.events import (
     CheckpointRequested,
     Event,
     JobSubmitted,
-    LastStepReported,
     NodeProgress,
     NumericalChecks,
     NumericalFaultReported,
@@ -52,17 +50,33 @@ from .decision.inputs import (
     RestartRequested,
     SnapshotsChanged,
 )
+from .import_records import StandbyRole
 from .progress import node_progress
-from .rank_handle import RankProcess
+from .rank_events import RankEvents
+from .rank_handle import RankProcess, StopPhase
 from .rank_output import STDIN, RankOutput
 from .rank_ports import RankPorts
 from .run_progress import RunProgress
 from .snapshot_store import SnapshotStore
-from .standbys import StandbyRole
 from .worker_process import WorkerProcess
 
-# One stack is not enough, because the rank that waits least may only be rank 0 in an evaluation.
+# The rank that waits least in collectives is the likeliest straggler. But rank 0 also waits least
+# while it evaluates alone, so a heartbeat includes the stack of the next candidate too.
 _STACKS_PER_HEARTBEAT = 2
+
+
+@dataclasses.dataclass(slots=True)
+class _Attempt:
+    """The latest attempt that this node has started. The defaults apply before the first one."""
+
+    events: RankEvents
+    spec: JobSubmitted
+    generation: int = 0
+    node_of_rank: Sequence[str] = ()
+    local_workers: Sequence[str] = ()  # In rank order.
+    numerical_checks: NumericalChecks = dataclasses.field(default_factory=NumericalChecks)
+    snapshot_spares: tuple[tuple[str, str], ...] = ()
+    is_resize_deferred: bool = False
 
 
 class Ranks:
@@ -110,15 +124,7 @@ class Ranks:
         self._servers: dict[str, ReductionServerJoined] = {}
         self._resume_tests: dict[str, agent_channel.ResumeTestProgress] = {}  # By worker.
 
-        # The latest attempt. `start` resets these values.
-        self._generation = 0
-        self._spec = JobSubmitted(run="", script="")
-        self._local_workers: list[str] = []  # In rank order.
-        self._node_of_rank: list[str] = []
-        self._numerical_checks = NumericalChecks()
-        self._snapshot_spares: tuple[tuple[str, str], ...] = ()
-        self._is_resize_deferred = False
-        self._posted_message_ids: set[str] = set()
+        self._attempt = _Attempt(RankEvents(context.run, 0, post), JobSubmitted(run="", script=""))
 
     def __contains__(self, worker: str) -> bool:
         return worker in self._processes
@@ -174,18 +180,18 @@ class Ranks:
 
     def _release_superseded(self, checkpoint_generation: int) -> None:
         """On a spare node, free the snapshots once a later attempt has committed a checkpoint."""
-        if self._context.mode == "restart" and checkpoint_generation > self._generation:
+        if self._context.mode == "restart" and checkpoint_generation > self._attempt.generation:
             for name in self._snapshots.paths():
                 self._snapshots.release(name)
 
     def _on_size_event(self, event: UsableSizesReported | SizeLimited) -> None:
-        if event.generation != self._generation:
+        if event.generation != self._attempt.generation:
             return
         if isinstance(event, UsableSizesReported):
-            if event.excludes(len(self._node_of_rank)):
+            if event.excludes(len(self._attempt.node_of_rank)):
                 self._use_sigkill_for_stop()
-        elif event.is_deferred != self._is_resize_deferred:
-            self._is_resize_deferred = event.is_deferred
+        elif event.is_deferred != self._attempt.is_resize_deferred:
+            self._attempt.is_resize_deferred = event.is_deferred
             self._send_to_attached(agent_channel.ResizeDeferred(event.is_deferred))
 
     def _on_server_event(self, event: ReductionServerJoined | ReductionServerLeft) -> None:
@@ -198,7 +204,7 @@ class Ranks:
     @property
     def generation(self) -> int:
         """The generation of the latest attempt that this node has started."""
-        return self._generation
+        return self._attempt.generation
 
     def use_event_log(self, event_log: str) -> None:
         """Set the event log on whose behalf the ranks commit checkpoints."""
@@ -231,7 +237,7 @@ class Ranks:
         master = self._processes.get(world.members[0].worker)
         if master is None:
             return None
-        return master.port.dup()
+        return master.reserved_socket.dup()
 
     def start(self, world: WorldChanged, spec: JobSubmitted, *, keep_ports: bool) -> None:
         """Start the training script in this node's idle rank processes.
@@ -246,19 +252,20 @@ class Ranks:
             UsageError: If the launch options cannot be applied to a rank.
             OSError: If the log directory could not be created.
         """
-        self._generation = world.generation
-        self._spec = spec
-        self._node_of_rank = [member.node for member in world.members]
-        self._numerical_checks = world.numerical_checks
-        self._snapshot_spares = world.snapshot_spares
-        self._is_resize_deferred = False
-        self._posted_message_ids.clear()
-
-        ranks = [rank for rank, node in enumerate(self._node_of_rank) if node == self._context.node]
-        self._local_workers = [world.members[rank].worker for rank in ranks]
+        node_of_rank = [member.node for member in world.members]
+        ranks = [rank for rank, node in enumerate(node_of_rank) if node == self._context.node]
+        self._attempt = _Attempt(
+            events=RankEvents(self._context.run, world.generation, self._post),
+            spec=spec,
+            generation=world.generation,
+            node_of_rank=node_of_rank,
+            local_workers=[world.members[rank].worker for rank in ranks],
+            numerical_checks=world.numerical_checks,
+            snapshot_spares=world.snapshot_spares,
+        )
         if not keep_ports:
-            for worker in self._local_workers:
-                self._processes[worker].port.close()
+            for worker in self._attempt.local_workers:
+                self._processes[worker].reserved_socket.close()
             if not uses_agent_store(world):
                 self.ports.release_master_port()
         for local_rank, rank in enumerate(ranks):
@@ -281,7 +288,7 @@ class Ranks:
             local_rank=local_rank,
             streams=streams,
             stall_after=self._stall_after,
-            require_hang_detection=self._spec.require_hang_detection,
+            require_hang_detection=self._attempt.spec.require_hang_detection,
             cpus=numa_binding.cpus_of(self._cpus_by_gpu, local_rank),
         )
 
@@ -295,9 +302,9 @@ class Ranks:
     def _stall_after(self) -> float:
         # Reporting a stall is slow, so a rank waits for half of the shortest hang timeout before it
         # reports one.
-        timeout = self._spec.hang_alert_after
-        if self._spec.stuck_after:
-            timeout = min(timeout, self._spec.stuck_after)
+        timeout = self._attempt.spec.hang_alert_after
+        if self._attempt.spec.stuck_after:
+            timeout = min(timeout, self._attempt.spec.stuck_after)
         return timeout / 2
 
     def stop(
@@ -314,14 +321,8 @@ class Ranks:
         """
         self._receive_all(worker)
         process = self._processes[worker]
-        process.stop_requested = True
         process.final_stall.freeze(time.monotonic())
-        process.deferred_signal = number
-        if graceful and process.can_save:
-            with suppress(ConnectionError):
-                agent_channel.send(process.channel, request)
-        else:
-            self._send_deferred_signal(worker)
+        process.stop.request(self._running[worker], number, request, graceful=graceful)
 
     def send_deferred_signals(self) -> None:
         """Send the stop signals that were deferred to let the ranks save their state.
@@ -332,16 +333,16 @@ class Ranks:
             self._send_deferred_signal(worker)
 
     def _send_deferred_signal(self, worker: str) -> None:
-        self._processes[worker].send_deferred_signal(self._running[worker])
+        self._processes[worker].stop.send_deferred_signal(self._running[worker])
 
     def on_exit(self, exited: Exited) -> Exited:
         """Remove a rank process that has exited, and add its error and last step to ``exited``."""
         self._receive_all(exited.worker)
-        counter = step_counter.read(self._processes[exited.worker].step_counter)
+        counter = step_counter.read(self._processes[exited.worker].step_counter_fd)
         process = self._remove(exited.worker)
         has_completed = exited.code == 0 and process.started_at is not None
         if has_completed and not process.attached:
-            for flag in _flags_that_need_state(self._spec):
+            for flag in _flags_that_need_state(self._attempt.spec):
                 self.output.warn_once(
                     f"{flag} had no effect, because the script has not run a loop of reknit.State"
                 )
@@ -353,17 +354,7 @@ class Ranks:
             step = counter.step
             idle_seconds = exited.now - counter.step_at
         if process.started_at is not None:
-            report = LastStepReported(
-                self._context.run,
-                self._generation,
-                step,
-                idle_seconds,
-                counter.saving_before,
-                counter.saving_after,
-            )
-            self._post_once(
-                report, f"last-step-{report.run}-{report.generation}-{step}-{idle_seconds is None}"
-            )
+            self._attempt.events.publish_last_step(step, idle_seconds, counter)
         process.training.observe_counter(counter)
         lifetime = 0.0 if process.started_at is None else exited.now - process.started_at
         return dataclasses.replace(
@@ -406,12 +397,12 @@ class Ranks:
     def progress(self) -> NodeProgress | None:
         """Return the step and the metrics of the running ranks, or None if no rank is running."""
         running = []
-        for worker in self._local_workers:
+        for worker in self._attempt.local_workers:
             process = self._processes.get(worker)
             if process is not None and process.started_at is not None:
                 running.append(process)
         if running:
-            running[0].training.observe_counter(step_counter.read(running[0].step_counter))
+            running[0].training.observe_counter(step_counter.read(running[0].step_counter_fd))
         return node_progress([process.training for process in running])
 
     def _waits(self) -> dict[str, Waits]:
@@ -460,17 +451,17 @@ class Ranks:
                 process.observe_progress(message, time.monotonic())
                 # Only a report after the signal counts, because the rank may have left the
                 # collective since its previous report.
-                if message.blocked and process.was_signaled:
+                if message.blocked and process.stop.phase is StopPhase.SIGNALED:
                     self._dispatch_soon(Blocked(worker, time.monotonic()))
             case agent_channel.FeatureDisabled(warning=warning):
                 self.output.warn_once(warning)
-            case agent_channel.Raised() if not process.stop_requested:
+            case agent_channel.Raised() if process.stop.phase is StopPhase.NOT_REQUESTED:
                 process.error = message.error
                 process.final_stall.freeze(time.monotonic())
             case agent_channel.Connecting():
                 self._dispatch_soon(RankConnecting(worker, time.monotonic()))
             case agent_channel.Attach():
-                process.step_counter = descriptors[0]
+                process.step_counter_fd = descriptors[0]
                 self._attach(worker)
             case agent_channel.HoldFile(name=name):
                 self._snapshots.hold(name, descriptors[0])
@@ -490,113 +481,63 @@ class Ranks:
                 process.replication_error = message.error
             case agent_channel.ResultChanged():
                 process.unsaved_result = message.error
-            case agent_channel.SizesRestricted():
-                self._report_sizes(worker, message)
             case agent_channel.ResizeAllowed():
                 self._dispatch_soon(
                     RestartRequested("the world size can now change", time.monotonic())
                 )
-            case agent_channel.FaultFound():
-                self._report_fault(message)
-            case agent_channel.ResumeTestProgress() as progress:
-                self._advance_resume_test(worker, progress)
-            case agent_channel.Looping():
-                self._set_looping(worker, message)
-            case agent_channel.ReadyToStop():
-                process.ready_to_stop = True
-                self._set_looping(worker, agent_channel.Looping(looping=False))
             case _:
-                self._publish_event_of(message)
+                self._handle_stop_message(worker, message)
 
-    def _publish_event_of(self, message: agent_channel.Message) -> None:
-        """Publish the event that a rank's message carries, if any."""
-        match message:
-            case agent_channel.CheckpointEnded(event=ended):
-                message_id = f"{ended.checkpoint}-{type(ended).__name__}"
-            case agent_channel.SpikesChanged(event=changed):
-                spikes = "-".join(f"{spike.step}-{spike.has_recovered}" for spike in changed.spikes)
-                message_id = f"spikes-{changed.run}-{self._generation}-{spikes}"
-            case agent_channel.ResumeCompared(event=checked):
-                message_id = f"resume-{checked.run}-{checked.generation}"
-            case agent_channel.MilestonePassed(event=reached):
-                message_id = f"milestone-{reached.run}-{reached.generation}-{reached.milestone}"
-            case agent_channel.HistoryDecided(event=decided):
-                message_id = f"history-{decided.run}-{decided.request.id}-{self._generation}"
-            case agent_channel.ServersSelected():
-                message_id = f"servers-{self._generation}-{time.monotonic_ns()}"
-            case _:
-                return
-        self._post(Post(message.event, message_id))
-
-    def _set_looping(self, worker: str, message: agent_channel.Looping) -> None:
-        """Record whether a rank is in its loop. Outside it, the stop signal is not deferred."""
+    def _handle_stop_message(self, worker: str, message: agent_channel.Message) -> None:
+        """Handle the messages that can cause a stop signal. Any other one may carry an event."""
         process = self._processes[worker]
-        process.looping = message.looping
-        process.replaces_sigterm = message.replaces_sigterm
-        process.training.observe_looping(time.monotonic(), looping=message.looping)
-        if message.sigterm_pending and process.deferred_signal is None:
-            process.deferred_signal = signal.SIGTERM
-        if not process.looping:
-            self._send_deferred_signal(worker)
+        events = self._attempt.events
+        match message:
+            case agent_channel.Looping():
+                process.observe_loop(message)
+                if not message.looping:
+                    self._send_deferred_signal(worker)
+            case agent_channel.ReadyToStop():
+                process.stop.mark_saved()
+                process.end_loop()
+                self._send_deferred_signal(worker)
+            case agent_channel.ResumeTestProgress():
+                self._resume_tests[worker] = message
+                if message.running is not None:
+                    process.stop.use_sigkill()
+                    process.end_loop()
+                    self._send_deferred_signal(worker)
+                    self._dispatch_soon(
+                        RestartRequested("--test-resume repeats some steps", time.monotonic())
+                    )
+            case agent_channel.SizesRestricted():
+                events.publish_sizes(message, is_rank_zero=self._is_rank_zero(worker))
+                if message.ends_attempt:
+                    self._use_sigkill_for_stop()
+            case agent_channel.FaultFound():
+                if (
+                    report := events.publish_fault(message, self._attempt.node_of_rank)
+                ) is not None:
+                    self._prepare_rollback(report)
+            case _:
+                events.forward(message)
 
-    def _advance_resume_test(self, worker: str, progress: agent_channel.ResumeTestProgress) -> None:
-        """Keep the test's progress for the next attempt, and restart if a test is running."""
-        self._resume_tests[worker] = progress
-        if progress.running is not None:
-            self._processes[worker].awaits_kill = True
-            self._set_looping(worker, agent_channel.Looping(looping=False))
-            self._dispatch_soon(
-                RestartRequested("--test-resume repeats some steps", time.monotonic())
-            )
-
-    def _report_sizes(self, worker: str, message: agent_channel.SizesRestricted) -> None:
-        """Publish the report of rank 0, or of a stopped rank, for which rank 0 may be waiting."""
-        report = UsableSizesReported(
-            self._context.run, self._generation, message.source, message.usable
+    def _is_rank_zero(self, worker: str) -> bool:
+        return (
+            self._attempt.node_of_rank[0] == self._context.node
+            and worker == self._attempt.local_workers[0]
         )
-        message_id = f"sizes-{report.run}-{report.generation}"
-        is_rank_zero = (
-            self._node_of_rank[0] == self._context.node and worker == self._local_workers[0]
-        )
-        if message.ends_attempt:
-            # The broker stores only the first message with this ID.
-            self._post(Post(report, message_id))
-            self._use_sigkill_for_stop()
-        elif is_rank_zero:
-            self._post(Post(report, f"{message_id}-{time.monotonic_ns()}"))
-
-    def _report_fault(self, message: agent_channel.FaultFound) -> None:
-        fault = message.fault
-        if fault.rank is not None and fault.node is None:
-            fault = msgspec.structs.replace(fault, node=self._node_of_rank[fault.rank])
-        report = NumericalFaultReported(self._context.run, self._generation, message.outcome, fault)
-        message_id = (
-            f"fault-{report.run}-{report.generation}-{report.outcome}-{fault.kind}-{fault.step}"
-        )
-        if self._post_once(report, message_id):
-            self._prepare_rollback(report)
-
-    def _post_once(self, report: Event, message_id: str) -> bool:
-        """Publish a report that many ranks make.
-
-        Return False if another rank of this node has already made it.
-        """
-        if message_id in self._posted_message_ids:
-            return False
-        self._posted_message_ids.add(message_id)
-        self._post(Post(report, message_id))
-        return True
 
     def _prepare_rollback(self, report: NumericalFaultReported) -> None:
         """Stop ranks that have a suspect state with SIGKILL, so that they cannot save it."""
-        if report.ends_attempt and report.generation == self._generation:
+        if report.ends_attempt and report.generation == self._attempt.generation:
             self._use_sigkill_for_stop()
 
     def _use_sigkill_for_stop(self) -> None:
         """Replace the stop signal of all started ranks with SIGKILL, and send it if pending."""
         for worker, process in self._processes.items():
             if process.started_at is not None:
-                process.awaits_kill = True
+                process.stop.use_sigkill()
                 self._send_deferred_signal(worker)
 
     def _dispatch_soon(self, trigger: Input) -> None:
@@ -606,33 +547,33 @@ class Ranks:
     def attachment(self) -> agent_channel.Attached:
         """Return this node's snapshot files and checkpoint settings, for a rank or a saver."""
         return agent_channel.Attached(
-            generation=self._generation,
+            generation=self._attempt.generation,
             files=self._snapshots.paths(),
             address=self._snapshots.listen(),
-            checkpoint_steps=self._spec.checkpoint_every_steps,
-            checkpoint_seconds=self._spec.checkpoint_every_seconds,
+            checkpoint_steps=self._attempt.spec.checkpoint_every_steps,
+            checkpoint_seconds=self._attempt.spec.checkpoint_every_seconds,
             servers=tuple(self._servers.values()),
-            on_resume_mismatch=self._spec.on_resume_mismatch,
-            test_resume=self._spec.test_resume,
+            on_resume_mismatch=self._attempt.spec.on_resume_mismatch,
+            test_resume=self._attempt.spec.test_resume,
             reached_step=self._run_progress.reached_step,
             event_log=self._event_log,
             latest_checkpoint=self._run_progress.latest_checkpoint,
             history=self._run_progress.history,
-            test_resume_at=self._spec.test_resume_at or None,
-            allow_dataset_change=self._spec.allow_dataset_change,
-            on_numerical_fault=self._spec.on_numerical_fault,
-            numerical_checks=self._numerical_checks,
+            test_resume_at=self._attempt.spec.test_resume_at or None,
+            allow_dataset_change=self._attempt.spec.allow_dataset_change,
+            on_numerical_fault=self._attempt.spec.on_numerical_fault,
+            numerical_checks=self._attempt.numerical_checks,
         )
 
     def _attach(self, worker: str) -> None:
         progress = self._resume_tests.get(worker, agent_channel.ResumeTestProgress())
         attached = msgspec.structs.replace(
-            self.attachment(), resume_tests=progress, snapshot_spares=self._snapshot_spares
+            self.attachment(), resume_tests=progress, snapshot_spares=self._attempt.snapshot_spares
         )
         self._processes[worker].attached = True
         with suppress(ConnectionError):
             agent_channel.send(self._processes[worker].channel, attached)
-            if self._is_resize_deferred:
+            if self._attempt.is_resize_deferred:
                 agent_channel.send(
                     self._processes[worker].channel, agent_channel.ResizeDeferred(is_deferred=True)
                 )

@@ -1,10 +1,9 @@
-"""Keeps a standby process for each worker of a node, and records what the standbys must import."""
+"""Keeps a standby process for each worker of a node."""
 
 from __future__ import annotations
 
 import asyncio
 import dataclasses
-import functools
 import os
 import signal
 import socket
@@ -22,27 +21,13 @@ from reknit.worker.process.preloading.standby import StandbyPlan
 
 from . import procfs
 from .decision.standbys import has_memory_for, is_memory_low
+from .import_records import ImportRecords, Recording, StandbyRole
 from .worker_process import ForkedProcess
 
 _RETRY_SECONDS = 5.0
 """Seconds until a standby that has died is replaced, because whatever killed it may still be at
 work.
 """
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class StandbyRole:
-    """What a process may already know about its place in the job when it imports packages.
-
-    Attributes:
-        environment: The variables of a rank.
-        device: The device of a ring worker.
-        cpus: The CPUs of `--numa-binding`.
-    """
-
-    environment: Mapping[str, str] = dataclasses.field(default_factory=dict)
-    device: int = 0
-    cpus: tuple[int, ...] = ()
 
 
 @dataclasses.dataclass(slots=True)
@@ -52,27 +37,20 @@ class _Standby:
     is_ready: bool = False
 
 
-@dataclasses.dataclass(slots=True)
-class _Recording:
-    role: StandbyRole
-    record: ImportRecord
-    has_started_up: bool = False
-
-
 @dataclasses.dataclass(frozen=True, slots=True)
 class AgentCallbacks:
     """What :class:`Standbys` needs from the agent.
 
     Attributes:
         fork: Forks a standby for a worker.
-        share: Starts a forkserver with these modules, unless one exists.
+        start_forkserver: Starts a forkserver with these modules, unless one exists.
         is_shared: Whether that forkserver is ready.
         publish: Publishes an event.
         report: Prints a message on the console.
     """
 
     fork: Callable[[str, StandbyRole, StandbyPlan], Awaitable[ForkedProcess]]
-    share: Callable[[tuple[str, ...]], None]
+    start_forkserver: Callable[[tuple[str, ...]], None]
     is_shared: Callable[[tuple[str, ...]], bool]
     publish: Callable[[Event], None]
     report: Callable[[str], None]
@@ -82,7 +60,7 @@ class Standbys:
     """The standby processes of one node.
 
     Each worker's standby is prepared for the role that the worker has now, or for one that
-    :meth:`expect` has named.
+    :meth:`plan_roles` has named.
 
     A standby is an idle process that has already imported the script's packages. The agent calls
     :meth:`start_recording` when a script starts, :meth:`maintain` periodically, and :meth:`take`
@@ -97,11 +75,7 @@ class Standbys:
         self._agent = agent
 
         # What the script imports.
-        self._recordings: dict[str, _Recording] = {}  # By local worker.
-        # What the records that nodes have published have in common.
-        self._published_record: ImportRecord | None = None
-        self._common_cache: ImportRecord | None = None  # The result of `_common_record`.
-        self._common_cache_key: list[ImportRecord | None] = [None]
+        self._records = ImportRecords()
         self._failed_modules: set[str] = set()  # The modules that a standby could not import.
         self._should_publish = False  # Whether this node publishes its record for other nodes.
         self._has_published = False
@@ -116,9 +90,14 @@ class Standbys:
         self._has_announced = False  # Whether the console has shown that restarts will be fast.
         self._started_at = time.monotonic()
         runs_python = not context.ranks.no_python and not os.environ.get("PYTHON_EXEC")
-        self.status: StandbyStatus = "off"
+        self._status: StandbyStatus = "off"
         if context.preload and runs_python:
-            self.status = "preparing"
+            self._status = "preparing"
+
+    @property
+    def status(self) -> StandbyStatus:
+        """Whether the standbys are being prepared, are ready, or are turned off."""
+        return self._status
 
     @property
     def shared_modules(self) -> tuple[str, ...]:
@@ -129,16 +108,16 @@ class Standbys:
         # Libraries size their thread pools when they are loaded.
         if self._context.ranks.numa_binding != "off":
             return ()
-        common = self._common_record()
+        common = self._records.common()
         if common is None:
             return ()
         return record.shared_modules(common)
 
     @property
     def depends_on_rank(self) -> bool:
-        """Whether a change of the ranks slows a restart down unless :meth:`expect` precedes it."""
-        common = self._common_record()
-        if self.status == "off" or common is None:
+        """Whether a change of the ranks slows a restart down without :meth:`plan_roles`."""
+        common = self._records.common()
+        if self._status == "off" or common is None:
             return False
         return record.may_read_rank(self._standby_imports(common))
 
@@ -152,12 +131,9 @@ class Standbys:
                     self._adopt(msgpack_codec.decode(event.imports, ImportRecord))
 
     def _adopt(self, published: ImportRecord) -> None:
-        if self._published_record is None:
-            self._published_record = published
-        else:
-            self._published_record = record.common(self._published_record, published)
-        if not self._recordings:  # Otherwise the local records may still be growing.
-            self._agent.share(self.shared_modules)
+        self._records.adopt(published)
+        if not self._records.has_local_recordings:  # Local records may still be growing.
+            self._agent.start_forkserver(self.shared_modules)
 
     def start_recording(
         self, worker: str, role: StandbyRole, connection: socket.socket, *, publish: bool = False
@@ -172,13 +148,12 @@ class Standbys:
             connection: The worker's import channel.
             publish: Whether this node publishes the script's imports for the other nodes.
         """
-        recording = _Recording(role, self._record_for(worker, role))
-        self._recordings[worker] = recording
+        recording = self._records.start_recording(worker, role)
         self._roles[worker] = role
         self._planned_roles = None
         self._should_publish |= publish
-        if self.status == "ready":
-            self.status = "preparing"
+        if self._status == "ready":
+            self._status = "preparing"
         # Messages may still be waiting when the process has been reaped.
         connection = connection.dup()
         asyncio.get_running_loop().add_reader(
@@ -189,11 +164,11 @@ class Standbys:
         """Forget the workers that no longer have a role. :meth:`maintain` stops their standbys."""
         self._roles = {worker: role for worker, role in self._roles.items() if has_role(worker)}
 
-    def expect(self, roles: Mapping[str, StandbyRole] | None) -> None:
+    def plan_roles(self, roles: Mapping[str, StandbyRole] | None) -> None:
         """Prepare standbys for the roles of a planned resize, or with None for the current ones."""
-        if roles != self._planned_roles and self.status != "off":
+        if roles != self._planned_roles and self._status != "off":
             self._planned_roles = roles
-            self.status = "preparing"
+            self._status = "preparing"
 
     def take(self, worker: str, device: int | None) -> ForkedProcess | None:
         """Hand over a worker's standby, even if it is still importing.
@@ -216,33 +191,36 @@ class Standbys:
         return self._standbys.pop(worker).process
 
     async def maintain(self, measure_free_bytes: Callable[[], int], total_bytes: int) -> None:
-        """Start and stop standbys as needed, and update :attr:`status`."""
-        if self.status == "off":
+        """Start and stop standbys as needed, and update :attr:`status`.
+
+        Cancel a running call before :meth:`close`, because it would complete its fork.
+        """
+        if self._status == "off":
             return
         roles = self._roles if self._planned_roles is None else self._planned_roles
         self._discard_outdated(roles)
         if not self._can_start_standbys():
-            self.status = "preparing"
+            self._status = "preparing"
             return
 
         self._publish()
-        self._agent.share(self.shared_modules)
+        self._agent.start_forkserver(self.shared_modules)
         missing = self._missing_standbys(roles)
         free_bytes = measure_free_bytes()
         if self._lacks_memory(missing, free_bytes, total_bytes):
             self._turn_off(free_bytes)
             return
         if not self._agent.is_shared(self.shared_modules):
-            self.status = "preparing"
+            self._status = "preparing"
             return
 
         if time.monotonic() >= self._retry_at:
             for worker, imports in missing.items():
                 await self._start(worker, roles[worker], imports)
         if missing or not all(standby.is_ready for standby in self._standbys.values()):
-            self.status = "preparing"
+            self._status = "preparing"
         else:
-            self.status = "ready"
+            self._status = "ready"
             self._announce_once()
 
     def _discard_outdated(self, roles: Mapping[str, StandbyRole]) -> None:
@@ -260,16 +238,16 @@ class Standbys:
             return False
         if self._planned_roles is None and not self._have_workers_started_up():
             return False
-        return self._common_record() is not None
+        return self._records.common() is not None
 
     def _have_workers_started_up(self) -> bool:
-        return all(self._recordings[worker].has_started_up for worker in self._roles)
+        return self._records.have_started_up(self._roles)
 
     def _missing_standbys(self, roles: Mapping[str, StandbyRole]) -> dict[str, tuple[Import, ...]]:
         """Return the imports of each standby that should be started, by worker."""
         missing = {}
         for worker, role in roles.items():
-            imports = self._standby_imports(self._record_for(worker, role))
+            imports = self._standby_imports(self._records.record_for(worker, role))
             if imports and worker not in self._standbys:
                 missing[worker] = imports
         return missing
@@ -294,57 +272,22 @@ class Standbys:
 
     def close(self) -> None:
         """Stop all standbys, and start no more."""
-        self.status = "off"
+        self._status = "off"
         for worker in list(self._standbys):
             self._discard(worker)
 
     def _reset(self) -> None:
-        """Forget all records, because the script or its packages may have changed."""
+        """Forget all records, because the script or its packages may have changed.
+
+        The next :meth:`maintain` updates the status.
+        """
         for worker in list(self._standbys):
             self._discard(worker)
-        self._recordings = {}
+        self._records = ImportRecords()
         self._roles = {}
         self._planned_roles = None
-        self._published_record = None
-        self._common_cache = None
-        self._common_cache_key = [None]
         self._failed_modules = set()
         self._has_published = False
-
-    def _common_record(self) -> ImportRecord | None:
-        """Return what all ranks import.
-
-        The agent needs it several times per second, so the result is cached.
-
-        The initial cache key, ``[None]``, equals the sources while there are no records.
-        """
-        sources = [
-            self._published_record,
-            *(recording.record for recording in self._recordings.values()),
-        ]
-        if sources != self._common_cache_key:
-            records = [
-                record.for_any_rank(recording.record) for recording in self._recordings.values()
-            ]
-            if self._published_record is not None:
-                records.append(self._published_record)
-            self._common_cache = functools.reduce(record.common, records)
-            self._common_cache_key = sources
-        return self._common_cache
-
-    def _record_for(self, worker: str, role: StandbyRole) -> ImportRecord:
-        """Return the most specific record that is valid for a worker in a role."""
-        if worker in self._recordings:
-            recording = self._recordings[worker]
-            if recording.role == role:
-                return recording.record
-            return record.for_any_rank(recording.record)
-        if self._published_record is not None:
-            return self._published_record
-        for recording in self._recordings.values():
-            if recording.has_started_up:
-                return record.for_any_rank(recording.record)
-        return ImportRecord()
 
     def _standby_imports(self, recorded: ImportRecord) -> tuple[Import, ...]:
         """Return the recorded imports that a standby has to perform itself."""
@@ -360,7 +303,7 @@ class Standbys:
         # last for the run.
         if not self._roles or not self._have_workers_started_up():
             return
-        common = self._common_record()
+        common = self._records.common()
         if common is not None:
             self._has_published = True
             self._agent.publish(
@@ -415,14 +358,14 @@ class Standbys:
                 f"{error}"
             )
 
-    def _receive_imports(self, recording: _Recording, connection: socket.socket) -> None:
+    def _receive_imports(self, recording: Recording, connection: socket.socket) -> None:
         match channel.receive(connection):
             case channel.ModulesInherited(modules=modules):
                 recording.record = record.extend(recording.record, shared=modules)
             case channel.Imported(recorded=entry):
                 recording.record = record.extend(recording.record, [entry])
             case channel.ImportingTorch():
-                self._agent.share(record.TORCH)
+                self._agent.start_forkserver(record.TORCH)
             # The standby was activated while it was importing.
             case channel.ImportFailed(module=module, error=error):
                 self._note_failure(module, error)

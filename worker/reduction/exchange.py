@@ -9,13 +9,15 @@
 
 The caller then adds `transfer.chunks_of(failed)` again, through the remaining servers or without
 any.
+
+A *term* is the sum of some consecutive slots, which a worker uploads as one operand. A *round* is
+one server's share of a transfer: it adds the terms of each of its chunks, and returns the sums.
 """
 
 from __future__ import annotations
 
+import dataclasses
 import functools
-import math
-import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
@@ -28,7 +30,7 @@ from reknit.events import ReductionSelected
 from reknit.network.reduction.block_sum import Blocks
 from reknit.network.reduction.rounds import Round, Term
 
-from . import plan
+from . import bandwidth_probe, plan
 from .flat_layout import BufferChunk, Section, Shape
 from .link_monitor import LinkMonitor
 from .plan import (
@@ -41,9 +43,6 @@ from .plan import (
     WorkerOffer,
 )
 from .pool import ServerConnection, ServerPool
-
-_PROBE_BYTES = (1 << 20, 4 << 20, 16 << 20)
-_PROBE_SECONDS = 0.1  # A probe is repeated with the next size until it takes this long.
 
 
 class PeerCollectives(Protocol):
@@ -68,8 +67,23 @@ class _ChunkPosition(NamedTuple):
 
     connection: ServerConnection
     piece: int  # The chunk's index in its round.
-    preceding_sums: int
-    window: int
+    preceding_sums: int  # The number of sums that the connection delivers before this chunk's.
+    window: int  # The number of chunks that may be uploaded while their sums are outstanding.
+
+    @property
+    def upload_after(self) -> int:
+        """The number of sums that must arrive first: 6 for the tenth chunk and a window of 4."""
+        return self.preceding_sums + 1 - self.window
+
+
+@dataclasses.dataclass(slots=True)
+class _WorkerGroup:
+    """The state that lasts as long as one group of workers."""
+
+    peers: PeerCollectives
+    monitor: LinkMonitor
+    # The number of transfers with this group, which also numbers the rounds on the servers.
+    num_transfers: int = 0
 
 
 class ServerTransfer:
@@ -127,9 +141,9 @@ class ServerTransfer:
         This does not block.
         """
         for term in terms:
-            connection, piece, preceding_sums, window = self._positions[chunk]
-            connection.upload(
-                self._round_number, piece, term.data, after=preceding_sums + 1 - window
+            position = self._positions[chunk]
+            position.connection.upload(
+                self._round_number, position.piece, term.data, after=position.upload_after
             )
 
     def wait(self, chunk: BufferChunk, timeout: float | None = None) -> bool:
@@ -137,11 +151,11 @@ class ServerTransfer:
 
         Returns:
             False if the chunk's server has failed, or has not sent the sum within `timeout`
-            seconds.
+            seconds. A timeout closes the connection, so that a late sum cannot change the result.
         """
         assert self.role.downloads
         connection, _, preceding_sums, _ = self._positions[chunk]
-        connection.awaited = preceding_sums + 1
+        connection.wake_after(preceding_sums + 1)
 
         def is_settled() -> bool:
             return connection.received > preceding_sums or connection.closed.is_set()
@@ -181,20 +195,17 @@ class ServerExchange:
         self._pool = pool
         self._report = report
         self._automatic = context.reduction == "auto"
-        self._peers: PeerCollectives | None = None
-        self._monitor: LinkMonitor | None = None
+        self._current_group: _WorkerGroup | None = None  # Set by `use`.
         self._offers: Sequence[WorkerOffer] = ()
         self._workload = ReductionWorkload(gradient_bytes=0, block_size=1, in_ring=False)
         # This worker's connections to the servers that all workers could use at the latest
-        # agreement, or None if an agreement is due regardless of the connections.
-        self._agreed_connections: dict[str, ServerConnection] | None = (
-            {} if self._automatic else None
-        )
+        # agreement.
+        self._agreed_connections: dict[str, ServerConnection] = {}
+        # Whether an agreement is due regardless of the connections.
+        self._needs_agreement = not self._automatic
         self._probe_results: dict[str, ProbeResult] = {}
         # The selected and the available servers in the latest report.
         self._reported_servers: tuple[frozenset[str], frozenset[str]] | None = None
-        # The number of transfers with this group, which also numbers the rounds on the servers.
-        self._num_transfers = 0
         # True from the start of a transfer until the next `agree`, `confirm` or `cancel`.
         self._in_flight = False
 
@@ -203,20 +214,26 @@ class ServerExchange:
 
         `monitor` ends all waits for servers if that group breaks.
         """
-        if self._monitor is not None:
-            self._monitor.close()
-        self._peers = peers
-        self._monitor = monitor
-        self._pool.wake = monitor.wake
+        if self._current_group is not None:
+            self._current_group.monitor.close()
+        self._current_group = _WorkerGroup(peers, monitor)
+        self._pool.set_wake_callback(monitor.wake)
         self.shares = {}
-        self._num_transfers = 0
         # The new group must agree again, unless there were no servers to agree on.
         if self._agreed_connections:
-            self._agreed_connections = None
+            self._agreed_connections = {}
+            self._needs_agreement = True
+
+    @property
+    def _group(self) -> _WorkerGroup:
+        assert self._current_group is not None
+        return self._current_group
 
     @property
     def is_outdated(self) -> bool:
-        """Whether this worker's connections have changed since the latest agreement."""
+        """Whether an agreement is due, for example because this worker's connections changed."""
+        if self._needs_agreement:
+            return True
         return self._pool.usable() != self._agreed_connections or bool(self._pool.draining())
 
     @property
@@ -238,7 +255,6 @@ class ServerExchange:
             failed: The servers that have failed for this worker. They are not used before the next
                 agreement.
         """
-        assert self._peers is not None
         context = self._context
         draining = self._pool.draining()
         connections = self._pool.usable()
@@ -255,7 +271,7 @@ class ServerExchange:
             measured=self._probe_results,
             failed=frozenset(failed),
         )
-        self._offers = self._peers.all_gather(offer, WorkerOffer)
+        self._offers = self._group.peers.all_gather(offer, WorkerOffer)
         self._workload = workload
         self.slots = slots
 
@@ -270,6 +286,7 @@ class ServerExchange:
         self._agreed_connections = {
             name: connections[name] for name in plan.common_servers(self._offers)
         }
+        self._needs_agreement = False
         self._probe_results = plan.merge_measurements(self._offers)
         choice = self._choose(list(self._agreed_connections))
         self.shares = choice.shares
@@ -282,8 +299,7 @@ class ServerExchange:
         All workers call this together. If it returns True, they can omit `agree`, whose messages
         are much larger.
         """
-        assert self._peers is not None
-        is_unchanged = self._peers.is_true_on_all(not failed and not self.is_outdated)
+        is_unchanged = self._group.peers.is_true_on_all(not failed and not self.is_outdated)
         self._in_flight = False
         return is_unchanged and workload == self._workload
 
@@ -312,8 +328,8 @@ class ServerExchange:
     def close(self) -> None:
         """Close all connections."""
         self._pool.close()
-        if self._monitor is not None:
-            self._monitor.close()
+        if self._current_group is not None:
+            self._current_group.monitor.close()
 
     def _start(
         self,
@@ -326,14 +342,13 @@ class ServerExchange:
         probe: bool = False,
     ) -> ServerTransfer:
         """Assign the chunks to the servers, and start a round on each server that has any."""
-        assert self._peers is not None
-        assert self._agreed_connections is not None
-        assert self._monitor is not None
-        self._num_transfers += 1
+        self._group.num_transfers += 1
         self._in_flight = True
-        role = roles[self._peers.rank]
+        role = roles[self._group.peers.rank]
         servers = plan.assign(len(chunks), shares)
-        transfer = ServerTransfer(chunks, servers, role, self._num_transfers, self._monitor)
+        transfer = ServerTransfer(
+            chunks, servers, role, self._group.num_transfers, self._group.monitor
+        )
         if not (role.uploads or role.downloads):
             return transfer
 
@@ -344,7 +359,7 @@ class ServerExchange:
 
             terms, receivers = self._participants(server, roles)
             round_spec = Round(
-                number=self._num_transfers,
+                number=self._group.num_transfers,
                 block_size=block_size,
                 terms=tuple(terms),
                 receivers=tuple(receivers),
@@ -375,61 +390,45 @@ class ServerExchange:
     def _choose(self, servers: Sequence[str]) -> ServerChoice:
         """Choose among the common servers. This is collective, because it may probe them."""
         candidates = plan.candidates(self._offers, servers, automatic=self._automatic)
-        if isinstance(candidates, ServerChoice):
-            return candidates
+        if candidates.obstacle is not None:
+            return ServerChoice({}, candidates.obstacle)
 
-        if self._automatic:
-            candidates = [LINKS, *candidates]
-        rates = {name: self._rate(name) for name in candidates}
-        return plan.choose(self._offers, self._workload, rates, automatic=self._automatic)
+        link_rate = self._measure_once(LINKS) if self._automatic else None
+        rates = {name: self._measure_once(name) for name in candidates.servers}
+        return plan.choose(self._offers, self._workload, rates, link_rate=link_rate)
 
-    def _rate(self, name: str) -> float:
-        """Return the bandwidth of a server or of `LINKS`, and measure it if necessary.
+    def _measure_once(self, name: str) -> float | None:
+        """Return the bandwidth of a server or of `LINKS`, or None if its probe fails.
 
-        It is 0 if that fails.
+        A probe is collective. All workers omit the same ones, because they have merged their
+        results.
         """
         if name not in self._probe_results:
-            nodes = plan.count_nodes(self._offers)
-            if name == LINKS:
-                rate = self._measure(self._probe_links)
-                host = ""
-            else:
-                # A ring worker's heap never shrinks. All attempts share a mapping, so the last one
-                # has no page faults.
-                zeros = np.frombuffer(anonymous(max(_PROBE_BYTES)), np.uint8)
-                # The server receives the data of all nodes.
-                rate = nodes * self._measure(functools.partial(self._probe_server, name, zeros))
-                host = self._offers[0].servers[name].host
-            if not rate:
-                return 0.0
-            self._probe_results[name] = ProbeResult(rate, nodes, host)
+            result = self._measure_links() if name == LINKS else self._measure_server(name)
+            if result is None:
+                return None
+            self._probe_results[name] = result
         return self._probe_results[name].rate
 
-    def _measure(self, probe: Callable[[int], bool]) -> float:
-        """Return the slowest worker's bytes per second in a probe, or 0 if the probe fails."""
-        assert self._peers is not None
-        peers = self._peers
+    def _measure_links(self) -> ProbeResult:
+        rate = bandwidth_probe.measure(self._probe_links, self._group.peers.all_gather)
+        assert rate is not None  # A broken link raises an exception instead.
+        return ProbeResult(rate, plan.count_nodes(self._offers), host="")
 
-        def timed(size: int) -> float:
-            start = time.monotonic()
-            succeeded = probe(size)
-            seconds = time.monotonic() - start if succeeded else math.inf
-            return float(max(peers.all_gather(seconds, float)))
-
-        for size in _PROBE_BYTES:
-            seconds = timed(size)
-            if seconds >= _PROBE_SECONDS:
-                break
-        if math.isinf(seconds):
-            return 0.0
-
-        # The first attempt includes TCP's slow start, and a single one may be delayed by other
-        # work.
-        return size / min(seconds, timed(size))
+    def _measure_server(self, name: str) -> ProbeResult | None:
+        # A ring worker's heap never shrinks. All attempts share a mapping, so the last one
+        # has no page faults.
+        zeros = np.frombuffer(anonymous(max(bandwidth_probe.PROBE_BYTES)), np.uint8)
+        probe = functools.partial(self._probe_server, name, zeros)
+        rate = bandwidth_probe.measure(probe, self._group.peers.all_gather)
+        if rate is None:
+            return None
+        # The server receives the data of all nodes.
+        nodes = plan.count_nodes(self._offers)
+        return ProbeResult(nodes * rate, nodes, self._offers[0].servers[name].host)
 
     def _probe_links(self, size: int) -> bool:
-        assert self._peers is not None
-        self._peers.rotate(size)
+        self._group.peers.rotate(size)
         return True
 
     def _probe_server(self, server: str, zeros: Buffer, size: int) -> bool:
@@ -438,7 +437,7 @@ class ServerExchange:
         They are both the terms and the sums.
         """
         shape = Shape((Section("f4", 0, size),))
-        chunks = shape.chunks(plan.chunk_size(size, [math.inf]))
+        chunks = shape.chunks(plan.chunk_size(size, [None]))
         roles = plan.probe_roles(self._offers)
         transfer = self._start(chunks, {server: 1.0}, roles, block_size=1, result=zeros, probe=True)
         for chunk in chunks:
@@ -449,10 +448,9 @@ class ServerExchange:
 
     def _publish(self, choice: ServerChoice, available: frozenset[str]) -> None:
         """Report the choice from rank 0, if the selected or available servers have changed."""
-        assert self._peers is not None
         previous = self._reported_servers
         self._reported_servers = (frozenset(choice.shares), available)
-        if previous == self._reported_servers or self._peers.rank != 0:
+        if previous == self._reported_servers or self._group.peers.rank != 0:
             return
 
         bandwidth = {

@@ -17,8 +17,8 @@ import msgspec
 from reknit._utils.formatting import format_bandwidth, format_count
 from reknit.network.reduction.block_sum import Blocks
 
-# The name under which the bandwidth of the slowest link between the workers is stored with those of
-# the servers.
+# The key in `WorkerOffer.measured` for the slowest link between the workers. It is part of the wire
+# format.
 LINKS = ""
 # The seconds per worker that the additional control messages cost in each all-reduce through
 # servers.
@@ -111,6 +111,14 @@ class ServerChoice:
     reason: str
 
 
+@dataclasses.dataclass(frozen=True, slots=True)
+class Candidates:
+    """The servers whose bandwidth is worth measuring."""
+
+    servers: Sequence[str] = ()
+    obstacle: str | None = None  # Why there are none.
+
+
 def roles(offers: Sequence[WorkerOffer], blocks: Blocks, *, in_ring: bool) -> list[TransferRole]:
     """Return the role of each worker.
 
@@ -126,6 +134,12 @@ def roles(offers: Sequence[WorkerOffer], blocks: Blocks, *, in_ring: bool) -> li
 
 
 def _roles_on_node(offers: Sequence[WorkerOffer], blocks: Blocks) -> list[TransferRole]:
+    """Return the roles of consecutive workers on one node.
+
+    For example, two workers own the slots 0-1 and 2-3, which form one term. The first worker sends
+    the sum of 0-1 to the second, which adds its slots and uploads the term. The first downloads the
+    result, and forwards it to the second.
+    """
     terms = blocks.split(range(offers[0].first, offers[-1].end))
 
     def unfinished_at(slot: int) -> tuple[range, ...]:
@@ -200,61 +214,61 @@ def count_nodes(offers: Sequence[WorkerOffer]) -> int:
 
 def candidates(
     offers: Sequence[WorkerOffer], servers: Sequence[str], *, automatic: bool
-) -> list[str] | ServerChoice:
-    """Return the servers whose bandwidth is worth measuring, or else the choice to use none."""
+) -> Candidates:
+    """Select the servers that could speed up the all-reduce."""
     if not servers:
-        return ServerChoice({}, "no reduction server is connected to all workers")
+        return Candidates(obstacle="no reduction server is connected to all workers")
     if len(offers) == 1:
-        return ServerChoice({}, "a single worker exchanges no gradients")
+        return Candidates(obstacle="a single worker exchanges no gradients")
     if not automatic:
-        return list(servers)
+        return Candidates(list(servers))
     if count_nodes(offers) == 1:
-        return ServerChoice(
-            {}, "all workers are on one node, so their gradients do not cross the network"
+        return Candidates(
+            obstacle="all workers are on one node, so their gradients do not cross the network"
         )
 
     hosts = {offer.host for offer in offers}
     separate = [name for name in servers if offers[0].servers[name].host not in hosts]
     if separate:
-        return separate
-    return ServerChoice(
-        {}, "the reduction servers run on the workers' machines, so they add no bandwidth"
+        return Candidates(separate)
+    return Candidates(
+        obstacle="the reduction servers run on the workers' machines, so they add no bandwidth"
     )
 
 
 def choose(
     offers: Sequence[WorkerOffer],
     workload: ReductionWorkload,
-    rates: Mapping[str, float],
+    rates: Mapping[str, float | None],
     *,
-    automatic: bool,
+    link_rate: float | None,
 ) -> ServerChoice:
-    """Divide the chunks among the servers. An automatic choice uses them only if that is faster.
+    """Divide the chunks among the servers.
 
     Args:
-        rates: The bandwidth of each candidate in bytes per second, or 0 if its probe has failed. An
-            automatic choice also needs the entry `LINKS`.
+        rates: The bandwidth of each candidate in bytes per second, or None if its probe has failed.
+        link_rate: The bandwidth between the workers. If it is given, the servers are used only if
+            that is faster. Otherwise the user has required them.
     """
-    hosts = {
-        name: offers[0].servers[name].host for name, rate in rates.items() if name != LINKS and rate
-    }
+    working = {name: rate for name, rate in rates.items() if rate is not None}
+    hosts = {name: offers[0].servers[name].host for name in working}
     if not hosts:
         return ServerChoice({}, "no reduction server has completed its bandwidth probe")
 
     # The servers are measured one at a time, but those on one machine share its network interface.
     neighbors = collections.Counter(hosts.values())
-    weights = {name: rates[name] / neighbors[host] for name, host in hosts.items()}
+    weights = {name: working[name] / neighbors[host] for name, host in hosts.items()}
     total = sum(weights.values())
     shares = {name: weight / total for name, weight in weights.items()}
-    if not automatic:
+    if link_rate is None:
         return ServerChoice(shares, "--reduction servers was given")
 
-    with_servers = _seconds_with_servers(offers, workload, rates[LINKS], total)
-    without = workload.gradient_bytes * _load_without_servers(offers, workload) / rates[LINKS]
+    with_servers = _seconds_with_servers(offers, workload, link_rate, total)
+    without = workload.gradient_bytes * _load_without_servers(offers, workload) / link_rate
     reason = (
         f"an all-reduce is predicted to take {1e3 * with_servers:.0f} ms with "
         f"{format_count(len(shares), 'server')} ({format_bandwidth(total)} in total) and "
-        f"{1e3 * without:.0f} ms without ({format_bandwidth(rates[LINKS])} per node)"
+        f"{1e3 * without:.0f} ms without ({format_bandwidth(link_rate)} per node)"
     )
     if with_servers * _MIN_SPEEDUP < without:
         return ServerChoice(shares, reason)
@@ -283,22 +297,28 @@ def _load_without_servers(offers: Sequence[WorkerOffer], workload: ReductionWork
     """Return the busiest node's traffic without servers, as a multiple of the gradients' size."""
     size = len(offers)
     if workload.in_ring:
+        # A link carries the partial sums and then the result. With two workers, one link carries
+        # only the former, and the second link only the latter.
         return 1 if size == 2 else 2
+    # Each of a node's ranks sends 1 / size of its gradients to each rank on another node.
     ranks_per_node = collections.Counter(offer.node for offer in offers).values()
     all_to_all = max(ranks * (size - ranks) / size for ranks in ranks_per_node)
     return all_to_all + (size - 1) / size  # The all-gather follows.
 
 
-def chunk_size(gradient_bytes: int, rates: Collection[float]) -> int:
+def chunk_size(gradient_bytes: int, rates: Collection[float | None]) -> int:
     """Return the size of a chunk in bytes. It is a power of two.
 
     Args:
-        rates: The bandwidth of each server in bytes per second, or infinity if it is unknown. On a
+        rates: The bandwidth of each server in bytes per second, or None if it is unknown. On a
             slow link, even the smallest `window` of large chunks would fill the queues of the
             network.
     """
     wanted = max(gradient_bytes // (_CHUNKS_PER_SERVER * len(rates)), _MIN_CHUNK)
-    limit = max(_CHUNK_SECONDS * max(rates), _MIN_SLOW_CHUNK)
+    known = [rate for rate in rates if rate is not None]
+    limit: float = _MAX_CHUNK
+    if len(known) == len(rates):
+        limit = max(_CHUNK_SECONDS * max(known), _MIN_SLOW_CHUNK)
     size = int(min(wanted, limit, _MAX_CHUNK))
     return 1 << (size.bit_length() - 1)
 

@@ -42,7 +42,7 @@ _log = log.get("reduction")
 
 class _Frame(NamedTuple):
     kind: Kind
-    number: int
+    round_number: int
     piece: int
     payload: bytes | memoryview
     after: int = 0  # The frame is sent once this many sums have been received.
@@ -59,7 +59,6 @@ class ServerConnection:
         id: The ID that the server has assigned to the connection.
         host: The server's address without its port.
         received: The number of sums that have been received.
-        awaited: `wake` is called only once `received` has reached this value.
         draining: Whether the server has asked its workers to disconnect.
         closed: Set when the connection has ended. After that, it writes to no buffer.
     """
@@ -69,7 +68,7 @@ class ServerConnection:
         self.id: int = msgpack_codec.typed(welcome.get("connection"), int)
         self.host = host
         self.received = 0
-        self.awaited = 0
+        self._awaited = 0
         self.draining = False
         self.closed = threading.Event()
         self._sock = sock
@@ -98,15 +97,21 @@ class ServerConnection:
         )
         return before
 
-    def upload(self, number: int, piece: int, term: memoryview, *, after: int) -> None:
-        """Queue a term, which must not change until the round has ended.
+    def upload(self, round_number: int, piece: int, term: memoryview, *, after: int) -> None:
+        """Queue a term, which is one operand of the sum of the chunk with the index `piece`.
 
-        It is sent once `after` sums have arrived.
+        The term must not change until the round has ended. It is sent once `after` sums have
+        arrived, which limits the chunks in flight to a *window*. With a window of 4, the caller
+        passes 6 for the connection's tenth chunk.
         """
         # A path with high latency needs more data in flight than the window allows.
         if not self._has_window:
             after = 0
-        self._outgoing.put(_Frame(Kind.REDUCE, number, piece, term, after))
+        self._outgoing.put(_Frame(Kind.REDUCE, round_number, piece, term, after))
+
+    def wake_after(self, sums: int) -> None:
+        """Omit the wakeups until this many sums have arrived in total, or the connection ends."""
+        self._awaited = sums
 
     def close(self) -> None:
         """End the connection, and wait until it no longer writes to any buffer."""
@@ -136,15 +141,15 @@ class ServerConnection:
         if not self._pending_sums:
             raise WireError(f"received {header.kind.name} outside of a round")
 
-        number, piece, view = self._pending_sums.popleft()
-        frame_io.receive_payload(self._sock, header, (Kind.FINAL, number, piece), view)
+        round_number, piece, view = self._pending_sums.popleft()
+        frame_io.receive_payload(self._sock, header, (Kind.FINAL, round_number, piece), view)
         self.received += 1
         self._notify()
 
     def _notify(self) -> None:
         with self._progress:
             self._progress.notify()
-        if self.received >= self.awaited or self.closed.is_set():
+        if self.received >= self._awaited or self.closed.is_set():
             self._wake()
 
     def _send(self) -> None:
@@ -153,7 +158,9 @@ class ServerConnection:
                 with self._progress:
                     while self.received < frame.after and not self.closed.is_set():
                         self._progress.wait()
-                frame_io.send(self._sock, frame.kind, frame.number, frame.piece, frame.payload)
+                frame_io.send(
+                    self._sock, frame.kind, frame.round_number, frame.piece, frame.payload
+                )
                 # Its payload would keep a whole buffer allocated while the connection is idle.
                 del frame
         except OSError:
@@ -161,21 +168,20 @@ class ServerConnection:
 
 
 class ServerPool:
-    """Keeps a connection to each reduction server that has been offered to the run.
-
-    Attributes:
-        wake: Called on a background thread whenever an awaited sum has arrived or a connection has
-            ended.
-    """
+    """Keeps a connection to each reduction server that has been offered to the run."""
 
     def __init__(self, context: WorkerContext) -> None:
-        self.wake: Callable[[], None] = lambda: None
+        self._wake: Callable[[], None] = lambda: None
         self._context = context
         self._changed = threading.Condition()
         self._closed = False
         self._offers: dict[str, ReductionServerJoined] = {}
         # The name of each connection's server, oldest first.
         self._connections: dict[ServerConnection, str] = {}
+
+    def set_wake_callback(self, wake: Callable[[], None]) -> None:
+        """Call `wake` on a background thread when an awaited sum arrives or a connection ends."""
+        self._wake = wake
 
     def on_event(self, event: Event) -> None:
         """Connect to a server that has joined, or stop reconnecting to one that has left.
@@ -253,8 +259,8 @@ class ServerPool:
                 was_useful = has_delivered or time.monotonic() - start > _MAX_PAUSE
             except (OSError, Broken, Refused, WireError) as error:
                 was_useful = False
-                # A refused connection only means that the server has exited, which the workers
-                # report together.
+                # `Refused` is a rejected handshake. A `ConnectionRefusedError` needs no warning: it
+                # means that the server has exited, which the workers report together.
                 if isinstance(error, Refused | TimeoutError) and not has_warned:
                     has_warned = True
                     _log.warning(
@@ -285,7 +291,7 @@ class ServerPool:
         ) as sock:
             host, _ = split(offer.address)
             # The lambda is needed because `wake` can be replaced while the connection is open.
-            connection = ServerConnection(sock, host, lambda: self.wake())  # noqa: PLW0108
+            connection = ServerConnection(sock, host, lambda: self._wake())  # noqa: PLW0108
             with self._changed:
                 if is_withdrawn():
                     return False

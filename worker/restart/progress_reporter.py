@@ -17,22 +17,18 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any
 
-from reknit._compat import flight_recorder, stdlib_internals, torch_internals
+from reknit._compat import stdlib_internals
 from reknit._utils.periodic import until_next_period
 from reknit.events import Stall
 from reknit.worker.process import agent_channel, metrics
 from reknit.worker.process.script_runner import is_launcher_frame
 
 from .hang_detection import FlightRecorder
+from .stall_tracker import OBSERVATION_INTERVAL, StallTracker
 from .wait_sampler import SAMPLE_INTERVAL, WaitSampler
 
-# Seconds between two observations.
-_OBSERVATION_INTERVAL = 0.25
 # Seconds between two reports while the rank is neither stalled nor blocked.
 _HEALTHY_REPORT_INTERVAL = 1.0
-# gloo retires a collective when it times out, so only an earlier report can show it.
-_TIMEOUT_MARGIN = 2 * _OBSERVATION_INTERVAL
-_SHORT_STALL_SECONDS = 1.0
 _STACK_DEPTH = 25
 # Reports with new collectives and no new imports, after which the script has started up.
 _STARTUP_ACTIVE_REPORTS = 2
@@ -51,16 +47,45 @@ def _distributed(name: str) -> Any:
     return getattr(sys.modules.get("torch.distributed"), name, None)
 
 
+class _StartupDetector:
+    """Detects that the script has finished its imports."""
+
+    def __init__(self, on_started_up: Callable[[], bool] | None) -> None:
+        self._on_started_up = on_started_up
+        self._module_count = 0
+        # When `_module_count` last changed.
+        self._imported_at = time.monotonic()
+        # The number of samples with new collectives since then.
+        self._active_reports = 0
+
+    def observe(self, now: float, *, active: bool) -> None:
+        """Call ``on_started_up`` once the script trains or idles without importing modules."""
+        if self._on_started_up is None:
+            return
+        if len(sys.modules) != self._module_count:
+            self._module_count = len(sys.modules)
+            self._imported_at = now
+            self._active_reports = 0
+        elif active:
+            self._active_reports += 1
+
+        is_training = self._active_reports >= _STARTUP_ACTIVE_REPORTS
+        is_quiet = now - self._imported_at >= _STARTUP_IDLE_SECONDS
+        if not is_training and not is_quiet:
+            return
+        if self._on_started_up():
+            self._on_started_up = None
+
+
 class ProgressReporter:
     """A thread that reports a rank's Python stack and stalled collectives to the agent.
 
     The main thread calls only :meth:`start` and :meth:`stop`, and the reporting thread owns all
-    observations. It runs ``_report`` every ``_OBSERVATION_INTERVAL`` seconds, and ``_sample`` in
+    observations. It runs ``_report`` every ``OBSERVATION_INTERVAL`` seconds, and ``_sample`` in
     between.
 
-    A rank is *stalled* if its collectives have not advanced for ``stall_after`` seconds, or for
-    half of torch's shortest timeout. It is *blocked* if it waits in a collective while the agent is
-    stopping it.
+    `StallTracker` determines whether the rank is stalled. It is *blocked* if it waits in a
+    collective while the agent is stopping it.
 
     Args:
         agent: The socket to the agent.
@@ -79,36 +104,21 @@ class ProgressReporter:
     ) -> None:
         self._agent = agent
         self._recorder = recorder
-        self._stall_after = stall_after
-        self._on_started_up = on_started_up
+        self._stalls = StallTracker(recorder, stall_after)
+        self._startup = _StartupDetector(on_started_up)
         self._main_thread = threading.get_ident()
         self._observation_lock = threading.Lock()
         self._stopped = False
-        # The script may patch the `time` module.
-        self._wall_time = time.time
 
-        # The rank's collectives. It is stalled for as long as `_activity` does not change.
-        self._activity: object = None
-        self._active_at = time.monotonic()
-        self._pending: list[flight_recorder.PendingCollective] | None = None
-        # The call of `torch.distributed` on the main thread's stack, if any.
-        self._call: torch_internals.DistributedCall | None = None
-        self._called_at = self._active_at
+        # The main thread's latest stack, and the samples of its waits.
         self._stack = ""
         self._sampler = WaitSampler()
         self._has_collectives = False
 
         # What the agent has received.
-        self._is_connecting = False
+        self._has_reported_connecting = False
         self._last_report = agent_channel.Progress(stack="")
         self._next_report_at = 0.0
-
-        # The evidence that the script has finished its imports.
-        self._module_count = 0
-        # When `_module_count` last changed.
-        self._imported_at = time.monotonic()
-        # The number of samples with new collectives since then.
-        self._active_reports = 0
 
     def start(self) -> None:
         """Start the progress reporting thread.
@@ -137,7 +147,7 @@ class ProgressReporter:
             # The ranks of a node report at the same times, so the agent wakes up once. After a late
             # report, the next one is at least half an interval away.
             now = monotonic()
-            report_at = now + until_next_period(now, _OBSERVATION_INTERVAL)
+            report_at = now + until_next_period(now, OBSERVATION_INTERVAL)
             while self._has_collectives and sample_at < report_at:
                 sleep(max(sample_at - monotonic(), 0.0))
                 if not self._observe(self._sample, monotonic()):
@@ -178,17 +188,11 @@ class ProgressReporter:
         if initialized:
             self._recorder.update_groups(now)
             counters = self._recorder.counters()
-        activity = initializing, initialized, self._recorder.progress(counters)
-        active = activity != self._activity
-        if active:
-            self._activity = activity
-            self._active_at = now
-            self._pending = None
-        call = torch_internals.distributed_call([frame for frame, _ in frames])
-        if active or call != self._call:
-            self._call = call
-            self._called_at = now
-        stall = self._stall(now, initializing=initializing, initialized=initialized)
+        stack = [frame for frame, _ in frames]
+        active = self._stalls.observe(
+            now, stack, counters, initializing=initializing, initialized=initialized
+        )
+        stall = self._stalls.stall(now)
 
         previous_stack = self._stack
         self._stack = _format(frames)
@@ -197,25 +201,30 @@ class ProgressReporter:
             self._sampler.add_stack(now, self._stack, self._recorder.running(counters))
 
         is_still = not active and self._stack == previous_stack
-        blocked = is_still and self._is_blocked_while_stopping(counters, initializing=initializing)
+        blocked = is_still and self._is_blocked_while_stopping(counters)
         if self._is_report_due(now, stall, blocked=blocked):
-            waits = self._sampler.waits if counters else None
-            self._last_report = agent_channel.Progress(
-                stack=self._stack,
-                stall=stall,
-                blocked=blocked,
-                collective_count=self._recorder.count(counters),
-                metrics=metrics.recorder.latest(),
-                waits=waits,
-                short_stall=self._short_stall(now, counters, initializing=initializing),
-            )
-            self._next_report_at = now - now % _HEALTHY_REPORT_INTERVAL + _HEALTHY_REPORT_INTERVAL
-            agent_channel.send(self._agent, self._last_report)
-        self._check_started_up(now, active=active and initialized)
+            self._send_report(now, counters, stall, blocked=blocked)
+        self._startup.observe(now, active=active and initialized)
+
+    def _send_report(
+        self, now: float, counters: list[dict[str, Any]], stall: Stall | None, *, blocked: bool
+    ) -> None:
+        waits = self._sampler.waits if counters else None
+        self._last_report = agent_channel.Progress(
+            stack=self._stack,
+            stall=stall,
+            blocked=blocked,
+            collective_count=self._recorder.count(counters),
+            metrics=metrics.recorder.latest(),
+            waits=waits,
+            short_stall=self._stalls.short_stall(now, counters),
+        )
+        self._next_report_at = now - now % _HEALTHY_REPORT_INTERVAL + _HEALTHY_REPORT_INTERVAL
+        agent_channel.send(self._agent, self._last_report)
 
     def _report_connecting_once(self) -> None:
-        if not self._is_connecting:
-            self._is_connecting = True
+        if not self._has_reported_connecting:
+            self._has_reported_connecting = True
             agent_channel.send(self._agent, agent_channel.Connecting())
 
     def _is_report_due(self, now: float, stall: Stall | None, *, blocked: bool) -> bool:
@@ -224,99 +233,10 @@ class ProgressReporter:
         has_stall_ended = self._last_report.stall is not None
         return has_stall_ended or now >= self._next_report_at
 
-    def _stall(self, now: float, *, initializing: bool, initialized: bool) -> Stall | None:
-        """Describe what a stalled rank waits for, or return None if it is not stalled.
-
-        The flight recorder takes precedence over the stack, because it identifies the collective.
-        """
-        seconds = now - self._active_at
-        # The agent must know about a wait before torch's timeout ends the process.
-        if seconds < min(self._stall_after, self._recorder.shortest_timeout / 2):
-            return None
-        if initializing:
-            return Stall(seconds=seconds, collective="init_process_group", initializing=True)
-        if initialized:
-            pending = self._pending_collectives()
-            if pending:
-                return self._recorded_wait(seconds, pending)
-        # Without the counters, a series of calls is indistinguishable from one call that does not
-        # return.
-        if self._call is not None and self._recorder.sees_all_collectives:
-            return Stall(
-                seconds=now - self._called_at,
-                collective=self._call.name,
-                connecting=self._call.is_collective,
-                open_ended=not self._call.is_collective,
-            )
-        return Stall(seconds=seconds, starting=not self._is_connecting)
-
-    def _short_stall(
-        self, now: float, counters: list[dict[str, Any]], *, initializing: bool
-    ) -> Stall | None:
-        """Describe a stall without the slow lookup, in case another rank has a shorter timeout."""
-        seconds = now - self._active_at
-        if seconds < _SHORT_STALL_SECONDS or not self._recorder.sees_all_collectives:
-            return None
-        if initializing:
-            return Stall(seconds=seconds, collective="init_process_group", open_ended=True)
-        if self._call is not None or self._recorder.may_be_pending(counters):
-            return Stall(seconds=seconds, collective="a collective", open_ended=True)
-        return Stall(seconds=seconds)
-
-    def _recorded_wait(
-        self, seconds: float, pending: list[flight_recorder.PendingCollective]
-    ) -> Stall:
-        oldest = pending[0]
-        # The entry of a point-to-point operation can be much older than the wait.
-        waited = seconds if oldest.is_p2p else self._wall_time() - oldest.created_at
-        return Stall(
-            seconds=seconds,
-            collective=oldest.description,
-            shapes=oldest.shapes,
-            group=oldest.group,
-            members=self._recorder.members(oldest.group),
-            sequence=oldest.sequence,
-            timed_out=waited + _TIMEOUT_MARGIN >= min(collective.timeout for collective in pending),
-            open_ended=oldest.is_p2p,
-        )
-
-    def _is_blocked_while_stopping(
-        self, counters: list[dict[str, Any]], *, initializing: bool
-    ) -> bool:
+    def _is_blocked_while_stopping(self, counters: list[dict[str, Any]]) -> bool:
         # Looking up the pending collectives is too slow for a healthy job. It is done only if a
         # message is unread, because the agent sends one before a stop signal.
-        if not agent_channel.has_message(self._agent):
-            return False
-        if initializing:
-            return True
-        if self._call is not None and self._call.is_collective:
-            return self._recorder.sees_all_collectives
-        if not self._recorder.may_be_pending(counters):
-            return False
-        return any(not operation.is_p2p for operation in self._pending_collectives())
-
-    def _pending_collectives(self) -> list[flight_recorder.PendingCollective]:
-        if self._pending is None:  # The lookup is slow, so it is done once per stall.
-            self._pending = self._recorder.pending()
-        return self._pending
-
-    def _check_started_up(self, now: float, *, active: bool) -> None:
-        """Call ``on_started_up`` once the script trains or idles without importing modules."""
-        if self._on_started_up is None:
-            return
-        if len(sys.modules) != self._module_count:
-            self._module_count = len(sys.modules)
-            self._imported_at = now
-            self._active_reports = 0
-        elif active:
-            self._active_reports += 1
-
-        is_training = self._active_reports >= _STARTUP_ACTIVE_REPORTS
-        is_quiet = now - self._imported_at >= _STARTUP_IDLE_SECONDS
-        if not is_training and not is_quiet:
-            return
-        if self._on_started_up():
-            self._on_started_up = None
+        return agent_channel.has_message(self._agent) and self._stalls.waits_in_collective(counters)
 
 
 def _script_frames(frames: list[tuple[FrameType, int]]) -> list[tuple[FrameType, int]]:

@@ -18,7 +18,12 @@ from reknit.worker.agent.decision.inputs import (
     StartupCompleted,
     Ticked,
 )
-from reknit.worker.agent.decision.state import WorkerRecord, initial_state, next_incarnation
+from reknit.worker.agent.decision.state import (
+    AgentConfig,
+    WorkerRecord,
+    initial_state,
+    next_incarnation,
+)
 
 T = TypeVar("T")
 JOINED = 10
@@ -29,7 +34,9 @@ class Node:
     """A simulated node that feeds inputs to the agent's reducer. Its processes are only PIDs."""
 
     def __init__(self, nproc: int = 2, *, begin: bool = True) -> None:
-        new = initial_state("w0", "job", "run", nproc, grace=5, evict_grace=1, host="h", pid=1)
+        new = initial_state(
+            "w0", "job", "run", nproc, AgentConfig(grace=5, evict_grace=1, host="h", pid=1)
+        )
         self.state = replace(new, joined_seq=JOINED)
         self.now = 0.0
         self.seq = JOINED

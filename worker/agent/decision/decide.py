@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import signal
 from dataclasses import replace
+from typing import assert_never
 
 from reknit._utils.errors import MISSING_NODES_EXIT_CODE
 from reknit.events import (
@@ -75,6 +76,8 @@ def decide(state: AgentState, trigger: Input) -> Decision:
     if state.phase == "ended":
         return Decision(state)
     decision = _dispatch(state, trigger)
+    # The rules that schedule forks precede `_fork_due`, so that a process starts in this decision.
+    # `exit_if_idle` is last, because a fork or a save keeps the agent running.
     for rule in (
         _reconcile_resize,
         ranks.reconcile,
@@ -92,6 +95,7 @@ def decide(state: AgentState, trigger: Input) -> Decision:
 
 
 def _reconcile_resize(state: AgentState, now: float) -> Decision:
+    # `resize` holds back events until their plan is ready, and then passes them to `_on_event`.
     return resize.reconcile(state, now, _on_event)
 
 
@@ -101,6 +105,8 @@ def _dispatch(state: AgentState, trigger: Input) -> Decision:  # noqa: C901, PLR
             decision = exits.on_dying(state, trigger)
         case Exited() if state.training_mode == "restart":
             decision = ranks.on_exit(state, trigger)
+        case Exited():
+            decision = exits.on_exit(state, trigger)
         case RestartRequested():
             decision = ranks.on_restart_requested(state, trigger)
         case RankConnecting():
@@ -111,8 +117,6 @@ def _dispatch(state: AgentState, trigger: Input) -> Decision:  # noqa: C901, PLR
             decision = health.on_checked(state, trigger)
         case Preloaded():
             decision = ranks.on_preloaded(state, trigger.now)
-        case Exited():
-            decision = exits.on_exit(state, trigger)
         case SnapshotsChanged():
             decision = saving.on_snapshots_changed(state, trigger)
         case SaveEnded():
@@ -136,6 +140,8 @@ def _dispatch(state: AgentState, trigger: Input) -> Decision:  # noqa: C901, PLR
             if state.phase == "starting":
                 state = replace(state, phase="running")
             decision = Decision(state)
+        case _:
+            assert_never(trigger)
     return decision
 
 
@@ -152,7 +158,7 @@ def _on_event(state: AgentState, trigger: EventReceived) -> Decision:  # noqa: P
             return shutdown.finish(state, event, trigger.now)
         case WorldChanged(mode="restart") as event:
             return ranks.on_world(state, event, trigger.now)
-        case WorkerFailed() as event if event.rank >= 0:
+        case WorkerFailed() as event if _is_from_rank(event):
             return ranks.on_failure(state, event, trigger.now)
         case WorldChanged() as event:
             return membership.on_world(state, event, trigger.now)
@@ -165,6 +171,11 @@ def _on_event(state: AgentState, trigger: EventReceived) -> Decision:  # noqa: P
         case event if trigger.seq > state.joined_seq:
             return _on_event_since_joining(state, event, trigger.now)
     return Decision(state)
+
+
+def _is_from_rank(event: WorkerFailed) -> bool:
+    """Return whether a failure occurred in restart mode. A ring worker has no rank."""
+    return event.rank >= 0
 
 
 def _on_event_since_joining(state: AgentState, event: Event, now: float) -> Decision:  # noqa: PLR0911 - One return per event type.
@@ -197,7 +208,7 @@ def _on_event_since_joining(state: AgentState, event: Event, now: float) -> Deci
 
 
 def _leave_if_superseded(state: AgentState, event: AgentJoined, now: float) -> Decision:
-    if event.host == state.host and event.pid == state.pid:
+    if event.host == state.config.host and event.pid == state.config.pid:
         return Decision(state)
     reason = f"another agent (pid {event.pid} on {event.host}) has taken the name {state.node}"
     return shutdown.leave_immediately(replace(state, root_cause=reason), now, reason, code=1)
@@ -213,9 +224,9 @@ def _on_worker_event(
         case WorkerFailed(error=error, step=step):
             record = replace(record, error=error, step=max(record.step, step))
         case WorkerFinished(step=step):
-            record = replace(record, finished=True, step=max(record.step, step))
+            record = replace(record, step=max(record.step, step)).with_participation(finished=True)
         case WorkerLeaving():
-            record = replace(record, leaving=True)
+            record = record.with_participation(leaving=True)
     return Decision(state.with_record(record))
 
 
@@ -248,7 +259,9 @@ def _drain(state: AgentState, target: str, detail: str, now: float, *, replaced:
         return ranks.restart(state, now, f"replacement of {target} was requested")
 
     record = replace(record, wanted=False)
-    decision = shutdown.request_exit(state.with_record(record), record, now, state.grace, reason)
+    decision = shutdown.request_exit(
+        state.with_record(record), record, now, state.config.grace, reason
+    )
     return decision.preceded_by(PrintMessage(f"{target} is leaving: {reason}"))
 
 
@@ -277,7 +290,6 @@ def _on_forked(state: AgentState, trigger: Forked) -> Decision:
     stop_reason = record.stop_reason or state.exit_reason
     record = replace(
         record,
-        dying=False,
         phase="alive",
         incarnation=trigger.incarnation,
         pid=trigger.pid,
@@ -288,12 +300,14 @@ def _on_forked(state: AgentState, trigger: Forked) -> Decision:
         result=None,
         address=trigger.address,
         rank=None,
-    )
+    ).with_participation(dying=False)
     decision = Decision(state.with_record(record)).then(registration.started(state, record))
     if state.skip_grace:
         return decision.chain(shutdown.kill, record, trigger.now, state.exit_reason)
     if not state.should_run(record):
-        return decision.chain(shutdown.request_exit, record, trigger.now, state.grace, stop_reason)
+        return decision.chain(
+            shutdown.request_exit, record, trigger.now, state.config.grace, stop_reason
+        )
     return decision
 
 

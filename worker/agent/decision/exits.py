@@ -15,7 +15,7 @@ from reknit.job.status.exit_status import describe_exit_code, signal_name
 
 from .actions import Post, PrintMessage
 from .inputs import Dying, Exited, ForkFailed
-from .state import AgentState, Decision, WorkerRecord
+from .state import AgentState, Decision, Participation, WorkerRecord
 
 # --- Restart backoff ---
 
@@ -31,6 +31,8 @@ _MAX_DOUBLINGS = 30
 # Number of consecutive failures after which a worker that fails before registering is no longer
 # restarted.
 UNREGISTERED_LIMIT = 5
+# The exit code of a failure that is not the script's fault. It also stands for a failed fork.
+_KILLED = -signal.SIGKILL
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,15 +40,15 @@ class RestartDecision:
     """Whether and when to restart a worker that has exited.
 
     Attributes:
-        verdict: `restart`: restart after `pause`. `done`: the worker exited normally. `given_up`: a
-            restart would fail again.
-        pause: Seconds to wait before the restart.
+        verdict: `restart`: restart after `delay_seconds`. `done`: the worker exited normally.
+            `given_up`: a restart would fail again.
+        delay_seconds: Seconds to wait before the restart.
         failures: Consecutive failures, including this one; 0 after a normal exit.
         reason: Explanation for the console.
     """
 
     verdict: Literal["restart", "done", "given_up"]
-    pause: float
+    delay_seconds: float
     failures: int
     reason: str
 
@@ -75,7 +77,7 @@ def after_exit(
     the job is training.
     """
     if code == 0:
-        return RestartDecision("done", pause=0.0, failures=0, reason="its script exited")
+        return RestartDecision("done", delay_seconds=0.0, failures=0, reason="its script exited")
 
     if registered and seconds_alive >= BACKOFF_RESET_SECONDS:
         failures = 0
@@ -84,7 +86,7 @@ def after_exit(
     is_script_error = code > 0 and code not in EXTERNAL_EXIT_CODES
     if is_script_error and not ever_registered:
         reason = "not restarting it, because it failed before joining the job"
-        return RestartDecision("given_up", pause=0.0, failures=failures, reason=reason)
+        return RestartDecision("given_up", delay_seconds=0.0, failures=failures, reason=reason)
 
     # The membership service decides for how long the job retries.
     may_be_outage = is_script_error and paused
@@ -94,14 +96,14 @@ def after_exit(
             f"not restarting it after {failures} consecutive failures, the last before joining "
             "the job"
         )
-        return RestartDecision("given_up", pause=0.0, failures=failures, reason=reason)
+        return RestartDecision("given_up", delay_seconds=0.0, failures=failures, reason=reason)
 
-    pause = backoff_seconds(failures)
+    delay_seconds = backoff_seconds(failures)
     # SIGKILL is rarely the worker's fault, so its uptime counts toward the backoff.
-    if code == -signal.SIGKILL and registered:
-        pause = round(max(0.0, pause - seconds_alive), 1)
-    reason = f"restarting in {pause:g} s" if pause else "restarting"
-    return RestartDecision("restart", pause, failures, reason)
+    if code == _KILLED and registered:
+        delay_seconds = round(max(0.0, delay_seconds - seconds_alive), 1)
+    reason = f"restarting in {delay_seconds:g} s" if delay_seconds else "restarting"
+    return RestartDecision("restart", delay_seconds, failures, reason)
 
 
 # --- Exits ---
@@ -137,13 +139,13 @@ def on_dying(state: AgentState, trigger: Dying) -> Decision:
     )
     for other in state.records:
         if other.worker == record.worker or other.worker in others:
-            state = state.with_record(replace(other, dying=True))
+            state = state.with_record(other.with_participation(dying=True))
     return Decision(state, (Post(dying, f"dying/{record.worker}/{record.incarnation}"),))
 
 
 def _is_done(record: WorkerRecord) -> bool:
     """Return whether the worker has already reported that it finished or failed."""
-    return bool(record.finished or record.error)
+    return bool(record.participation.finished or record.error)
 
 
 def on_exit(state: AgentState, trigger: Exited) -> Decision:
@@ -154,7 +156,7 @@ def on_exit(state: AgentState, trigger: Exited) -> Decision:
     if trigger.code != 0:
         record = replace(record, stderr_tail=trigger.stderr_tail, log_path=trigger.log)
 
-    completed_without_joining = trigger.code == 0 and not record.registered
+    completed_without_joining = trigger.code == 0 and not record.participation.registered
     expected = completed_without_joining or _is_exit_expected(state, record)
     exited = WorkerExited(
         worker=record.worker,
@@ -169,7 +171,7 @@ def on_exit(state: AgentState, trigger: Exited) -> Decision:
         last_step=max(record.step, trigger.step),
         expected=expected,
         log=trigger.log,
-        asked_to_leave=record.leaving,
+        asked_to_leave=record.participation.leaving,
     )
     post = Post(exited, f"exited/{record.worker}/{record.incarnation}")
     return _restart_or_retire(state, record, trigger, expected=expected).preceded_by(post)
@@ -184,7 +186,7 @@ def on_fork_failed(state: AgentState, trigger: ForkFailed) -> Decision:
     if not state.should_run(record):
         return Decision(state.with_record(replace(record, phase="empty")), (message,))
     plan = after_exit(
-        -signal.SIGKILL,
+        _KILLED,
         registered=False,
         ever_registered=record.ever_registered,
         failures=record.consecutive_failures,
@@ -198,7 +200,7 @@ def on_fork_failed(state: AgentState, trigger: ForkFailed) -> Decision:
         )
 
     # Always wait, because whatever prevented the fork is probably still in effect.
-    due = trigger.now + max(SHORTEST_PAUSE, plan.pause)
+    due = trigger.now + max(SHORTEST_PAUSE, plan.delay_seconds)
     record = replace(record, phase="waiting", fork_at=due, consecutive_failures=plan.failures)
     return Decision(state.with_record(record), (message,))
 
@@ -230,10 +232,10 @@ def _restart_or_retire(
         return _retire(state, record, trigger)
     if record.respawn:
         description = f"{record.worker} was killed by its agent ({record.stop_reason})"
-        return _restart(state, record, trigger, description)
+        return _apply_restart_policy(state, record, trigger, description)
     if record.refusal_reason or expected:
         return _retire(state, record, trigger)
-    return _restart(state, record, trigger, _with_error(description, record))
+    return _apply_restart_policy(state, record, trigger, _with_error(description, record))
 
 
 def _describe_exit(record: WorkerRecord, trigger: Exited) -> str:
@@ -258,13 +260,15 @@ def _with_log(description: str, trigger: Exited) -> str:
 
 def _retire(state: AgentState, record: WorkerRecord, trigger: Exited) -> Decision:
     """Record the outcome of a worker that is not restarted."""
-    was_stopped = bool(record.stop_reason) or record.leaving
+    was_stopped = bool(record.stop_reason) or record.participation.leaving
     has_failed = trigger.code != 0 and not was_stopped
 
-    retired = replace(record, phase="empty", result="ok", registered=False, successor=None)
+    retired = replace(record, phase="empty", result="ok", successor=None).with_participation(
+        registered=False
+    )
     if has_failed or record.refusal_reason:
         retired = replace(retired, result="failed")
-    if record.leaving:
+    if record.participation.leaving:
         retired = replace(retired, wanted=False)
     state = state.with_record(retired)
     if not has_failed or state.phase == "failing":
@@ -277,16 +281,16 @@ def _retire(state: AgentState, record: WorkerRecord, trigger: Exited) -> Decisio
     )
 
 
-def _restart(
+def _apply_restart_policy(
     state: AgentState, record: WorkerRecord, trigger: Exited, description: str
 ) -> Decision:
     """Apply the verdict of `after_exit`, which may also be not to restart the worker."""
     # A worker that its agent killed counts as failed, even if it managed to exit with code 0.
-    code = -signal.SIGKILL if record.respawn else trigger.code
+    code = _KILLED if record.respawn else trigger.code
     plan = after_exit(
         code,
-        registered=record.registered or record.leasing,
-        ever_registered=record.ever_registered or record.leasing,
+        registered=record.participation.registered or record.participation.leasing,
+        ever_registered=record.ever_registered or record.participation.leasing,
         failures=record.consecutive_failures,
         seconds_alive=trigger.now - record.forked_at,
         paused=not state.is_ring_training,
@@ -295,7 +299,7 @@ def _restart(
     record = replace(_reset_record(record), consecutive_failures=plan.failures)
     match plan.verdict:
         case "restart":
-            record = replace(record, phase="waiting", fork_at=trigger.now + plan.pause)
+            record = replace(record, phase="waiting", fork_at=trigger.now + plan.delay_seconds)
         case "done":
             record = replace(record, phase="empty", result="ok")
         case "given_up":
@@ -306,15 +310,4 @@ def _restart(
 
 def _reset_record(record: WorkerRecord) -> WorkerRecord:
     """Return the record without the flags that describe the process that has exited."""
-    return replace(
-        record,
-        registered=False,
-        leasing=False,
-        member=False,
-        finished=False,
-        leaving=False,
-        dying=False,
-        evicted_at=None,
-        stop_reason=None,
-        respawn=False,
-    )
+    return replace(record, participation=Participation(), stop_reason=None, respawn=False)

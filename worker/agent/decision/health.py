@@ -75,7 +75,7 @@ def on_checked(state: AgentState, checked: HealthChecked) -> Decision:
     # The ranks of a failing run may be saving its snapshot, in which case `announced_members` still
     # describes them.
     if not state.in_attempt:
-        state = replace(state, announced_members=())
+        state = state.with_restart(announced_members=())
     if checked.error is None:
         health = replace(
             health,

@@ -37,9 +37,9 @@ def on_world(state: AgentState, world: WorldChanged, now: float) -> Decision:
     for record in state.records:
         member = local.get((record.worker, record.pid))
         if member is not None:
-            admitted = replace(record, member=True, spare=member.role == "spare", evicted_at=None)
+            admitted = record.with_participation(role=member.role, evicted_at=None)
             decision = decision.with_record(admitted)
-        elif record.member and world.status != "finished":
+        elif record.participation.is_member and world.status != "finished":
             decision = decision.chain(_on_evicted, record, world, now)
     return decision
 
@@ -60,10 +60,12 @@ def on_registered(state: AgentState, event: WorkerRegistered) -> Decision:
     record = state.living_record(event.worker, pid=event.pid)
     if record is None or event.node != state.node:
         return Decision(state)
-    record = replace(record, registered=True, ever_registered=True)
+    record = replace(record, ever_registered=True).with_participation(registered=True)
     # A registration that is repeated after a log loss is not a rejoin.
     if event.incarnation > record.incarnation:
-        record = replace(record, member=False, evicted_at=None, incarnation=event.incarnation)
+        record = replace(record, incarnation=event.incarnation).with_participation(
+            role=None, evicted_at=None
+        )
     return Decision(state.with_record(record), (Watch(record.worker),))
 
 
@@ -73,8 +75,10 @@ def on_leasing(state: AgentState, event: WorkerLeasing) -> Decision:
     if record is None or event.incarnation < record.incarnation:
         return Decision(state)
     if event.over:
-        return Decision(state.with_record(replace(record, leasing=False)))
-    return Decision(state.with_record(replace(record, leasing=True)), (Watch(record.worker),))
+        return Decision(state.with_record(record.with_participation(leasing=False)))
+    return Decision(
+        state.with_record(record.with_participation(leasing=True)), (Watch(record.worker),)
+    )
 
 
 def on_refused(state: AgentState, event: WorkerRefused, now: float) -> Decision:
@@ -90,7 +94,8 @@ def on_refused(state: AgentState, event: WorkerRefused, now: float) -> Decision:
             exit_code=1,
             root_cause=message.text,
         )
-        return request_exit_all(state, now, state.grace, "rejected by the job").preceded_by(message)
+        decision = request_exit_all(state, now, state.config.grace, "rejected by the job")
+        return decision.preceded_by(message)
     refused = state.living_record(event.worker)
     if refused is None or event.incarnation < refused.incarnation:
         return Decision(state)
@@ -98,10 +103,13 @@ def on_refused(state: AgentState, event: WorkerRefused, now: float) -> Decision:
     if not event.final:
         return Decision(state, (message,))
     # The script also receives the rejection and exits with that error, so only set a deadline.
-    record = replace(refused, refusal_reason=event.reason, evicted_at=None)
+    record = replace(refused, refusal_reason=event.reason).with_participation(evicted_at=None)
     if record.phase == "alive":
         record = replace(
-            record, phase="ending", deadline=now + state.grace, stop_reason="rejected by the job"
+            record,
+            phase="ending",
+            deadline=now + state.config.grace,
+            stop_reason="rejected by the job",
         )
     return Decision(state.with_record(record).with_root_cause(message.text), (message,))
 
@@ -120,10 +128,10 @@ def replace_evicted(state: AgentState, now: float) -> Decision:
     """Replace evicted workers that have not rejoined within the eviction grace period."""
     decision = Decision(state)
     for record in state.records:
-        if record.phase != "alive" or record.evicted_at is None:
+        if record.phase != "alive" or record.participation.evicted_at is None:
             continue
-        if now - record.evicted_at > state.evict_grace:
-            reason = f"it was evicted and did not rejoin within {state.evict_grace:g} s"
+        if now - record.participation.evicted_at > state.config.evict_grace:
+            reason = f"it was evicted and did not rejoin within {state.config.evict_grace:g} s"
             decision = decision.chain(kill, record, now, reason, respawn=True)
     return decision
 
@@ -132,18 +140,18 @@ def _on_evicted(
     state: AgentState, record: WorkerRecord, world: WorldChanged, now: float
 ) -> Decision:
     """Start the period in which a worker that was removed from the membership may rejoin."""
-    record = replace(record, member=False)
+    record = record.with_participation(role=None)
     if record.phase != "alive" or record.is_departing:
         return Decision(state.with_record(record))
-    state = state.with_record(replace(record, evicted_at=now))
-    if record.error or record.dying:
+    state = state.with_record(record.with_participation(evicted_at=now))
+    if record.error or record.participation.dying:
         # The process cannot rejoin. It has the grace period to exit, and its exit is reported.
         return Decision(state)
     reason = world.reason or "no reason given"
     message = PrintMessage(
         f"{record.worker} was evicted in generation {world.generation} "
         f"({reason}); if it is still running, it has "
-        f"{state.evict_grace:g} s to rejoin"
+        f"{state.config.evict_grace:g} s to rejoin"
     )
     return Decision(state, (message,))
 
@@ -156,7 +164,7 @@ def _scale_to_target(state: AgentState, target: int, spares: int, now: float) ->
         unwanted = replace(record, wanted=False)
         decision = decision.with_record(unwanted)
         decision = decision.chain(
-            request_exit, unwanted, now, state.grace, "the job was scaled down"
+            request_exit, unwanted, now, state.config.grace, "the job was scaled down"
         )
     for _ in range(target - len(kept)):
         state, _worker = add_worker(decision.state, now)
@@ -172,10 +180,10 @@ def _select_for_removal(kept: list[WorkerRecord], number: int, spares: int) -> l
     The order of removal is: joining workers, surplus spare workers, active workers, and the
     remaining spare workers.
     """
-    joining = [record for record in kept if not record.member]
-    members = [record for record in kept if record.member]
-    active = [record for record in members if not record.spare]
-    spare_workers = [record for record in members if record.spare]
+    joining = [record for record in kept if not record.participation.is_member]
+    members = [record for record in kept if record.participation.is_member]
+    active = [record for record in members if record.participation.role == "active"]
+    spare_workers = [record for record in members if record.participation.role == "spare"]
 
     candidates: list[WorkerRecord] = []
     for group in (joining, spare_workers[spares:], active, spare_workers[:spares]):
@@ -222,10 +230,10 @@ def advance_replacements(state: AgentState, now: float) -> Decision:
             continue
 
         # The phase check excludes a previous process with the same ID that is still leaving.
-        has_joined = successor.phase == "alive" and successor.member
+        has_joined = successor.phase == "alive" and successor.participation.is_member
         if has_joined and state.is_ring_training:
             reason = f"replaced by {record.successor}"
-            decision = decision.chain(request_exit, record, now, state.grace, reason)
+            decision = decision.chain(request_exit, record, now, state.config.grace, reason)
     return decision
 
 

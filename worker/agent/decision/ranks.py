@@ -35,33 +35,33 @@ _RESPAWN_PAUSE = 0.5  # Seconds before an idle process that died is replaced.
 
 def on_world(state: AgentState, world: WorldChanged, now: float) -> Decision:
     """Stop this node's running ranks after a membership change, or start the assigned ones."""
-    if world.run != state.run or world.generation <= state.attempt_generation:
+    if world.run != state.run or world.generation <= state.restart.attempt_generation:
         return Decision(state)
-    state = replace(state, is_job_running=world.status == "running")
+    state = state.with_restart(is_job_running=world.status == "running")
     if state.in_attempt:
         if not world.planned:
-            state = replace(state, attempt_failed=True)
+            state = state.with_restart(attempt_failed=True)
         return _stop_attempt(state, now)
 
     ranks = {member: rank for rank, member in enumerate(world.members) if member.node == state.node}
-    if not has_announced(state) or tuple(ranks) != state.announced_members:
+    if not has_announced(state) or tuple(ranks) != state.restart.announced_members:
         return Decision(state)
     for member, rank in ranks.items():
         record = state.record(member.worker)
         assert record is not None
-        state = state.with_record(replace(record, rank=rank, member=True))
+        state = state.with_record(replace(record, rank=rank).with_participation(role="active"))
     spans_hosts = len({split(member.address)[0] for member in world.members}) > 1
-    state = replace(
-        state, attempt_generation=world.generation, are_ranks_stopping=False, attempt_failed=False
+    state = state.with_restart(
+        attempt_generation=world.generation, are_ranks_stopping=False, attempt_failed=False
     )
-    state = replace(state, has_untrusted_links=spans_hosts and not state.allow_remote)
-    return Decision(state, (StartRanks(world, serve_store=not state.has_untrusted_links),))
+    state = state.with_restart(has_untrusted_links=spans_hosts and not state.config.allow_remote)
+    return Decision(state, (StartRanks(world, serve_store=not state.restart.has_untrusted_links),))
 
 
 def on_connecting(state: AgentState, connecting: RankConnecting) -> Decision:
     """Fail a rank that opens unauthenticated connections between the hosts of a secured cluster."""
     record = state.record_in_phase(connecting.worker, "alive")
-    if record is None or not state.has_untrusted_links:
+    if record is None or not state.restart.has_untrusted_links:
         return Decision(state)
     error = (
         "this cluster is secured, but the connections of torch.distributed are not authenticated "
@@ -84,7 +84,7 @@ def on_failure(state: AgentState, failure: WorkerFailed, now: float) -> Decision
 def on_blocked(state: AgentState, blocked: Blocked) -> Decision:
     """After a failure, kill a rank that waits in a collective and cannot handle its signal."""
     record = state.record_in_phase(blocked.worker, "ending")
-    if record is None or not state.attempt_failed:
+    if record is None or not state.restart.attempt_failed:
         return Decision(state)
     return shutdown.kill(state, record, blocked.now, record.stop_reason)
 
@@ -131,7 +131,7 @@ def on_exit(state: AgentState, exited: Exited) -> Decision:
     state = state.with_record(vacant)
     if event.expected:
         return Decision(state, (post,))
-    return _stop_attempt(replace(state, attempt_failed=True), exited.now).preceded_by(post)
+    return _stop_attempt(state.with_restart(attempt_failed=True), exited.now).preceded_by(post)
 
 
 def _exit_error(record: WorkerRecord, exited: Exited, *, requested: bool) -> RankError | None:
@@ -215,7 +215,7 @@ def reconcile(state: AgentState, now: float) -> Decision:
 def _announce_idle_processes(state: AgentState) -> Decision:
     """Publish ``node.ready`` if all idle processes exist and have not been announced yet."""
     members = idle_members(state)
-    if not members or members == state.announced_members:
+    if not members or members == state.restart.announced_members:
         return Decision(state)
 
     checked = None if state.health is None else state.health.passed_generation
@@ -223,30 +223,30 @@ def _announce_idle_processes(state: AgentState) -> Decision:
         node=state.node,
         run=state.run,
         members=members,
-        node_rank=state.node_rank,
-        depends_on_rank=state.depends_on_rank,
+        node_rank=state.config.node_rank,
+        depends_on_rank=state.restart.depends_on_rank,
         checked_generation=checked,
     )
-    state = replace(
-        state, announced_members=members, announcement_count=state.announcement_count + 1
+    state = state.with_restart(
+        announced_members=members, announcement_count=state.restart.announcement_count + 1
     )
-    message_id = f"ready/{state.node}/{state.joined_seq}/{state.announcement_count}"
+    message_id = f"ready/{state.node}/{state.joined_seq}/{state.restart.announcement_count}"
     return Decision(state, (Post(ready, message_id),))
 
 
 def _supervise(state: AgentState, now: float) -> Decision:
     """End the attempt if the node drains, its workers change, or a rank stays suspended."""
-    if state.are_ranks_stopping:
+    if state.restart.are_ranks_stopping:
         return _end_attempt_if_stopped(state, now)
     if state.phase == "draining":
         return restart(state, now, f"node {state.node} left ({state.exit_reason})")
 
     wanted = [record.worker for record in state.wanted_records]
-    announced = [member.worker for member in state.announced_members]
+    announced = [member.worker for member in state.restart.announced_members]
     if state.phase == "running" and wanted != announced:
         return restart(state, now, _resize_reason(state, len(wanted)))
 
-    timeout = state.unresponsive_timeout
+    timeout = state.config.unresponsive_timeout
     for record in state.living_ranks:
         if record.phase == "alive" and record.stall.suspended_seconds >= timeout:
             summary = f"the process was stopped by a signal for {timeout:g} s"
@@ -263,12 +263,12 @@ def _end_attempt_if_stopped(state: AgentState, now: float) -> Decision:
         is_vacant = record.phase == "empty" and record.result is None
         if is_vacant and state.should_run(record):
             state = state.with_record(replace(record, phase="waiting", fork_at=now))
-    return reconcile(replace(state, attempt_generation=NO_ATTEMPT, announced_members=()), now)
+    return reconcile(state.with_restart(attempt_generation=NO_ATTEMPT, announced_members=()), now)
 
 
 def _resize_reason(state: AgentState, rank_count: int) -> str:
     has_new_target = rank_count == state.target_workers and rank_count != len(
-        state.announced_members
+        state.restart.announced_members
     )
     if has_new_target and state.target_reason:
         return state.target_reason
@@ -286,11 +286,11 @@ def restart(state: AgentState, now: float, reason: str) -> Decision:
 
 def _stop_attempt(state: AgentState, now: float) -> Decision:
     """Request the exit of all local ranks, with a shorter grace period after a failure."""
-    grace = state.grace
-    if state.attempt_failed:
-        grace = min(grace, state.failure_grace)
+    grace = state.config.grace
+    if state.restart.attempt_failed:
+        grace = min(grace, state.config.failure_grace)
 
-    decision = Decision(replace(state, are_ranks_stopping=True))
+    decision = Decision(state.with_restart(are_ranks_stopping=True))
     for record in state.living_ranks:
         # A rank that is already stopping keeps its deadline, because it may be saving its state.
         if record.phase == "alive":
@@ -304,7 +304,8 @@ def _kill_failed(state: AgentState, record: WorkerRecord, error: RankError, now:
 
 def has_announced(state: AgentState) -> bool:
     """Return whether the latest ``node.ready`` lists the idle processes that the node has now."""
-    return bool(state.announced_members) and state.announced_members == idle_members(state)
+    announced = state.restart.announced_members
+    return bool(announced) and announced == idle_members(state)
 
 
 def replace_idle_processes(state: AgentState, now: float) -> Decision:

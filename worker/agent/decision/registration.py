@@ -32,7 +32,7 @@ def on_registered(state: AgentState, registered: Registered) -> Decision:
     """
     state = replace(state, joined_seq=registered.seq)
     if not state.in_attempt:
-        state = replace(state, announced_members=())
+        state = state.with_restart(announced_members=())
     if state.health is not None and state.health.retry_at is not None:
         state = replace(state, health=replace(state.health, retry_at=registered.now))
     running = [record for record in state.living_records if record.phase != "forking"]

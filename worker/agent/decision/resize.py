@@ -51,7 +51,7 @@ def on_event(state: AgentState, received: EventReceived, handle: Handler) -> Dec
             cleared = replace(state, resize=replace(state.resize, plan=None))
             return handle(cleared, received).preceded_by(PrepareStandbys(nodes=(), workers=()))
 
-    needs_preparation = state.depends_on_rank and _is_training(state)
+    needs_preparation = state.restart.depends_on_rank and _is_training(state)
     if needs_preparation and _may_wait(event):
         return _postpone(state, received, handle)
     return handle(state, received)
@@ -78,19 +78,23 @@ def _postpone(state: AgentState, received: EventReceived, handle: Handler) -> De
     if before == after:
         return decision
     resizing = NodeResizing(
-        node=state.node, run=state.run, generation=state.attempt_generation, ranks=len(after)
+        node=state.node,
+        run=state.run,
+        generation=state.restart.attempt_generation,
+        ranks=len(after),
     )
     message = PrintMessage(
         "training continues until the standby processes for the new size are ready"
     )
     return decision.then(
-        Post(resizing, f"resizing/{state.node}/{state.attempt_generation}/{received.seq}"), message
+        Post(resizing, f"resizing/{state.node}/{state.restart.attempt_generation}/{received.seq}"),
+        message,
     )
 
 
 def on_standbys_checked(state: AgentState, checked: StandbysChecked) -> Decision:
     """Record whether the standbys depend on their rank, and whether they are ready."""
-    state = replace(state, depends_on_rank=checked.depends_on_rank)
+    state = state.with_restart(depends_on_rank=checked.depends_on_rank)
     if not checked.are_ready:
         return Decision(state)
     return _end_imports(state, checked.now)
@@ -102,7 +106,7 @@ def _end_imports(state: AgentState, now: float) -> Decision:
     if resize.plan is None or resize.stage != "importing":
         return Decision(state)
     state = replace(state, resize=replace(resize, stage="imported"))
-    if resize.is_joining and state.is_job_running:
+    if resize.is_joining and state.restart.is_job_running:
         return ranks.replace_idle_processes(state, now)
     return Decision(state)
 
@@ -135,7 +139,7 @@ def reconcile(state: AgentState, now: float, handle: Handler) -> Decision:
 def _on_planned(state: AgentState, plan: ResizePlanned, now: float, handle: Handler) -> Decision:
     """Prepare standbys for a new plan, or handle the held events if the plan is ready."""
     if plan.ready:
-        if plan.generation != state.attempt_generation:
+        if plan.generation != state.restart.attempt_generation:
             return Decision(state)
         return _handle_held_events(state, now, handle)
 

@@ -91,17 +91,20 @@ def reconcile(state: AgentState, now: float) -> Decision:
 
 def _may_workers_save(state: AgentState, exiting_since: float, now: float) -> bool:
     """Return whether the workers are saving, or may still reach a step boundary in time to save."""
-    if not any(record.rank is not None or record.registered for record in state.living_records):
+    if not any(
+        record.rank is not None or record.participation.registered
+        for record in state.living_records
+    ):
         return False
     if state.saving.ranks_are_saving:
         return True
-    return now < exiting_since + saver_delay(state.grace, state.saving.checkpoint_seconds)
+    return now < exiting_since + saver_delay(state.config.grace, state.saving.checkpoint_seconds)
 
 
 def _deadline(state: AgentState, exiting_since: float) -> float:
     """Return when to abandon the save. Only a drain or a signal limits it to the grace period."""
     if state.phase == "draining":
-        return exiting_since + state.grace
+        return exiting_since + state.config.grace
     if state.stop_signal_count:
-        return state.signaled_at + state.grace
+        return state.signaled_at + state.config.grace
     return exiting_since + SAVE_TIMEOUT

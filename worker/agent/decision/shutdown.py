@@ -48,13 +48,8 @@ def request_exit(
             record = replace(record, stop_reason=reason, respawn=False, deadline=deadline)
         case "alive":
             record = replace(
-                record,
-                phase="ending",
-                stop_reason=reason,
-                respawn=False,
-                leaving=True,
-                deadline=deadline,
-            )
+                record, phase="ending", stop_reason=reason, respawn=False, deadline=deadline
+            ).with_participation(leaving=True)
             decision = decision.then(RequestExit(record.worker))
         case "ending":
             deadline = min(record.deadline, deadline)
@@ -72,14 +67,18 @@ def kill(
     *,
     respawn: bool = False,
 ) -> Decision:
-    """Kill a worker immediately. If `respawn` is set, a new process replaces it."""
+    """Kill a worker's process. If `respawn` is set, a new process replaces it.
+
+    During a fork, this only records the reason. The handler of `Forked` kills the new process if
+    `skip_grace` is set, and requests its exit if it should no longer run.
+    """
     if record.phase == "waiting":
         return Decision(state.with_record(replace(record, phase="empty", stop_reason=reason)))
     if record.phase not in {"alive", "ending"}:
         return Decision(state.with_record(replace(record, stop_reason=reason, respawn=respawn)))
     dying = replace(
-        record, phase="killed", stop_reason=reason, respawn=respawn, killed_at=now, evicted_at=None
-    )
+        record, phase="killed", stop_reason=reason, respawn=respawn, killed_at=now
+    ).with_participation(evicted_at=None)
     return Decision(state.with_record(dying), (Kill(record.worker),))
 
 
@@ -91,12 +90,12 @@ def leave(state: AgentState, now: float, reason: str) -> Decision:
         state = replace(state, saving=replace(state.saving, exiting_since=now))
     state = replace(state, phase="draining", exit_reason=reason)
     message = PrintMessage(f"{state.node} is leaving: {reason}")
-    return request_exit_all(state, now, state.grace, reason).preceded_by(message)
+    return request_exit_all(state, now, state.config.grace, reason).preceded_by(message)
 
 
 def leave_if_stalled(state: AgentState, tick: Ticked) -> Decision:
     """In ring mode, drain a node that has had no broker and no step for `join_timeout` seconds."""
-    has_timeout = state.training_mode == "ring" and state.join_timeout > 0
+    has_timeout = state.training_mode == "ring" and state.config.join_timeout > 0
     if not has_timeout or state.phase != "running":
         return Decision(state)
     if tick.connected or tick.ring_step is None:
@@ -105,9 +104,11 @@ def leave_if_stalled(state: AgentState, tick: Ticked) -> Decision:
     if since is None or tick.ring_step > state.ring_step:
         since = tick.now
     state = replace(state, stalled_since=since, ring_step=tick.ring_step)
-    if tick.now - since < state.join_timeout:
+    if tick.now - since < state.config.join_timeout:
         return Decision(state)
-    reason = f"the broker was unreachable and no step was completed for {state.join_timeout:g} s"
+    reason = (
+        f"the broker was unreachable and no step was completed for {state.config.join_timeout:g} s"
+    )
     return leave(replace(state, exit_code=MISSING_NODES_EXIT_CODE), tick.now, reason)
 
 
@@ -136,7 +137,7 @@ def finish(state: AgentState, event: JobFinished, now: float) -> Decision:
             return Decision(state)
         reason = event.reason or "the run was stopped"
         return request_exit_all(
-            replace(state, phase="draining", exit_reason=reason), now, state.grace, reason
+            replace(state, phase="draining", exit_reason=reason), now, state.config.grace, reason
         )
 
     reason = f"the run failed: {event.reason}"
@@ -148,24 +149,28 @@ def finish(state: AgentState, event: JobFinished, now: float) -> Decision:
     # In restart mode, the launcher prints the root cause.
     summary = _failure_summary(state, event) if state.training_mode == "ring" else None
     state = replace(state, phase="failing", exit_reason=reason, root_cause=summary)
-    return request_exit_all(state, now, min(state.grace, FAIL_FAST_SECONDS), "the run failed")
+    return request_exit_all(
+        state, now, min(state.config.grace, FAIL_FAST_SECONDS), "the run failed"
+    )
 
 
 def _has_training_ended(state: AgentState) -> bool:
-    if not any(record.finished for record in state.records):
+    if not any(record.participation.finished for record in state.records):
         return False
     members = [
-        record for record in state.records if record.member and record.is_living_or_scheduled
+        record
+        for record in state.records
+        if record.participation.is_member and record.is_living_or_scheduled
     ]
-    return all(record.finished for record in members)
+    return all(record.participation.finished for record in members)
 
 
 def _let_scripts_finish(state: AgentState, now: float, reason: str) -> Decision:
     decision = Decision(replace(state, phase="finishing", exit_reason=reason))
     for record in state.records:
         # A worker that is not a member would wait for admission forever.
-        if not record.finished and not record.member:
-            decision = decision.chain(request_exit, record, now, state.grace, reason)
+        if not record.participation.finished and not record.participation.is_member:
+            decision = decision.chain(request_exit, record, now, state.config.grace, reason)
     return decision
 
 
@@ -176,7 +181,7 @@ def enforce_deadlines(state: AgentState, now: float) -> Decision:
     for record in state.records:
         match record.phase:
             case "killed" if now >= record.killed_at + reap_seconds:
-                decision = decision.chain(_give_up, record, now)
+                decision = decision.chain(_abandon_worker, record, now)
             case "ending" if now >= record.deadline:
                 decision = decision.chain(
                     kill, record, now, record.stop_reason, respawn=record.respawn
@@ -186,7 +191,7 @@ def enforce_deadlines(state: AgentState, now: float) -> Decision:
                     PrintMessage(f"{record.worker} (pid {record.pid}) {detail}")
                 )
             case "forking" if now >= record.deadline and state.phase != "running":
-                decision = decision.chain(_give_up, record, now)
+                decision = decision.chain(_abandon_worker, record, now)
     return decision
 
 
@@ -213,7 +218,7 @@ def _exit_after_outcome(state: AgentState, now: float) -> Decision:
     has_failed = any(record.result == "failed" for record in state.wanted_records)
     has_registered = any(record.ever_registered for record in state.wanted_records)
     if not has_failed and not has_registered:
-        return _end(replace(state, exit_reason="its scripts exited"))
+        return _end(replace(state, exit_reason="its scripts exited"), gave_up=state.exit_code == 1)
 
     if state.linger_until is None:
         timeout = GIVE_UP_SECONDS if has_failed else LINGER_SECONDS
@@ -221,8 +226,15 @@ def _exit_after_outcome(state: AgentState, now: float) -> Decision:
     if now < state.linger_until:
         return Decision(state)
     if has_failed:
-        return _end(replace(state, exit_reason="no worker on this node can continue", exit_code=1))
-    return _end(replace(state, exit_reason="all workers of the node have finished"))
+        return _end(
+            replace(state, exit_reason="no worker on this node can continue", exit_code=1),
+            gave_up=True,
+        )
+    # The exit code is 1 if a worker has failed after its last step.
+    return _end(
+        replace(state, exit_reason="all workers of the node have finished"),
+        gave_up=state.exit_code == 1,
+    )
 
 
 def request_exit_all(state: AgentState, now: float, seconds: float, reason: str) -> Decision:
@@ -233,7 +245,7 @@ def request_exit_all(state: AgentState, now: float, seconds: float, reason: str)
     return decision
 
 
-def _give_up(state: AgentState, record: WorkerRecord, now: float) -> Decision:
+def _abandon_worker(state: AgentState, record: WorkerRecord, now: float) -> Decision:
     """Mark a worker as failed if its fork hangs, or its process survives SIGKILL."""
     if record.phase == "forking":
         return Decision(state.with_record(replace(record, phase="empty", result="failed")))
@@ -245,14 +257,9 @@ def _give_up(state: AgentState, record: WorkerRecord, now: float) -> Decision:
     return Decision(state.with_record(replace(record, phase="empty", result="failed")), (message,))
 
 
-def _end(state: AgentState) -> Decision:
-    """Publish `node.left` and exit.
-
-    An agent that is still in phase `running` was never stopped, so code 1 means that it has given
-    up on its workers.
-    """
+def _end(state: AgentState, *, gave_up: bool = False) -> Decision:
+    """Publish `node.left` and exit. `gave_up` means that failed workers, not a stop, caused it."""
     done = state.phase != "draining" and state.exit_code == 0
-    gave_up = state.phase == "running" and state.exit_code == 1
     left = AgentLeft(
         node=state.node,
         reason=state.exit_reason,

@@ -9,7 +9,7 @@ import dataclasses
 import signal
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Concatenate, Literal, ParamSpec
+from typing import Any, Concatenate, Literal, ParamSpec
 
 from reknit import events
 from reknit.events.node import NEVER_CHECKED
@@ -22,6 +22,8 @@ _P = ParamSpec("_P")
 
 NO_ATTEMPT = 0
 """A generation that precedes those of all attempts."""
+NO_STEP = -1
+"""A step that precedes all real ones. Events use the same value."""
 
 
 WorkerPhase = Literal["waiting", "forking", "alive", "ending", "killed", "empty"]
@@ -41,6 +43,38 @@ and scripts may run to their end. `failing`: the run failed.
 
 
 @dataclass(frozen=True, slots=True)
+class Participation:
+    """The part that a worker's current process has in the job. A restart resets all fields.
+
+    A ring worker registers, and then receives a role. An eviction clears the role and sets
+    `evicted_at` until the worker rejoins. A rank receives its role without registering. The
+    remaining flags record separate events, so they can occur in any combination.
+
+    Attributes:
+        registered: Whether the current process has requested admission.
+        role: The process's role in the latest membership, or None if it is not a member.
+        evicted_at: Monotonic time at which the running process was evicted.
+        leasing: Whether the process works on leased shards, which other workers retry if it fails.
+        finished: Whether the process left the training loop after applying the last step.
+        leaving: Whether the process is leaving gracefully.
+        dying: Whether the process is terminating, but its exit status is not available yet.
+    """
+
+    registered: bool = False
+    role: Literal["active", "spare"] | None = None
+    evicted_at: float | None = None
+    leasing: bool = False
+    finished: bool = False
+    leaving: bool = False
+    dying: bool = False
+
+    @property
+    def is_member(self) -> bool:
+        """Whether the process is in the latest membership."""
+        return self.role is not None
+
+
+@dataclass(frozen=True, slots=True)
 class WorkerRecord:
     """The agent's bookkeeping for one worker, which persists across restarts of its process.
 
@@ -55,17 +89,9 @@ class WorkerRecord:
         pid: PID of the current or most recent process.
         device: The device index that the process leases while it is living.
         forked_at: Monotonic time of the latest fork.
-        registered: Whether the current process has requested admission.
         ever_registered: Whether any process with this ID has requested admission.
-        leasing: Whether the process works on leased shards, which other workers retry if it fails.
-        member: Whether the process is in the latest membership.
-        spare: Whether the process is a member with the role of a spare.
-        finished: Whether the process left the training loop after applying the last step.
-        leaving: Whether the process is leaving gracefully.
-        dying: Whether the process is terminating, but its exit status is not available yet.
-        evicted_at: Monotonic time at which the running process was evicted.
         stall: How long the process has not been running.
-        step: Latest reported step; -1 if there is none.
+        step: Latest reported step, or `NO_STEP`.
         successor: The worker that replaces this one. This worker leaves once the successor is a
             member.
         refusal_reason: Why the job rejected this worker.
@@ -75,46 +101,51 @@ class WorkerRecord:
         stderr_tail: The last stderr lines of the latest failure.
         log_path: Path of the worker's log file.
         result: Outcome of the most recent process.
-        address: The port reserved for a rank process; empty if the process was forked as a ring
-            worker.
+        address: The ``host:port`` that is reserved for a rank process. Ring mode leaves it empty.
         rank: The rank that the process was started with; None while it is idle.
         rank_error: Why the agent killed the rank, if that counts as its failure.
     """
 
+    # The worker, across all of its processes.
     worker: str
     phase: WorkerPhase = "waiting"
     wanted: bool = True
+    fork_count: int = 0
+    consecutive_failures: int = 0
+    ever_registered: bool = False
+    step: int = NO_STEP
+    successor: str | None = None
+    refusal_reason: str | None = None
+    stderr_tail: str = ""
+    log_path: str | None = None
+
+    # Each of these times is valid only in certain phases.
     fork_at: float = 0.0
     deadline: float = 0.0
     killed_at: float = 0.0
-    fork_count: int = 0
-    consecutive_failures: int = 0
+
+    # The current or most recent process.
     incarnation: int = 0
     pid: int = 0
     device: int = 0
     forked_at: float = 0.0
-    registered: bool = False
-    ever_registered: bool = False
-    leasing: bool = False
-    member: bool = False
-    spare: bool = False
-    finished: bool = False
-    leaving: bool = False
-    dying: bool = False
-    evicted_at: float | None = None
+    participation: Participation = Participation()
     stall: StallState = field(default_factory=StallState)
-    step: int = -1
-    successor: str | None = None
-    refusal_reason: str | None = None
     error: str | None = None
     stop_reason: str | None = None
     respawn: bool = False
-    stderr_tail: str = ""
-    log_path: str | None = None
     result: Literal["ok", "failed"] | None = None
+
+    # The same process in restart mode.
     address: str = ""
     rank: int | None = None
     rank_error: events.RankError | None = None
+
+    def with_participation(self, **changes: Any) -> WorkerRecord:
+        """Return a copy in which fields of `participation` are replaced."""
+        return dataclasses.replace(
+            self, participation=dataclasses.replace(self.participation, **changes)
+        )
 
     @property
     def living(self) -> bool:
@@ -129,7 +160,7 @@ class WorkerRecord:
     @property
     def is_departing(self) -> bool:
         """Whether the process has finished training or is leaving gracefully."""
-        return self.finished or self.leaving
+        return self.participation.finished or self.participation.leaving
 
 
 @dataclass(frozen=True, slots=True)
@@ -220,6 +251,62 @@ class Saving:
 
 
 @dataclass(frozen=True, slots=True)
+class AgentConfig:
+    """The settings of an agent, which never change.
+
+    Attributes:
+        grace: Seconds between SIGTERM and SIGKILL.
+        evict_grace: Seconds that an evicted worker has to rejoin.
+        host: Address of this agent, used to detect a second agent with the same node name.
+        pid: PID of this agent.
+        join_timeout: Seconds without a broker and without a step; 0 means no limit.
+        node_rank: The value of `NodeReady.node_rank`.
+        allow_remote: torch's unauthenticated connections may span hosts.
+        unresponsive_timeout: Seconds for which a rank may be suspended.
+        failure_grace: Replaces `grace` after a failure.
+    """
+
+    grace: float
+    evict_grace: float
+    host: str = ""
+    pid: int = 0
+    join_timeout: float = 0.0
+    node_rank: int = -1
+    allow_remote: bool = True
+    unresponsive_timeout: float = 60.0
+    failure_grace: float = 5.0
+
+
+@dataclass(frozen=True, slots=True)
+class RestartState:
+    """The node's part in the attempts of restart mode. See `ranks.py`.
+
+    The node announces its idle processes, starts them as the ranks of an attempt, and later stops
+    them. `attempt_generation` then returns to `NO_ATTEMPT`. The three flags of an attempt keep
+    their values until the next one starts.
+
+    Attributes:
+        announced_members: The processes in the latest `node.ready`.
+        announcement_count: The number of those events, which makes their message IDs unique.
+        attempt_generation: Generation of the attempt that this node takes part in.
+        are_ranks_stopping: The ranks of that attempt have been asked to stop.
+        attempt_failed: A rank or a node of that attempt has failed.
+        has_untrusted_links: That attempt spans hosts, although `allow_remote` is not set.
+        is_job_running: Whether the latest membership has the status `running`.
+        depends_on_rank: Whether the standbys may have read their rank or the world size.
+    """
+
+    announced_members: tuple[events.Member, ...] = ()
+    announcement_count: int = 0
+    attempt_generation: int = NO_ATTEMPT
+    are_ranks_stopping: bool = False
+    attempt_failed: bool = False
+    has_untrusted_links: bool = False
+    is_job_running: bool = False
+    depends_on_rank: bool = False
+
+
+@dataclass(frozen=True, slots=True)
 class AgentState:
     """The state of the agent's reducer: the status of the node and of each local worker.
 
@@ -227,15 +314,11 @@ class AgentState:
         node: Name of the node.
         job: Name of the job.
         run: Unique ID of the run.
-        grace: Seconds between SIGTERM and SIGKILL.
-        evict_grace: Seconds that an evicted worker has to rejoin.
         records: The node's workers, ordered by index.
-        joined_seq: Sequence number of this agent's `node.joined` event; 0 until it is published.
+        joined_seq: Sequence number of this agent's `node.joined` event. Until that is published, it
+            is 0, which precedes all events.
         submitted: Whether the run's submission has been read from the event log.
-        host: Address of this agent, used to detect a second agent with the same node name.
-        pid: PID of this agent.
-        is_ring_training: Ring mode: whether the latest membership has the status
-            `running_generation`.
+        is_ring_training: Ring mode: whether the latest membership has the status `running`.
         quarantined_until: When the node's quarantine ends.
         target_workers: The latest worker count that was set for this node.
         target_reason: Why that count was set.
@@ -247,39 +330,26 @@ class AgentState:
         signaled_at: Monotonic time of the first stop signal.
         linger_until: Monotonic time until which an agent without workers waits for the run to end.
         stop_signal: The signal with which ranks are asked to stop.
-        join_timeout: Seconds without a broker and without a step; 0 means no limit.
         ring_step: The number of committed steps at the latest tick without a broker.
         stalled_since: Since when there has been neither a broker nor a step.
-        node_rank: The value of `NodeReady.node_rank`.
-        allow_remote: torch's unauthenticated connections may span hosts.
-        announced_members: The processes in the latest `node.ready`.
-        announcement_count: The number of those events, which makes their message IDs unique.
-        attempt_generation: Generation of the attempt that this node takes part in.
-        are_ranks_stopping: The ranks of that attempt have been asked to stop.
-        attempt_failed: A rank or a node of that attempt has failed.
-        has_untrusted_links: That attempt spans hosts, although `allow_remote` is not set.
-        is_job_running: Whether the latest membership has the status `running`.
-        depends_on_rank: Whether the standbys may have read their rank or the world size.
-        unresponsive_timeout: Seconds for which a rank may be suspended.
-        failure_grace: Replaces `grace` after a failure.
         health: None without `--health-check`.
     """
 
     node: str
     job: str
     run: str
-    grace: float
-    evict_grace: float
+    config: AgentConfig
     records: tuple[WorkerRecord, ...]
     phase: AgentPhase = "starting"
     joined_seq: int = 0
     submitted: bool = False
-    host: str = ""
-    pid: int = 0
     is_ring_training: bool = False
     quarantined_until: float | None = None
     target_workers: int | None = None
     target_reason: str | None = None
+    training_mode: events.Mode = "ring"
+
+    # These fields describe the agent's exit. See `shutdown.py`.
     exit_reason: str = ""
     exit_code: int = 0
     root_cause: str | None = None
@@ -288,34 +358,21 @@ class AgentState:
     signaled_at: float = 0.0
     linger_until: float | None = None
     stop_signal: int = signal.SIGTERM
-    training_mode: events.Mode = "ring"
     saving: Saving = Saving()
 
     # These fields limit how long a ring waits for the broker. See `shutdown.leave_if_stalled`.
-    join_timeout: float = 0.0
     ring_step: int = 0
     stalled_since: float | None = None
 
     # The remaining fields are only used in restart mode. See `ranks.py`.
-    node_rank: int = -1
-    allow_remote: bool = True
-    announced_members: tuple[events.Member, ...] = ()
-    announcement_count: int = 0
-    attempt_generation: int = NO_ATTEMPT
-    are_ranks_stopping: bool = False
-    attempt_failed: bool = False
-    has_untrusted_links: bool = False
-    is_job_running: bool = False
-    depends_on_rank: bool = False
+    restart: RestartState = RestartState()
     resize: Resize = Resize()
-    unresponsive_timeout: float = 60.0
-    failure_grace: float = 5.0
     health: Health | None = None
 
     @property
     def can_stop_gracefully(self) -> bool:
         """Whether no rank has failed since the last restart, so all ranks can stop gracefully."""
-        return not self.attempt_failed and self.phase != "failing"
+        return not self.restart.attempt_failed and self.phase != "failing"
 
     @property
     def is_exiting(self) -> bool:
@@ -330,17 +387,17 @@ class AgentState:
     @property
     def in_attempt(self) -> bool:
         """Whether this node takes part in an attempt, whose ranks may already be stopping."""
-        return self.attempt_generation != NO_ATTEMPT
+        return self.restart.attempt_generation != NO_ATTEMPT
 
     @property
     def are_ranks_running(self) -> bool:
         """Whether this node has started its ranks, and has not requested their exit."""
-        return self.in_attempt and not self.are_ranks_stopping
+        return self.in_attempt and not self.restart.are_ranks_stopping
 
     @property
     def is_spare(self) -> bool:
         """Whether the job is training without this node."""
-        return self.is_job_running and not self.in_attempt
+        return self.restart.is_job_running and not self.in_attempt
 
     @property
     def is_health_check_failing(self) -> bool:
@@ -392,6 +449,10 @@ class AgentState:
         records[record.worker] = record
         return dataclasses.replace(self, records=tuple(records.values()))
 
+    def with_restart(self, **changes: Any) -> AgentState:
+        """Return a copy in which fields of `restart` are replaced."""
+        return dataclasses.replace(self, restart=dataclasses.replace(self.restart, **changes))
+
     def with_root_cause(self, description: str) -> AgentState:
         """Return the state with a failure as its root cause, unless it has an earlier one."""
         if self.root_cause is not None:
@@ -404,22 +465,10 @@ def _worker_id(node: str, index: int) -> str:
     return f"{node}-{index}"
 
 
-def initial_state(
-    node: str,
-    job: str,
-    run: str,
-    nproc: int,
-    *,
-    grace: float,
-    evict_grace: float,
-    host: str,
-    pid: int,
-) -> AgentState:
+def initial_state(node: str, job: str, run: str, nproc: int, config: AgentConfig) -> AgentState:
     """Return the initial state of an agent's reducer."""
     records = tuple(WorkerRecord(_worker_id(node, i)) for i in range(nproc))
-    return AgentState(
-        node, job, run, grace, evict_grace, records, host=host, pid=pid, target_workers=nproc
-    )
+    return AgentState(node, job, run, config, records, target_workers=nproc)
 
 
 def add_worker(state: AgentState, now: float) -> tuple[AgentState, str]:

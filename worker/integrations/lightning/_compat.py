@@ -226,12 +226,14 @@ def set_training_loader(trainer: Any, loader: object) -> None:
     trainer.fit_loop._combined_loader.flattened = [loader]
 
 
-def validation_loaders(trainer: Any) -> list[Any]:
-    """Return the validation loaders of ``fit``, and create them if necessary."""
+def setup_validation_loaders(trainer: Any) -> list[Any]:
+    """Create the validation loaders if necessary, and return them. Call this only in training."""
     loop = trainer.fit_loop.epoch_loop.val_loop
     trainer.validating = True
-    loop.setup_data()
-    trainer.training = True
+    try:
+        loop.setup_data()
+    finally:
+        trainer.training = True
     return _loaders_of(loop)
 
 

@@ -15,11 +15,9 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
-import wrapt
 from torch.utils.data import DataLoader, DistributedSampler
 
 from reknit._utils.errors import UsageError
-from reknit.worker.integrations.own_checkpoints import RequestedCheckpoint
 from reknit.worker.state.api import TrainerHandle
 from reknit.worker.state.declared import random_state
 from reknit.worker.state.declared.held_modules import HeldModules
@@ -28,8 +26,10 @@ from reknit.worker.state.loops import skipping
 from reknit.worker.state.loops.trainer_loops import TrainerLoops
 
 from . import _compat, batches
+from .checkpoint_argument import CheckpointArgument
 from .checkpoint_files import CheckpointFiles
 from .csv_logs import CsvLogs
+from .interception import InterceptedLoader, intercepting
 from .metrics import MetricReporter
 from .resizing import BatchSettings, samples_per_batch
 from .trainer_state import FitPosition, TrainerState
@@ -43,11 +43,11 @@ _FIXED_LOG_DIRECTORY = (
 
 
 class _Phase(enum.Enum):
-    """The progress of a ``fit`` toward its first batch.
+    """The progress of a ``fit``.
 
     A new run goes from ``STARTING`` to ``BEFORE_FIRST_EPOCH`` in ``_open_loader``, and then to
     ``TRAINING`` in ``_start_epoch``. A resumed run goes from ``STARTING`` to ``RESUMING`` in
-    ``_ensure_loops_started``, and then to ``TRAINING`` in ``_finish_resume``.
+    ``_start_loops_once``, and then to ``TRAINING`` in ``_finish_resume``.
     """
 
     # No resume has started, and the loader has not been opened.
@@ -58,6 +58,8 @@ class _Phase(enum.Enum):
     RESUMING = enum.auto()
     # Epochs and batches are reported to `State` as they start.
     TRAINING = enum.auto()
+    # `_end_training` has been called.
+    ENDED = enum.auto()
 
 
 class Fit:
@@ -114,16 +116,14 @@ class Fit:
         self._has_saved_state = False
         # The sampler's epoch when the loader was opened. See `_prefetched_sampler`.
         self._sampler_epoch: int | None = None
-        # Lightning's own checkpoint from which the run started.
-        self._initial_path: str | None = None
-        self._requested_checkpoint = RequestedCheckpoint("ckpt_path", None, is_withheld=False)
+        self._checkpoint_argument = CheckpointArgument(trainer, self._files)
         self._state = TrainerState(trainer, self._files, self._logs, self._position, self._warn)
         self._metrics = MetricReporter(trainer)
         self._stack = ExitStack()
         self._started_loops: TrainerLoops | None = None
         self._phase = _Phase.STARTING
         self._optimizers: list[Any] = []
-        # Lightning's data fetcher, or `None` before the first epoch and after the last.
+        # Lightning's data fetcher, or `None` before the first epoch.
         self._fetcher: Any = None
         self._samples_per_batch = 0
         # False until this `fit` has run a batch. A step is counted only when the next one starts.
@@ -161,30 +161,36 @@ class Fit:
                 # Lightning skips its loop if the limits leave nothing to train.
                 self._started_loops.stop_early()
 
-    def _ensure_loops_started(self) -> TrainerLoops:
-        """Return the loops of this ``fit``, and start them on the first call.
-
-        That call is collective. It searches for a saved state, and enters the phase ``RESUMING`` if
-        there is one. It has no fixed place in the call order, because a script can make Lightning
-        open the loader during the setup.
-        """
-        if self._started_loops is None:
-            # Lightning's hooks need not load everything that they save.
-            self._handle.skip_restore_check("trainer")
-            self._started_loops = self._handle.start(
-                model=self._trainer.strategy.model, trainer=self._state
-            )
-            self._stack.callback(self._started_loops.close)
-            resumes = self._started_loops.restore_counters(names=())
-            if resumes:
-                self._phase = _Phase.RESUMING
+    @property
+    def _loops(self) -> TrainerLoops:
+        assert self._started_loops is not None
         return self._started_loops
+
+    def _start_loops_once(self) -> None:
+        """Search for a saved state, and enter the phase ``RESUMING`` if there is one.
+
+        This is collective. It runs in ``_setup``, or earlier if the script makes Lightning open the
+        loader before that.
+        """
+        if self._started_loops is not None:
+            return
+        # Lightning's hooks need not load everything that they save.
+        self._handle.skip_restore_check("trainer")
+        self._started_loops = self._handle.start(
+            model=self._trainer.strategy.model, trainer=self._state
+        )
+        self._stack.callback(self._started_loops.close)
+        # No item is restored yet. The result only shows whether a state was found.
+        resumes = self._started_loops.restore_counters(names=())
+        if resumes:
+            self._phase = _Phase.RESUMING
 
     def _setup_environment(self, original: Callable[[], None]) -> None:
         original()
         self._has_saved_state = self._handle.prepare()
         self._settings = BatchSettings(self._trainer, self._handle, self._declared_world_size)
         self._stack.callback(self._settings.restore)
+        self._settings.estimate_accumulation()
         self._allow_existing_config_file()
 
     def _allow_existing_config_file(self) -> None:
@@ -213,34 +219,19 @@ class Fit:
     def _load_checkpoint(
         self, original: Callable[..., None], path: Any = None, *args: Any, **kwargs: Any
     ) -> None:
-        """Keep Lightning from loading its own checkpoint if reknit has a saved state."""
-        self._requested_checkpoint = RequestedCheckpoint.from_argument(
-            "ckpt_path", path, is_withheld=self._has_saved_state
+        self._checkpoint_argument.load(
+            lambda chosen: original(chosen, *args, **kwargs),
+            path,
+            has_saved_state=self._has_saved_state,
         )
-        self._initial_path = self._requested_checkpoint.path
-        if not self._has_saved_state:
-            original(path, *args, **kwargs)
-            return
-
-        if path:
-            # The checkpoint would replace the counters of an earlier `fit`, with which Lightning
-            # might skip its loop.
-            counters = _compat.read_counters(self._trainer)
-            _compat.load_counters(self._trainer, _compat.zeroed(counters))
-        original(None, *args, **kwargs)
 
     def _check_requested_checkpoint(self) -> None:
         """Raise ``UsageError`` if ``ckpt_path`` conflicts with the saved state."""
-        path = self._requested_checkpoint.path
-        if self._phase is not _Phase.RESUMING:
-            self._requested_checkpoint.check_new_run()
-            return
-        self._initial_path = self._state.saved["position"]["initial_path"]
-        if path is not None and self._trainer.is_global_zero:
-            is_latest = self._files.is_latest(path)
-            self._requested_checkpoint.check_resume(
-                self._initial_path, is_latest=is_latest, report=self._ensure_loops_started().report
-            )
+        if self._phase is _Phase.RESUMING:
+            initial_path = self._state.saved["position"]["initial_path"]
+            self._checkpoint_argument.check_resume(initial_path, self._loops.report)
+        else:
+            self._checkpoint_argument.check_new_run()
 
     def _declare_held_modules(self) -> None:
         owners = self._state.owners_of_modules()
@@ -248,7 +239,7 @@ class Fit:
             owners,
             self._handle.declared_items,
             self._warn,
-            self._ensure_loops_started().report_difference,
+            self._loops.report_difference,
         )
         self._handle.declare(held_modules=held)
         self._handle.skip_restore_check("held_modules")  # It reports differences itself.
@@ -264,7 +255,8 @@ class Fit:
             optimizers[name] = optimizer
         self._handle.declare(model=trainer.strategy.model, **optimizers)
 
-        resumes = self._ensure_loops_started().restore_counters(["trainer"])
+        self._start_loops_once()
+        resumes = self._loops.restore_counters(["trainer"])
         self._files.install(self._stack, resumes=resumes)
         if resumes:
             self._logs.install(self._stack, saved=self._state.saved["csv_logs"])
@@ -308,7 +300,7 @@ class Fit:
                 )
             loaders.append(process(loader))
             self._settings.adapt_to(loaders[0])
-            return _Intercepted(loaders[0], self._open_loader)
+            return InterceptedLoader(loaders[0], self._open_loader)
 
         with (
             wrapped(self._trainer.strategy, "process_dataloader", intercept),
@@ -334,7 +326,7 @@ class Fit:
         _compat.load_counters(self._trainer, counters)
         original()
         self._declare_held_modules()
-        loops = self._ensure_loops_started()
+        loops = self._loops
         loops.start(counters=())
         if has_ended:
             self._finish_resume(counters)
@@ -345,7 +337,7 @@ class Fit:
 
     def _start_epoch(self, original: Callable[[], None]) -> None:
         """Report the start of an epoch to ``State``, and then run the hooks of that epoch."""
-        loops = self._ensure_loops_started()
+        loops = self._loops
         if self._phase is _Phase.BEFORE_FIRST_EPOCH:
             # `_open_loader` has started this epoch already, but its hooks run only now.
             loops.mark_epoch_start()
@@ -372,14 +364,14 @@ class Fit:
         is_first = self._fetcher is None and is_opened_early
         self._fetcher = fetcher
         [loader] = _compat.training_loaders(self._trainer)
-        with self._intercepting(loader, self._open_loader):
+        with intercepting(self._trainer, loader, self._open_loader):
             original(fetcher)
         if self._phase is _Phase.RESUMING:
             self._resume(loader)
         elif is_first and not _compat.prefetched_batches(fetcher):
             # Hooks have run since `_setup_data` created the iterator. They may have drawn from the
             # generators that the sampler is about to use.
-            self._ensure_loops_started().mark_first_batch()
+            self._loops.mark_first_batch()
 
     def _run_batch(self, original: Callable[[Any], None], fetcher: Any) -> None:
         """Count the previous step, whose validation and saves are now complete, and run a batch."""
@@ -392,12 +384,14 @@ class Fit:
         starts_step = started % trainer.accumulate_grad_batches == 0
         if starts_step and self._has_uncounted_batch:
             self._reject_replaced_optimizers()
-            self._ensure_loops_started().step_completed(
-                irregular=started == 0, remaining_steps=self._remaining_steps(started)
+            # The end of an epoch, with its hooks and validation, makes a step unusually long.
+            has_ended_epoch = started == 0
+            self._loops.step_completed(
+                irregular=has_ended_epoch, remaining_steps=self._remaining_steps(started)
             )
 
         self._has_uncounted_batch = True
-        self._ensure_loops_started().start_step()
+        self._loops.start_step()
         original(fetcher)
 
     def _reject_replaced_optimizers(self) -> None:
@@ -430,25 +424,15 @@ class Fit:
                 "the saved state is beyond max_epochs or max_steps",
                 hint="raise the limit, or start a new run with --resume never",
             )
-        self._fetcher = None
+        self._phase = _Phase.ENDED
         self._metrics.report_new()
-        self._ensure_loops_started().finish(step_completed=self._has_uncounted_batch)
+        self._loops.finish(step_completed=self._has_uncounted_batch)
         original()
-
-    @contextmanager
-    def _intercepting(
-        self, loader: Any, open_loader: Callable[[Any], Iterator[Any]]
-    ) -> Iterator[None]:
-        """Make ``iter()`` on the training loader call ``open_loader`` in this context."""
-        _compat.set_training_loader(self._trainer, _Intercepted(loader, open_loader))
-        try:
-            yield
-        finally:
-            _compat.set_training_loader(self._trainer, loader)
 
     def _open_loader(self, loader: Any) -> Iterator[Any]:
         """Return an iterator for Lightning, or an empty one if a resume is going to replace it."""
-        loops = self._ensure_loops_started()
+        self._start_loops_once()
+        loops = self._loops
         if self._phase is _Phase.RESUMING:
             # An empty loader draws the same seed, so that the following hooks get the same random
             # numbers as before.
@@ -471,16 +455,17 @@ class Fit:
         self._samples_per_batch = samples_per_batch(self._trainer, loader)
         sampler = _prefetched_sampler(loader)
         self._sampler_epoch = None if sampler is None else sampler.epoch
-        return self._ensure_loops_started().open_batches(
+        return self._loops.open_batches(
             loader, replay=self._replay, fetches_ahead=skipping.length(loader) is None
         )
 
     def _position(self) -> FitPosition:
-        prefetched = None if self._fetcher is None else _compat.prefetched_batches(self._fetcher)
+        is_in_epochs = self._fetcher is not None and self._phase is not _Phase.ENDED
+        prefetched = _compat.prefetched_batches(self._fetcher) if is_in_epochs else None
         return {
-            "has_ended": self._fetcher is None,
+            "has_ended": not is_in_epochs,
             "sampler_epoch": self._sampler_epoch,
-            "initial_path": self._initial_path,
+            "initial_path": self._checkpoint_argument.initial_path,
             "prefetched_batches": [batches.pack(batch) for batch in prefetched or ()],
             "samples_per_batch": self._samples_per_batch,
             "accumulation": self._trainer.accumulate_grad_batches,
@@ -499,17 +484,17 @@ class Fit:
         if position["has_validated"]:
             self._start_validation_workers()
 
-        is_resized = self._ensure_loops_started().is_resized
+        is_resized = self._loops.is_resized
         # A prefetched batch belongs to this rank's share at the saved world size.
         prefetched = () if is_resized else position["prefetched_batches"]
         rest = itertools.chain(map(batches.unpack, prefetched), self._open_batches(loader))
-        with self._intercepting(loader, lambda _: rest):
+        with intercepting(self._trainer, loader, lambda _: rest):
             iter(self._fetcher)
         self._finish_resume(counters)
         _compat.skip_fetched(self._fetcher, _compat.started_batches(self._trainer))
 
     def _start_validation_workers(self) -> None:
-        for loader in _compat.validation_loaders(self._trainer):
+        for loader in _compat.setup_validation_loaders(self._trainer):
             if getattr(loader, "persistent_workers", False):
                 # Only the first iterator of such a loader draws a seed from the global generator.
                 iter(loader)
@@ -548,7 +533,7 @@ class Fit:
         self._phase = _Phase.TRAINING
 
     def _warn(self, reason: str) -> None:
-        self._ensure_loops_started().warn(reason)
+        self._loops.warn(reason)
 
 
 def _prefetched_sampler(loader: Any) -> DistributedSampler[Any] | None:
@@ -556,14 +541,3 @@ def _prefetched_sampler(loader: Any) -> DistributedSampler[Any] | None:
     if skipping.has_workers(loader) and isinstance(loader.sampler, DistributedSampler):
         return loader.sampler
     return None
-
-
-class _Intercepted(wrapt.ObjectProxy):  # type: ignore[type-arg]
-    """Stands for a loader while Lightning creates its iterator."""
-
-    def __init__(self, loader: Any, open_loader: Callable[[Any], Iterator[Any]]) -> None:
-        super().__init__(loader)
-        self._self_open = open_loader  # wrapt keeps attributes with this prefix on the proxy.
-
-    def __iter__(self) -> Iterator[Any]:
-        return self._self_open(self.__wrapped__)

@@ -1,13 +1,12 @@
 """Converts the settings of a ``Trainer`` that count batches to the current world size.
 
-See docs/design/resizing.md.
+See docs/design/resizing.md. `batch_units` defines *planned* batches, with an example.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import math
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -16,10 +15,11 @@ from torch.utils.data import DataLoader
 
 from reknit.worker.state.accumulation import declared_batch
 from reknit.worker.state.api import TrainerHandle
-from reknit.worker.state.batch_plan import BatchPlan, Constraints, ends_interval
+from reknit.worker.state.batch_plan import BatchPlan, Constraints
 from reknit.worker.state.loops import skipping
 
 from . import _compat
+from .batch_units import BatchUnits, ValidationSchedule
 
 _ACCUMULATION = "accumulate_grad_batches"
 _LIMIT_TRAIN_BATCHES = "limit_train_batches"
@@ -27,15 +27,37 @@ _VAL_CHECK_INTERVAL = "val_check_interval"
 _CHANGING_ACCUMULATION = "a callback or hook changes accumulate_grad_batches during training"
 
 
+class _Overrides:
+    """The settings of a ``Trainer`` that reknit has temporarily replaced."""
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer = trainer
+        # The script's value of a setting, and its replacement.
+        self._replaced_settings: dict[str, tuple[Any, Any]] = {}
+
+    def replace(self, name: str, value: int) -> None:
+        """Replace a setting that currently has the script's value."""
+        self._replaced_settings[name] = getattr(self._trainer, name), value
+        setattr(self._trainer, name, value)
+
+    def restore(self, name: str) -> None:
+        """Undo the replacement of a setting, unless the script has since assigned a new value."""
+        if name in self._replaced_settings:
+            original, replacement = self._replaced_settings.pop(name)
+            if getattr(self._trainer, name) == replacement:
+                setattr(self._trainer, name, original)
+
+    def restore_all(self) -> None:
+        """Return all settings to the script's values."""
+        for name in list(self._replaced_settings):
+            self.restore(name)
+
+
 class BatchSettings:
     """Keeps the samples of each optimizer step during one call of ``fit``.
 
-    ``_run_plan`` has the world size and the batch settings that define the steps of the run, and
-    ``_script_plan`` has the script's settings at the current size. A *planned* number counts
-    batches of the plan.
-
-    The constructor estimates the accumulation. :meth:`adapt_to` sets both plans once the first
-    loader exists, and overrides the Trainer's settings. :meth:`check_accumulation` and
+    :meth:`estimate_accumulation` runs before the ``setup`` hooks, and :meth:`adapt_to` for each new
+    training loader. Both override settings of the Trainer. :meth:`check_accumulation` and
     :meth:`schedule_validation` run before each batch, and :meth:`restore` runs after ``fit``.
 
     Args:
@@ -45,131 +67,156 @@ class BatchSettings:
             describe, if it differs.
     """
 
-    _run_plan: BatchPlan
-    _script_plan: BatchPlan
-
     def __init__(
         self, trainer: Any, handle: TrainerHandle, declared_world_size: int | None
     ) -> None:
         self._trainer = trainer
-        planner = handle.batch_planner
-        self._planner = planner
-        self._is_resizable = bool(handle.resizable)
+        self._handle = handle
         self._declared_world_size = declared_world_size
-        # The script's value of a setting, and its replacement.
-        self._replaced_settings: dict[str, tuple[Any, Any]] = {}
-        self._constraints = Constraints()
-        self._has_batch_size = False
-        # The accumulation at the current world size, or `None` until the first loader exists.
-        self._accumulation: int | None = None
-        # The length of an epoch at the world size of the plan.
-        self._planned_batches: int | None = None
-        # The validation interval at that size, if it needs a conversion.
-        self._planned_interval: int | None = None
+        self._overrides = _Overrides(trainer)
+        self._adaptation: _Adaptation | None = None  # None until the first loader exists.
 
-        # The `setup` hooks may compute a schedule from the accumulation, but the batch size is only
-        # known after them.
+        # The script's batch size is unknown until then.
+        planner = handle.batch_planner
         micro_batch_size = 1 if planner.saved is None else planner.saved.micro_batch_size
-        script = self._read_script(micro_batch_size)
-        plan = planner.choose(script, declared_world_size)
-        self.is_resized = plan.world_size != script.world_size
+        self._estimate = self._choose_units(micro_batch_size)
+        self.is_resized = self._estimate.run_plan.world_size != trainer.world_size
+
+    def estimate_accumulation(self) -> None:
+        """Set a preliminary accumulation, from which the ``setup`` hooks may compute a schedule."""
+        plan = self._estimate.run_plan
+        script = self._estimate.script_plan
         steps, remainder = divmod(plan.global_batch_size, script.samples_per_batch)
         is_unadapted = script.accumulation_steps == plan.accumulation_steps
-        if is_unadapted and not remainder and trainer.lightning_module.automatic_optimization:
-            self._replace(_ACCUMULATION, steps)
+        if is_unadapted and not remainder and self._trainer.lightning_module.automatic_optimization:
+            self._overrides.replace(_ACCUMULATION, steps)
 
     def restore(self) -> None:
         """Return all settings to the script's values."""
-        for name in list(self._replaced_settings):
-            self._restore(name)
+        self._overrides.restore_all()
 
     @contextmanager
     def creating_loader(self) -> Iterator[None]:
         """Enclose Lightning's preparation of the training loader, which calls :meth:`adapt_to`."""
-        yield
-        self._restore(_VAL_CHECK_INTERVAL)
+        try:
+            yield
+        finally:
+            self._overrides.restore(_VAL_CHECK_INTERVAL)
 
     def adapt_to(self, loader: Any) -> None:
         """Convert the settings for a new training loader.
 
         At an unusable world size, this ends the attempt.
         """
-        self._restore(_LIMIT_TRAIN_BATCHES)
-        if self._accumulation is None:
-            self._restore(_ACCUMULATION)
-            self._script_plan = self._read_script(_batch_size(loader))
-            self._has_batch_size = isinstance(loader, DataLoader) and loader.batch_size is not None
-            self._run_plan = self._planner.choose(self._script_plan, self._declared_world_size)
+        self._overrides.restore(_LIMIT_TRAIN_BATCHES)
+        if self._adaptation is None:
+            self._overrides.restore(_ACCUMULATION)
+            units = self._choose_units(_batch_size(loader))
+            self._adaptation = _Adaptation(
+                self._trainer, self._handle, self._overrides, units, loader
+            )
+        else:
+            self._adaptation.adapt_to(loader)
 
-        length = self._planned_length(loader)
-        self._planned_batches = self._apply_batch_limit(length)
+    def start_training(self) -> None:
+        """Report the usable sizes again, now that the schedulers exist."""
+        if self._adaptation is not None:
+            self._adaptation.apply_constraints()
+
+    def check_accumulation(self) -> None:
+        """Restrict the job to the planned world size if the script has changed the accumulation."""
+        assert self._adaptation is not None
+        self._adaptation.check_accumulation()
+
+    def schedule_validation(self) -> None:
+        """Make Lightning validate after the next batch if it completes an interval's samples."""
+        if self._adaptation is not None and self._adaptation.validation is not None:
+            self._adaptation.validation.apply(self._trainer)
+
+    def _choose_units(self, micro_batch_size: int) -> BatchUnits:
+        script = self._read_script(micro_batch_size)
+        plan = self._handle.batch_planner.choose(script, self._declared_world_size)
+        return BatchUnits(run_plan=plan, script_plan=script)
+
+    def _read_script(self, micro_batch_size: int) -> BatchPlan:
+        trainer = self._trainer
+        settings = {
+            name: getattr(trainer, name, None)
+            for name in (_LIMIT_TRAIN_BATCHES, _VAL_CHECK_INTERVAL)
+        }
+        counts = {name: value for name, value in settings.items() if isinstance(value, int)}
+        model_parallel = max(1, trainer.world_size // _replicas(trainer))
+        # Lightning also accepts 4.0 or a NumPy integer.
+        accumulation = int(trainer.accumulate_grad_batches)
+        return BatchPlan(trainer.world_size, micro_batch_size, accumulation, model_parallel, counts)
+
+
+class _Adaptation:
+    """The conversion of the settings, once the first loader has determined the batch size.
+
+    The constructor adapts the Trainer to that loader, and overrides the accumulation.
+
+    Attributes:
+        validation: The schedule of the validation, or None if Lightning's own is correct.
+    """
+
+    def __init__(
+        self,
+        trainer: Any,
+        handle: TrainerHandle,
+        overrides: _Overrides,
+        units: BatchUnits,
+        loader: Any,
+    ) -> None:
+        self._trainer = trainer
+        self._planner = handle.batch_planner
+        self._is_resizable = bool(handle.resizable)
+        self._overrides = overrides
+        self._units = units
+        self._constraints = Constraints()
+        self._has_batch_size = isinstance(loader, DataLoader) and loader.batch_size is not None
+        self.validation: ValidationSchedule | None = None
+        self._accumulation = self.adapt_to(loader)
+        overrides.replace(_ACCUMULATION, self._accumulation)
+
+    def adapt_to(self, loader: Any) -> int:
+        """Convert the settings that depend on a loader's length, and return the accumulation."""
+        length = self._units.planned_length(loader)
+        planned_batches = self._apply_batch_limit(length)
         drops_last = skipping.can_redistribute(loader) and loader.drop_last
-        omits_samples = drops_last or self._planned_batches != length
+        omits_samples = drops_last or planned_batches != length
         samples = None
-        if self._planned_batches is not None and omits_samples:
-            samples = self._planned_batches * self._run_plan.samples_per_batch
+        if planned_batches is not None and omits_samples:
+            samples = planned_batches * self._units.run_plan.samples_per_batch
 
         fixed_size_reason = self._constraints.fixed_size_reason
         if fixed_size_reason is None:
             fixed_size_reason = self._fixed_size_reason(loader)
-        steps = self._apply_constraints(fixed_size_reason=fixed_size_reason, epoch_samples=samples)
-        if self._accumulation is None:
-            self._accumulation = steps
-            self._replace(_ACCUMULATION, steps)
-        if self._run_plan.samples_per_batch != self._script_plan.samples_per_batch:
-            self._convert_batch_counts(samples)
+        steps = self.apply_constraints(fixed_size_reason=fixed_size_reason, epoch_samples=samples)
+        if self._units.run_plan.samples_per_batch != self._units.script_plan.samples_per_batch:
+            self._convert_batch_counts(samples, planned_batches)
+        return steps
 
-    def _convert_batch_counts(self, samples: int | None) -> None:
+    def _convert_batch_counts(self, samples: int | None, planned_batches: int | None) -> None:
         """Limit each epoch to ``samples``, if given, and convert the validation interval."""
-        if samples is not None and not self._is_converted_by_script(_LIMIT_TRAIN_BATCHES):
-            self._replace(
-                _LIMIT_TRAIN_BATCHES, math.ceil(samples / self._script_plan.samples_per_batch)
+        if samples is not None and not self._units.is_converted_by_script(_LIMIT_TRAIN_BATCHES):
+            self._overrides.replace(
+                _LIMIT_TRAIN_BATCHES, math.ceil(samples / self._units.script_plan.samples_per_batch)
             )
-        self._planned_interval = self._validation_interval()
-        if self._planned_interval is not None:
+        interval = self._validation_interval(planned_batches)
+        self.validation = None
+        if interval is not None:
+            self.validation = ValidationSchedule(self._units, interval, planned_batches)
             # Lightning would reject an interval that exceeds the shorter epoch.
-            self._replace(_VAL_CHECK_INTERVAL, 1)
-
-    def start_training(self) -> None:
-        """Report the usable sizes again, now that the schedulers exist."""
-        if self._accumulation is not None:
-            self._apply_constraints()
+            self._overrides.replace(_VAL_CHECK_INTERVAL, 1)
 
     def check_accumulation(self) -> None:
-        """Restrict the job to the planned world size if the script has changed the accumulation."""
+        """See :meth:`BatchSettings.check_accumulation`."""
         has_changed = self._trainer.accumulate_grad_batches != self._accumulation
         if has_changed and self._constraints.fixed_size_reason is None:
-            self._apply_constraints(fixed_size_reason=_CHANGING_ACCUMULATION)
+            self.apply_constraints(fixed_size_reason=_CHANGING_ACCUMULATION)
 
-    def schedule_validation(self) -> None:
-        """Make Lightning validate after the next batch if it completes an interval's samples."""
-        if self._planned_interval is None:
-            return
-
-        trainer = self._trainer
-        started = _compat.started_batches(trainer)
-        spans_epochs = trainer.check_val_every_n_epoch is None
-        epoch_length = None
-        if math.isfinite(trainer.num_training_batches):
-            epoch_length = self._planned_batches
-        if spans_epochs and epoch_length is None:
-            started = _compat.total_started_batches(trainer)
-
-        before = self._to_planned(started)
-        after = self._to_planned(started + 1)
-        if epoch_length is not None:
-            # The padding of the last batch depends on the world size.
-            if started + 1 == trainer.num_training_batches:
-                after = epoch_length
-            if spans_epochs:
-                before += trainer.current_epoch * epoch_length
-                after += trainer.current_epoch * epoch_length
-
-        is_due = ends_interval(self._planned_interval, before=before, after=after)
-        # Lightning validates when the batch number is a multiple of this: always, or never.
-        trainer.val_check_batch = 1 if is_due else sys.maxsize
-
-    def _apply_constraints(self, **changes: Any) -> int:
+    def apply_constraints(self, **changes: Any) -> int:
         """Update the constraints, report the usable sizes, and return the accumulation.
 
         This ends the attempt if the current world size is not usable.
@@ -178,7 +225,7 @@ class BatchSettings:
         self._constraints = dataclasses.replace(
             self._constraints, fixed_accumulation_reason=reason, **changes
         )
-        return self._planner.apply(self._run_plan, self._script_plan, self._constraints)
+        return self._planner.apply(self._units.run_plan, self._units.script_plan, self._constraints)
 
     def _fixed_size_reason(self, loader: Any) -> str | None:
         trainer = self._trainer
@@ -220,72 +267,27 @@ class BatchSettings:
             )
         return None
 
-    def _read_script(self, micro_batch_size: int) -> BatchPlan:
-        trainer = self._trainer
-        settings = {
-            name: getattr(trainer, name, None)
-            for name in (_LIMIT_TRAIN_BATCHES, _VAL_CHECK_INTERVAL)
-        }
-        counts = {name: value for name, value in settings.items() if isinstance(value, int)}
-        model_parallel = max(1, trainer.world_size // _replicas(trainer))
-        # Lightning also accepts 4.0 or a NumPy integer.
-        accumulation = int(trainer.accumulate_grad_batches)
-        return BatchPlan(trainer.world_size, micro_batch_size, accumulation, model_parallel, counts)
-
-    def _is_converted_by_script(self, name: str) -> bool:
-        """Return whether the script has adapted a setting to the world size by itself."""
-        adapts = self._script_plan.global_batch_size == self._run_plan.global_batch_size
-        return adapts and self._script_plan.batch_counts.get(
-            name
-        ) != self._run_plan.batch_counts.get(name)
-
-    def _to_planned(self, batches: int) -> int:
-        return batches * self._script_plan.samples_per_batch // self._run_plan.samples_per_batch
-
-    def _planned_length(self, loader: Any) -> int | None:
-        """Return the length that a loader has at the world size of the plan."""
-        if not skipping.can_redistribute(loader):
-            length = skipping.length(loader)
-            return None if length is None else self._to_planned(length)
-        plan = self._run_plan
-        replicas = plan.world_size // plan.model_parallel_size
-        share = _divide(len(loader.sampler.dataset), replicas, drop_last=loader.sampler.drop_last)
-        # A reloaded loader may have another batch size than the first one.
-        batch_size = loader.batch_size * plan.micro_batch_size // self._script_plan.micro_batch_size
-        return _divide(share, max(1, batch_size), drop_last=loader.drop_last)
-
     def _apply_batch_limit(self, length: int | None) -> int | None:
         """Apply ``limit_train_batches``, a count or a fraction, to a planned epoch length."""
         limit = self._trainer.limit_train_batches
         if not isinstance(limit, int):
             return None if length is None else int(length * limit)
-        if self._is_converted_by_script(_LIMIT_TRAIN_BATCHES):
-            limit = self._to_planned(limit)
+        if self._units.is_converted_by_script(_LIMIT_TRAIN_BATCHES):
+            limit = self._units.to_planned(limit)
         return limit if length is None else min(length, limit)
 
-    def _validation_interval(self) -> int | None:
+    def _validation_interval(self, planned_batches: int | None) -> int | None:
         """Return the interval in planned batches, or ``None`` if it needs no conversion."""
-        if _compat.validates_by_time(self._trainer) or self._is_converted_by_script(
+        if _compat.validates_by_time(self._trainer) or self._units.is_converted_by_script(
             _VAL_CHECK_INTERVAL
         ):
             return None
         interval = self._trainer.val_check_interval
         if isinstance(interval, int):
             return interval
-        if interval == 1.0 or self._planned_batches is None:
+        if interval == 1.0 or planned_batches is None:
             return None
-        return max(1, int(self._planned_batches * interval))
-
-    def _replace(self, name: str, value: int) -> None:
-        self._replaced_settings[name] = getattr(self._trainer, name), value
-        setattr(self._trainer, name, value)
-
-    def _restore(self, name: str) -> None:
-        """Undo the replacement of a setting, unless the script has since assigned a new value."""
-        if name in self._replaced_settings:
-            original, replacement = self._replaced_settings.pop(name)
-            if getattr(self._trainer, name) == replacement:
-                setattr(self._trainer, name, original)
+        return max(1, int(planned_batches * interval))
 
 
 def samples_per_batch(trainer: Any, loader: Any) -> int:
@@ -305,7 +307,3 @@ def _batch_size(loader: Any) -> int:
 def _replicas(trainer: Any) -> int:
     sampler_arguments = trainer.distributed_sampler_kwargs or {}
     return int(sampler_arguments.get("num_replicas", trainer.world_size))
-
-
-def _divide(count: int, divisor: int, *, drop_last: bool) -> int:
-    return count // divisor if drop_last else math.ceil(count / divisor)

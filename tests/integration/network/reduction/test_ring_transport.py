@@ -24,7 +24,7 @@ from reknit.network.links.link import Link, LinkBroken
 from reknit.network.reduction.addition import Dtype
 from reknit.network.reduction.block_sum import Blocks, SlotSum
 from reknit.services.reduction.server import ReductionServer
-from reknit.worker.reduction import exchange, flat_layout, pool
+from reknit.worker.reduction import bandwidth_probe, flat_layout, pool
 from reknit.worker.reduction.exchange import ServerExchange, ServerTransfer
 from reknit.worker.reduction.flat_layout import BufferChunk, Section, Shape
 from reknit.worker.reduction.pool import ServerPool
@@ -184,11 +184,9 @@ MakeCluster = Callable[..., Cluster]
 @pytest.fixture
 def make_cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[MakeCluster]:
     # With equal bandwidths every server gets chunks, however the threads are scheduled.
-    measure = ServerExchange._measure
-    monkeypatch.setattr(
-        ServerExchange, "_measure", lambda self, probe: 1e9 if measure(self, probe) else 0.0
-    )
-    monkeypatch.setattr(exchange, "_PROBE_BYTES", exchange._PROBE_BYTES[:1])
+    measure = bandwidth_probe.measure
+    monkeypatch.setattr(bandwidth_probe, "measure", lambda *args: 1e9 if measure(*args) else None)
+    monkeypatch.setattr(bandwidth_probe, "PROBE_BYTES", bandwidth_probe.PROBE_BYTES[:1])
     monkeypatch.setattr(pool, "SILENCE_TIMEOUT", 60.0)
     with contextlib.ExitStack() as stack:
         yield lambda nodes, dtype="f4", method="servers": Cluster(stack, nodes, dtype, method)

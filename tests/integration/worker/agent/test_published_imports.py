@@ -6,7 +6,8 @@ import socket
 
 from reknit.config.child_process_env import AgentContext, Endpoint
 from reknit.events import Event
-from reknit.worker.agent.standbys import AgentCallbacks, StandbyRole, Standbys
+from reknit.worker.agent.import_records import StandbyRole
+from reknit.worker.agent.standbys import AgentCallbacks, Standbys
 from reknit.worker.process.preloading import channel
 from support.buses import until
 
@@ -25,7 +26,7 @@ async def test_attempt_that_is_stopped_during_its_imports_publishes_no_record() 
     )
     host = AgentCallbacks(
         fork=None,
-        share=lambda _: None,
+        start_forkserver=lambda _: None,
         is_shared=lambda _: False,
         publish=published.append,
         report=print,

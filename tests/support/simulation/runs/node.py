@@ -199,7 +199,11 @@ class Node:
         self._position = log.run_state.seq
         self.history.spawn(self, self._keep_lease(spec.run))
         state = agent.initial_state(
-            self.name, "job", spec.run, 1, grace=30, evict_grace=10, host=self.name, pid=1
+            self.name,
+            "job",
+            spec.run,
+            1,
+            agent.AgentConfig(grace=30, evict_grace=10, host=self.name, pid=1),
         )
         self.agent = dataclasses.replace(
             state, training_mode="restart", joined_seq=self._announce(log, again=False)

@@ -6,19 +6,24 @@ from dataclasses import replace
 
 import pytest
 
-from reknit.worker.agent.decision.state import AgentPhase, AgentState, WorkerRecord
+from reknit.worker.agent.decision.state import (
+    AgentConfig,
+    AgentPhase,
+    AgentState,
+    WorkerRecord,
+)
 from reknit.worker.agent.endpoints import probe_response
 
-MEMBER = WorkerRecord("n-0", phase="alive", registered=True, member=True)
+MEMBER = WorkerRecord("n-0", phase="alive").with_participation(registered=True, role="active")
 
 
 @pytest.mark.parametrize(
     ("phase", "record", "status"),
     [
         ("running", MEMBER, 200),
-        ("running", replace(MEMBER, member=False, leasing=True), 200),
-        ("running", replace(MEMBER, member=False), 503),
-        ("running", replace(MEMBER, leaving=True), 503),
+        ("running", MEMBER.with_participation(role=None, leasing=True), 200),
+        ("running", MEMBER.with_participation(role=None), 503),
+        ("running", MEMBER.with_participation(leaving=True), 503),
         ("running", replace(MEMBER, phase="killed"), 503),
         ("draining", MEMBER, 503),
     ],
@@ -26,7 +31,9 @@ MEMBER = WorkerRecord("n-0", phase="alive", registered=True, member=True)
 def test_node_is_ready_when_one_of_its_workers_participates(
     phase: AgentPhase, record: WorkerRecord, status: int
 ) -> None:
-    state = AgentState("n", "j", "r", 30.0, 30.0, (record,), phase=phase)
+    state = AgentState(
+        "n", "j", "r", AgentConfig(grace=30.0, evict_grace=30.0), (record,), phase=phase
+    )
     assert [probe_response(state, path)[0] for path in ("/readyz", "/livez", "/")] == [
         status,
         200,

@@ -16,11 +16,9 @@ from reknit.network.reduction.block_sum import Blocks
 from reknit.network.reduction.rounds import Round, Term
 from reknit.worker.reduction import plan
 from reknit.worker.reduction.plan import (
-    LINKS,
     ConnectionInfo,
     ProbeResult,
     ReductionWorkload,
-    ServerChoice,
     WorkerOffer,
 )
 
@@ -113,10 +111,10 @@ def test_auto_uses_servers_only_when_they_are_faster(
     uses_servers: bool,
 ) -> None:
     offers = offers_of(nodes, [slots_each] * len(nodes))
-    rates = dict.fromkeys([LINKS, *list(SERVERS)[:servers]], GBIT)
+    rates = dict.fromkeys(list(SERVERS)[:servers], GBIT)
     workload = ReductionWorkload(int(megabytes * 1e6), block_size, in_ring=True)
-    assert bool(plan.choose(offers, workload, rates, automatic=True).shares) == uses_servers
-    assert len(plan.choose(offers, workload, rates, automatic=False).shares) == servers
+    assert bool(plan.choose(offers, workload, rates, link_rate=GBIT).shares) == uses_servers
+    assert len(plan.choose(offers, workload, rates, link_rate=None).shares) == servers
 
 
 def test_shares_follow_the_bandwidth_of_each_machine() -> None:
@@ -126,12 +124,12 @@ def test_shares_follow_the_bandwidth_of_each_machine() -> None:
         "c": ConnectionInfo(2, "y"),
         "failed": ConnectionInfo(3, "z"),
     }
-    rates = {"a": GBIT, "b": GBIT, "c": 3 * GBIT, "failed": 0.0}
+    rates = {"a": GBIT, "b": GBIT, "c": 3 * GBIT, "failed": None}
     choice = plan.choose(
         offers_of("mn", [1, 1], servers=servers),
         ReductionWorkload(1, 1, in_ring=True),
         rates,
-        automatic=False,
+        link_rate=None,
     )
     assert choice.shares == {"a": 0.125, "b": 0.125, "c": 0.75}
 
@@ -150,9 +148,9 @@ def test_chunks_are_smaller_on_slow_links(gbits: list[float], kib: int) -> None:
 
 def test_auto_ignores_servers_on_the_workers_machines() -> None:
     offers = offers_of(["server-0", "server-1", "c"], [1] * 3)
-    assert plan.candidates(offers, list(SERVERS), automatic=True) == ["s2", "s3"]
-    assert isinstance(plan.candidates(offers, ["s0", "s1"], automatic=True), ServerChoice)
-    assert plan.candidates(offers, ["s0", "s1"], automatic=False) == ["s0", "s1"]
+    assert plan.candidates(offers, list(SERVERS), automatic=True).servers == ["s2", "s3"]
+    assert plan.candidates(offers, ["s0", "s1"], automatic=True).obstacle is not None
+    assert plan.candidates(offers, ["s0", "s1"], automatic=False).servers == ["s0", "s1"]
 
 
 def test_server_is_used_only_when_it_works_for_all_workers() -> None:

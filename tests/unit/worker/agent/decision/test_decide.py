@@ -266,7 +266,7 @@ def test_eviction_is_reported_only_when_worker_is_not_dying() -> None:
         "w0-1"
     ]
     node.exit(0, -9)
-    assert not node.record(0).dying
+    assert not node.record(0).participation.dying
 
 
 def test_evicted_worker_that_registers_again_is_kept() -> None:

@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import signal
-from dataclasses import replace
 
 from reknit.events import DrainRequested, Event, Member, NodePrepared, NodeResizing, ResizePlanned
 from reknit.worker.agent.decision.actions import Post, PrepareStandbys
 from reknit.worker.agent.decision.decide import decide
 from reknit.worker.agent.decision.inputs import EventReceived, Signaled, StandbysChecked, Ticked
 from reknit.worker.agent.decision.resize import PREPARE_TIMEOUT
-from reknit.worker.agent.decision.state import AgentState, Decision, WorkerRecord
+from reknit.worker.agent.decision.state import (
+    AgentConfig,
+    AgentState,
+    Decision,
+    RestartState,
+    WorkerRecord,
+)
 
 MEMBERS = tuple(
     Member(worker=f"a-{index}", incarnation=1, node="a", pid=index + 1, address="")
@@ -24,15 +29,13 @@ TRAINING = AgentState(
     "a",
     "job",
     "run",
-    30.0,
-    30.0,
+    AgentConfig(grace=30.0, evict_grace=30.0),
     RECORDS,
     "running",
     training_mode="restart",
-    announced_members=MEMBERS,
-    attempt_generation=3,
+    restart=RestartState(announced_members=MEMBERS, attempt_generation=3),
 )
-DEPENDENT = replace(TRAINING, depends_on_rank=True)
+DEPENDENT = TRAINING.with_restart(depends_on_rank=True)
 PLAN = ResizePlanned(run="run", generation=3, layout=(("a", 1), ("b", 2)))
 
 
@@ -52,27 +55,27 @@ def test_drain_waits_until_all_nodes_are_prepared() -> None:
     assert decide(planned.state, StandbysChecked(1.0, True, False)).actions == ()
     prepared = decide(planned.state, StandbysChecked(2.0, True, True))
     assert posted(prepared) == [NodePrepared(node="a", run="run", generation=3, layout=PLAN.layout)]
-    assert not prepared.state.are_ranks_stopping
+    assert not prepared.state.restart.are_ranks_stopping
     assert receive(
         prepared.state, ResizePlanned(run="run", generation=3, layout=PLAN.layout, ready=True)
-    ).state.are_ranks_stopping
+    ).state.restart.are_ranks_stopping
 
 
 def test_drain_does_not_wait_for_a_plain_script_or_after_an_alert() -> None:
-    assert receive(TRAINING, DrainRequested(target="a")).state.are_ranks_stopping
+    assert receive(TRAINING, DrainRequested(target="a")).state.restart.are_ranks_stopping
     assert receive(
         DEPENDENT, DrainRequested(target="a", alert="straggler/1")
-    ).state.are_ranks_stopping
+    ).state.restart.are_ranks_stopping
 
 
 def test_signal_ends_the_wait() -> None:
     held = receive(DEPENDENT, DrainRequested(target="a", reason="preempted")).state
     stopped = decide(held, Signaled(signal.SIGTERM, 1.0)).state
-    assert (stopped.are_ranks_stopping, stopped.exit_reason) == (True, "drained: preempted")
+    assert (stopped.restart.are_ranks_stopping, stopped.exit_reason) == (True, "drained: preempted")
 
 
 def test_nothing_waits_forever() -> None:
     planned = receive(receive(DEPENDENT, DrainRequested(target="a-0")).state, PLAN).state
     late = decide(planned, Ticked(PREPARE_TIMEOUT, {}))
     assert [type(event) for event in posted(late)] == [NodePrepared]
-    assert decide(late.state, Ticked(2 * PREPARE_TIMEOUT, {})).state.are_ranks_stopping
+    assert decide(late.state, Ticked(2 * PREPARE_TIMEOUT, {})).state.restart.are_ranks_stopping

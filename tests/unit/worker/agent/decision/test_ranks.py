@@ -29,7 +29,12 @@ from support.worker.nodes import Node
 
 def idle_node(**fields: Any) -> Node:
     node = Node(begin=False)
-    node.state = replace(node.state, training_mode="restart", grace=30, failure_grace=2, **fields)
+    node.state = replace(
+        node.state,
+        config=replace(node.state.config, grace=30, failure_grace=2),
+        training_mode="restart",
+        **fields,
+    )
     node.joined()
     node.fork()
     return node
@@ -46,7 +51,7 @@ def start(node: Node, generation: int = 1) -> Node:
             generation=generation, run="run", mode="restart", status="running", members=members
         )
     )
-    assert node.state.attempt_generation == generation
+    assert node.state.restart.attempt_generation == generation
     return node
 
 

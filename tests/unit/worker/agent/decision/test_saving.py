@@ -31,14 +31,16 @@ FAILED = JobFinished(run="run", outcome="failed", root_worker="w0-0")
 
 def node_with_snapshot(*, has_ranks: bool) -> Node:
     node = Node(begin=False)
-    node.state = replace(node.state, training_mode="restart", grace=30)
+    node.state = replace(
+        node.state, config=replace(node.state.config, grace=30), training_mode="restart"
+    )
     node.joined()
     node.fork()
     if has_ranks:
         records = tuple(
             replace(record, rank=rank) for rank, record in enumerate(node.state.records)
         )
-        node.state = replace(node.state, records=records, attempt_generation=1)
+        node.state = replace(node.state, records=records).with_restart(attempt_generation=1)
     node.feed(SnapshotsChanged(node.now))
     return node
 

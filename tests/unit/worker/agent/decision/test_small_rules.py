@@ -127,7 +127,7 @@ def test_restart_policy_after_exit(
     after = after_exit(
         code, registered=registered, ever_registered=ever, failures=failures, seconds_alive=alive
     )
-    assert (after.verdict, after.pause) == (verdict, pause)
+    assert (after.verdict, after.delay_seconds) == (verdict, pause)
 
 
 def _notices(samples: list[ProcessSample]) -> list[tuple[int, StuckReport]]:

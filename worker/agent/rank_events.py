@@ -1,0 +1,110 @@
+"""Publishes the reports of a node's ranks as events of the job.
+
+The broker stores only the first event with a given message ID. A report that many ranks make
+therefore gets the same ID on all nodes, and one that may recur gets a timestamp.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+
+import msgspec
+
+from reknit.events import (
+    Event,
+    LastStepReported,
+    NumericalFaultReported,
+    UsableSizesReported,
+)
+from reknit.worker.process import agent_channel, step_counter
+
+from .decision.actions import Post
+
+
+class RankEvents:
+    """Publishes the reports of one attempt.
+
+    Args:
+        run: The ID of the run.
+        generation: The generation of the attempt.
+        post: Publishes an event.
+    """
+
+    def __init__(self, run: str, generation: int, post: Callable[[Post], None]) -> None:
+        self._run = run
+        self._generation = generation
+        self._post = post
+        self._posted_message_ids: set[str] = set()
+
+    def forward(self, message: agent_channel.Message) -> None:
+        """Publish the event that a rank's message carries, if any."""
+        match message:
+            case agent_channel.CheckpointEnded(event=ended):
+                message_id = f"{ended.checkpoint}-{type(ended).__name__}"
+            case agent_channel.SpikesChanged(event=changed):
+                spikes = "-".join(f"{spike.step}-{spike.has_recovered}" for spike in changed.spikes)
+                message_id = f"spikes-{changed.run}-{self._generation}-{spikes}"
+            case agent_channel.ResumeCompared(event=checked):
+                message_id = f"resume-{checked.run}-{checked.generation}"
+            case agent_channel.MilestonePassed(event=reached):
+                message_id = f"milestone-{reached.run}-{reached.generation}-{reached.milestone}"
+            case agent_channel.HistoryDecided(event=decided):
+                message_id = f"history-{decided.run}-{decided.request.id}-{self._generation}"
+            case agent_channel.ServersSelected():
+                message_id = f"servers-{self._generation}-{time.monotonic_ns()}"
+            case _:
+                return
+        self._post(Post(message.event, message_id))
+
+    def publish_last_step(
+        self, step: int | None, idle_seconds: float | None, counter: step_counter.CounterReading
+    ) -> None:
+        """Publish how far a rank had advanced when it exited."""
+        report = LastStepReported(
+            self._run,
+            self._generation,
+            step,
+            idle_seconds,
+            counter.saving_before,
+            counter.saving_after,
+        )
+        # A report without an idle time must not suppress that of a rank which knows it.
+        lacks_idle_time = idle_seconds is None
+        self._post_once(
+            report, f"last-step-{report.run}-{report.generation}-{step}-{lacks_idle_time}"
+        )
+
+    def publish_sizes(self, message: agent_channel.SizesRestricted, *, is_rank_zero: bool) -> None:
+        """Publish the report of rank 0, or of a stopped rank, for which rank 0 may be waiting."""
+        report = UsableSizesReported(self._run, self._generation, message.source, message.usable)
+        message_id = f"sizes-{report.run}-{report.generation}"
+        if message.ends_attempt:
+            self._post(Post(report, message_id))
+        elif is_rank_zero:
+            self._post(Post(report, f"{message_id}-{time.monotonic_ns()}"))
+
+    def publish_fault(
+        self, message: agent_channel.FaultFound, node_of_rank: Sequence[str]
+    ) -> NumericalFaultReported | None:
+        """Publish and return a fault, unless another local rank has already reported it."""
+        fault = message.fault
+        if fault.rank is not None and fault.node is None:
+            fault = msgspec.structs.replace(fault, node=node_of_rank[fault.rank])
+        report = NumericalFaultReported(self._run, self._generation, message.outcome, fault)
+        message_id = (
+            f"fault-{report.run}-{report.generation}-{report.outcome}-{fault.kind}-{fault.step}"
+        )
+        is_new = self._post_once(report, message_id)
+        return report if is_new else None
+
+    def _post_once(self, report: Event, message_id: str) -> bool:
+        """Publish a report that many ranks make.
+
+        Return False if another rank of this node has already made it.
+        """
+        if message_id in self._posted_message_ids:
+            return False
+        self._posted_message_ids.add(message_id)
+        self._post(Post(report, message_id))
+        return True
