@@ -16,7 +16,7 @@ from reknit.events import (
     AgentLeft,
     Alert,
     CheckpointRestored,
-    Content,
+    DatasetFingerprint,
     DrainRequested,
     Event,
     HostsListed,
@@ -150,7 +150,7 @@ def _on_submitted(log_state: LogState, event: JobSubmitted) -> LogState:
     # continues from a lost log restarts at 0, so that its republished membership is not ignored as
     # stale. Its new generations start above `generation_base`.
     generation = log_state.generation if event.continuation is None else 0
-    content = compatibility.dataset_fingerprint(log_state) if event.resume else Content()
+    content = compatibility.dataset_fingerprint(log_state) if event.resume else DatasetFingerprint()
     return LogState(
         spec=event,
         mode=event.mode,

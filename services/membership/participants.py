@@ -6,7 +6,7 @@ import dataclasses
 from collections.abc import Mapping
 from typing import Literal
 
-from reknit.events import Content, Evidence, ListedHost, Member
+from reknit.events import DatasetFingerprint, Evidence, ListedHost, Member
 
 WorkerIncarnation = tuple[str, int]  # The ID of a worker, and its incarnation number.
 TerminationKind = Literal["died", "finished", "left", "evicted"]
@@ -48,7 +48,7 @@ class Worker:
     unsaved: bool = False
     frozen_state: str | None = None
     probe_error: str | None = None
-    content: Content = dataclasses.field(default_factory=Content)
+    content: DatasetFingerprint = dataclasses.field(default_factory=DatasetFingerprint)
     code: Mapping[str, str] = dataclasses.field(default_factory=dict)
 
     @property

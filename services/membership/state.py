@@ -15,7 +15,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from reknit.events import (
     AgentLeft,
     Alert,
-    Content,
+    DatasetFingerprint,
     JobFinished,
     JobStopRequested,
     JobSubmitted,
@@ -65,7 +65,7 @@ class Compatibility:
     """The results of comparing each worker's configuration and data with those of the run."""
 
     # Dataset fingerprint of the run that this run resumes, if known.
-    resumed_fingerprint: Content = dataclasses.field(default_factory=Content)
+    resumed_fingerprint: DatasetFingerprint = dataclasses.field(default_factory=DatasetFingerprint)
     # Incarnations to reject, each with the reason.
     refusals: Mapping[WorkerIncarnation, str] = dataclasses.field(default_factory=dict)
     # Incarnations whose rejection has been published.

@@ -17,7 +17,7 @@ from dataclasses import replace
 from typing import Any
 
 from reknit._utils.background_tasks import Tasks
-from reknit._utils.errors import ReknitError, UsageError
+from reknit._utils.errors import ReknitError
 from reknit._utils.periodic import until_next_period
 from reknit.bus.bus import Bus, Received
 from reknit.config.address import join, split
@@ -35,7 +35,6 @@ from reknit.events.heartbeats import INTERVAL, RESTART_MODE_INTERVAL
 from reknit.network.gossip.config import TRAIN
 from reknit.network.gossip.dissemination import GossipEvent
 from reknit.worker.process import agent_channel, liveness_lock
-from reknit.worker.process.memory import total_memory
 from reknit.worker.process.preloading import channel as import_channel
 from reknit.worker.process.preloading.record import TORCH
 from reknit.worker.process.preloading.standby import StandbyPlan
@@ -65,22 +64,13 @@ from .decision.inputs import (
     Forked,
     ForkFailed,
     Input,
-    Preloaded,
     Registered,
     SaveEnded,
     Signaled,
-    StandbysChecked,
     StartupCompleted,
     Ticked,
 )
-from .decision.standbys import needs_standby
-from .decision.state import (
-    AgentConfig,
-    AgentState,
-    Health,
-    initial_state,
-    next_incarnation,
-)
+from .decision.state import AgentConfig, AgentState, Health, initial_state, next_incarnation
 from .forkserver import Forkserver
 from .gossip_transport import GossipTransport
 from .group_saver import GroupSaver
@@ -88,7 +78,7 @@ from .health_check import HealthCheck
 from .import_records import StandbyRole
 from .local_workers import LocalWorkers
 from .node_reporter import HeartbeatSources, NodeReporter
-from .node_resources import available_memory, worker_capacity
+from .node_resources import worker_capacity
 from .output import Console
 from .process_factory import ProcessFactory
 from .rank_handle import RankProcess
@@ -96,6 +86,7 @@ from .ranks import Ranks
 from .ring_saver import RingSaver
 from .saver import Saver
 from .snapshot_store import SnapshotStore
+from .standby_driver import StandbyDriver
 from .standbys import AgentCallbacks, Standbys
 from .tracing import TracingPublisher
 from .worker_process import ForkedProcess, WorkerProcess, worker_spec
@@ -104,8 +95,6 @@ from .worker_process import ForkedProcess, WorkerProcess, worker_spec
 _PROCESS_SCAN_SECONDS = 1.0
 
 _MEASURE_DISK_SECONDS = 5.0
-_PREPARING_CHECK_SECONDS = 0.25
-_STANDBY_CHECK_SECONDS = 1.0
 _FLUSH_SECONDS = 5.0
 # Seconds for which a dead ring worker is neither cleaned up nor replaced, to leave the CPUs to the
 # survivors.
@@ -173,6 +162,14 @@ class Agent:
         )
         self._saver = self._create_saver()
         self._standbys = self._create_standbys()
+        self._standby_driver = StandbyDriver(
+            context,
+            self._standbys,
+            ranks=self._ranks,
+            workers=self._workers,
+            forkserver=forkserver,
+            dispatch=self._dispatch,
+        )
 
         sources = HeartbeatSources(
             self._bandwidth, self._gossip, self._snapshots, self._ranks, self._standbys
@@ -293,9 +290,9 @@ class Agent:
             abridged=True,
         )
         # The first `node.ready` must state whether this node needs a plan.
-        self._dispatch_standby_status()
+        self._standby_driver.dispatch_status()
         self._dispatch(StartupCompleted(time.monotonic()))
-        self._tasks.start(self._maintain_standbys())
+        self._tasks.start(self._standby_driver.maintain(lambda: self._state, self._reporter))
         return bus
 
     async def _start_gossip(self, bus: Bus, seq: int) -> None:
@@ -425,7 +422,8 @@ class Agent:
         ticks_per_disk_check = max(1, round(_MEASURE_DISK_SECONDS / interval))
         ticks_per_scan = max(1, round(_PROCESS_SCAN_SECONDS / interval))
         for tick in itertools.count():
-            await _sleep_until_multiple_of(interval)
+            # Aligned periods let the periodic tasks and the ranks' reports share a wakeup.
+            await asyncio.sleep(until_next_period(time.monotonic(), interval))
             samples = procfs.sample_all(self._workers.pids())
             if (changed := self._saver.poll(self._workers.running, time.monotonic())) is not None:
                 self._dispatch(changed)
@@ -514,7 +512,7 @@ class Agent:
             case StartRanks():
                 self._start_ranks(action)
             case PrepareStandbys(nodes=nodes, workers=workers):
-                self._prepare_standbys(nodes, workers)
+                self._standby_driver.prepare(nodes, workers)
             case SaveSnapshot():
                 self._tasks.start(self._save_snapshot(action))
             case CheckHealth():
@@ -581,7 +579,7 @@ class Agent:
         if action.serve_store:
             self._start_store(action.world)
         try:
-            self._record_imports(action.world)
+            self._standby_driver.record_imports(action.world)
             self._ranks.start(action.world, self._spec, keep_ports=not action.serve_store)
         except (ReknitError, OSError) as error:
             self._fail(f"failed to start the ranks: {error}")
@@ -669,50 +667,7 @@ class Agent:
     def _report(self, text: str) -> None:
         self._console.report(self._context.node, text)
 
-    # --- Standbys ---
-
-    async def _maintain_standbys(self) -> None:
-        """Keep the standbys up to date.
-
-        This is not part of a tick, because a fork may wait for an import of torch.
-        """
-        total = self._context.memory_bytes or total_memory()
-
-        def free_bytes() -> int:
-            if self._standbys.status == "ready":
-                # No standby has changed, so the measurement of the last tick is valid.
-                return self._reporter.free_memory
-            return available_memory(self._workers.pids().values(), self._context.memory_bytes)
-
-        while self._state.phase == "running":
-            self._standbys.keep_only(functools.partial(needs_standby, self._state))
-            await self._standbys.maintain(free_bytes, total)
-            self._dispatch_standby_status()
-            if self._are_idle_processes_outdated():
-                self._dispatch(Preloaded(time.monotonic()))
-            is_preparing = self._standbys.status == "preparing"
-            interval = _PREPARING_CHECK_SECONDS if is_preparing else _STANDBY_CHECK_SECONDS
-            await _sleep_until_multiple_of(interval)
-        self._standbys.close()
-
-    def _are_idle_processes_outdated(self) -> bool:
-        """Return whether a new process would inherit other modules than the idle ones have."""
-        if self._state.in_attempt:
-            return False
-        shared = self._standbys.shared_modules
-        is_outdated = any(process.shared != shared for process in self._workers.forked.values())
-        return is_outdated and self._forkserver.has_shared(shared, ready=True)
-
-    def _dispatch_standby_status(self) -> None:
-        if self._context.mode != "ring":
-            are_ready = self._standbys.status != "preparing"
-            self._dispatch(
-                StandbysChecked(time.monotonic(), self._standbys.depends_on_rank, are_ready)
-            )
-
-    def _prepare_standbys(self, nodes: tuple[str, ...], workers: tuple[str, ...]) -> None:
-        with suppress(UsageError):  # Starting the ranks reports that there are too few devices.
-            self._standbys.plan_roles(self._ranks.roles(nodes, workers) or None)
+    # --- Callbacks of the standbys ---
 
     async def _fork_standby(
         self, worker: str, role: StandbyRole, plan: StandbyPlan
@@ -721,19 +676,6 @@ class Agent:
         async with self._factory.lock:
             spec = replace(self._worker_spec(action, incarnation=0), standby=plan)
             return await self._factory.fork_worker(spec, self._standbys.shared_modules)
-
-    def _record_imports(self, world: WorldChanged) -> None:
-        if not self._context.preload:
-            return
-        nodes = [member.node for member in world.members]
-        workers = [member.worker for member in world.members if member.node == self._context.node]
-        # A node without its own record preloads the imports that the first and the last node have
-        # in common. That excludes modules that only rank 0 imports, such as a logging client.
-        publish = self._context.node in (nodes[0], nodes[-1])
-        for worker, role in self._ranks.roles(nodes, workers).items():
-            self._standbys.start_recording(
-                worker, role, self._workers.forked[worker].imports, publish=publish
-            )
 
     def _publish_imports(self, event: Event) -> None:
         context = self._context
@@ -785,11 +727,6 @@ def _initial_state(context: AgentContext) -> AgentState:
         training_mode=context.mode,
         health=health,
     )
-
-
-async def _sleep_until_multiple_of(interval: float) -> None:
-    """Sleep until the next period, so that periodic tasks and the ranks' reports share a wakeup."""
-    await asyncio.sleep(until_next_period(time.monotonic(), interval))
 
 
 async def supervise(

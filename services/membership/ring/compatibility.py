@@ -11,7 +11,7 @@ from itertools import zip_longest
 
 import msgspec
 
-from reknit.events import Content, Terms, WorkerRegistered
+from reknit.events import DatasetFingerprint, Terms, WorkerRegistered
 from reknit.job.sampling.dataset_content import find_differences, is_same_data
 from reknit.services.membership.local_state import LocalObservations
 from reknit.services.membership.participants import Worker, WorkerIncarnation
@@ -195,14 +195,14 @@ def dataset_difference(log_state: LogState, event: WorkerRegistered) -> str | No
     return _describe_dataset_difference(reference, event.terms.content)
 
 
-def dataset_fingerprint(log_state: LogState) -> Content:
+def dataset_fingerprint(log_state: LogState) -> DatasetFingerprint:
     """Return the fingerprint of the job's dataset, with which a resumed run detects changes."""
     if not log_state.has_committed:
         return log_state.compatibility.resumed_fingerprint
     for worker in log_state.workers.values():
         if worker.key not in log_state.compatibility.refusals and worker.content.samples:
             return worker.content
-    return Content()
+    return DatasetFingerprint()
 
 
 def dataset_change(log_state: LogState, event: WorkerRegistered) -> str | None:
@@ -242,7 +242,7 @@ def _expected_digests(log_state: LogState, node: str, name: str, *, is_script: b
     return set()
 
 
-def _describe_dataset_difference(reference: Worker, content: Content) -> str:
+def _describe_dataset_difference(reference: Worker, content: DatasetFingerprint) -> str:
     samples = _format_samples(find_differences(reference.content, content))
     return (
         f"its data or labels differ from those of {reference.worker} in {samples} of the dataset. "

@@ -65,6 +65,7 @@ class RunContext(msgspec.Struct, frozen=True, kw_only=True):
     `JobSubmitted`.
     """
 
+    # --- The job and this node ---
     endpoint: Endpoint
     job: str
     run: str
@@ -72,11 +73,11 @@ class RunContext(msgspec.Struct, frozen=True, kw_only=True):
     secret: str = ""
     # The address that workers listen on, which must be reachable from other nodes.
     host: str = "127.0.0.1"
-    slots: int = 0
-    # Micro-batches per block of the gradient sum. 0 uses the value in the script.
-    block_size: int = 0
-    # Seed for random numbers that the script does not seed itself. -1 derives it from the run ID.
-    seed: int = -1
+    # The node's labels, such as rack and zone.
+    labels: dict[str, str] = {}
+    mode: Mode = "ring"
+
+    # --- Membership and failures ---
     # Training waits until this many nodes have joined.
     min_nodes: int = 1
     # Maximum number of nodes that train at the same time.
@@ -85,12 +86,42 @@ class RunContext(msgspec.Struct, frozen=True, kw_only=True):
     nproc_per_node: int = 0
     # Seconds between SIGTERM and SIGKILL during a drain.
     grace: float = 30.0
-    # The node's labels, such as rack and zone.
-    labels: dict[str, str] = {}
     # Restart mode: seconds for which a rank or node may be unresponsive.
     unresponsive_timeout: float = 60.0
     # Port of the agent's health check endpoint. 0 disables it.
     health_port: int = 0
+    # Maximum number of worker restarts after failures, across the whole job.
+    max_restarts: int = 0
+    # Seconds to wait for more workers once the minimum number has joined.
+    last_call: float = 3.0
+    # Whether workers act on `job.chaos` fault injection requests.
+    chaos: bool = False
+
+    # --- Training ---
+    # Micro-batches per step across all workers, or 0 without `--slots`.
+    slots: int = 0
+    # Micro-batches per block of the gradient sum. 0 uses the value in the script.
+    block_size: int = 0
+    # Seed for random numbers that the script does not seed itself. -1 derives it from the run ID.
+    seed: int = -1
+    # Whether the workers compare their weights at every step. The value is the same on all workers.
+    verify_weights: bool = False
+    # With `relaxed`, different gradients do not evict a worker.
+    numerics: Literal["strict", "relaxed"] = "strict"
+
+    # --- Communication ---
+    # Whether workers on the same host communicate through shared memory.
+    shared_memory: bool = True
+    # Whether connections between workers use TLS in a secured cluster.
+    encrypt_links: bool = True
+    # Whether the reduction starts during the backward pass.
+    overlap: bool = False
+    # The all-reduce transport, such as `tcp` or `nccl`. Equal on all workers.
+    transport: str = "tcp"
+    reduction: ReductionMethod = "auto"
+    gradient_dtype: GradientDtype = "fp32"
+
+    # --- Saving ---
     checkpoint_dir: str = ""
     checkpoint_every_steps: int = 0
     checkpoint_every_seconds: float = 0.0
@@ -102,6 +133,11 @@ class RunContext(msgspec.Struct, frozen=True, kw_only=True):
     upload_limit: float = 0.0
     # MiB per node for snapshots. 0 derives the budget from the free memory.
     snapshot_memory: int = 0
+    # The number of the period in which the run may commit checkpoints, as of this node's start.
+    # None if the run claims no such period. See `job.run.terms`.
+    term: int | None = None
+
+    # --- The starting point. A lineage is a chain of runs that have resumed each other. ---
     # Whether the run may start from a checkpoint of an earlier run if no worker holds the training
     # state.
     resume: bool = False
@@ -109,33 +145,12 @@ class RunContext(msgspec.Struct, frozen=True, kw_only=True):
     resume_run: str = ""
     # First run of the resumed lineage. Empty if this run starts a new lineage.
     first_run: str = ""
-    # The term in which this node has joined the run, or None if the run claims none.
-    term: int | None = None
     # Path of the initial weights, used if there is no checkpoint. May be empty.
     init_from: str = ""
     # Hash of the initial weights.
     init_digest: str = ""
-    # Whether workers on the same host communicate through shared memory.
-    shared_memory: bool = True
-    # Whether connections between workers use TLS in a secured cluster.
-    encrypt_links: bool = True
-    # Whether the reduction starts during the backward pass.
-    overlap: bool = False
-    # The all-reduce transport, such as `tcp` or `nccl`. Equal on all workers.
-    transport: str = "tcp"
-    reduction: ReductionMethod = "auto"
-    gradient_dtype: GradientDtype = "fp32"
-    # Whether the workers compare their weights at every step. The value is the same on all workers.
-    verify_weights: bool = False
-    # With `relaxed`, different gradients do not evict a worker.
-    numerics: Literal["strict", "relaxed"] = "strict"
-    mode: Mode = "ring"
-    # Maximum number of worker restarts after failures, across the whole job.
-    max_restarts: int = 0
-    # Seconds to wait for more workers once the minimum number has joined.
-    last_call: float = 3.0
-    # Whether workers act on `job.chaos` fault injection requests.
-    chaos: bool = False
+
+    # --- The file cache ---
     # Directory of the file cache used by `reknit.open`. Empty disables the cache.
     data_dir: str = ""
     # Maximum size of the file cache in GiB. 0 uses all but 10% of the disk.

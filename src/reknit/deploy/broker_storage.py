@@ -37,6 +37,33 @@ _MIN_LOCAL_BYTES = 256 << 20
 _FINAL_COPY_TIMEOUT = 15.0
 
 
+class _ReserveFile:
+    """A filler file that is deleted when the disk is full, to free space for further events."""
+
+    def __init__(self, store: Path) -> None:
+        self._store = store
+        self._path = store / "reserve"
+        self._replace_at = time.monotonic()
+
+    def delete(self) -> None:
+        """Free the space, and postpone the replacement of the file."""
+        self._replace_at = time.monotonic() + _RESERVE_INTERVAL
+        with contextlib.suppress(OSError):
+            self._path.unlink()
+
+    def replace_if_due(self) -> None:
+        """Create the file if it is missing and there is enough space."""
+        if time.monotonic() < self._replace_at:
+            return
+        self._replace_at = time.monotonic() + _RESERVE_INTERVAL
+        # The reserve must not itself fill the file system.
+        if self._path.exists() or shutil.disk_usage(self._store).free < 2 * RESERVE_BYTES:
+            return
+        with DurableFile(self._path, 0o600) as file:
+            # A file system with compression would not store zeros.
+            file.write(os.urandom(RESERVE_BYTES))
+
+
 class BrokerStorage:
     """The directory in which nats-server works, and the lasting copy of its event log in `store`.
 
@@ -48,8 +75,7 @@ class BrokerStorage:
     so that the next broker finds any events that were not copied. Otherwise, the server works in
     `store`, and nothing is copied.
 
-    In both cases, `store` has a reserve: a filler file that is deleted when the disk is full, to
-    free space for further events.
+    In both cases, `store` has a `_ReserveFile`.
 
     Attributes:
         directory: A working directory in TMPDIR, or `store` itself.
@@ -62,8 +88,7 @@ class BrokerStorage:
         self._store = store
         self._pointer_file = store / "working-directory"
         self._has_written_pointer = False
-        self._reserve = store / "reserve"
-        self._reserve_due = time.monotonic()
+        self._reserve_file = _ReserveFile(store)
         # A copy of the state directory has the same pointer file. The hash of the store's path
         # keeps that copy from using the same working directory.
         self._prefix = f"reknit-broker-{xxhash.xxh32_hexdigest(os.fsencode(store.resolve()))}-"
@@ -98,17 +123,17 @@ class BrokerStorage:
         self.directory = working
         self._copy = LogCopy(working, self._store)
         with contextlib.suppress(OSError):  # The next copy tries again, and reports the error.
-            self._claim_store(working)
+            self._write_or_verify_pointer(working)
 
     def maintain(self) -> None:
         """Start to copy new events and to replace a missing reserve, unless that is under way."""
         if self._writer.idle:
             self._writer.submit(self._copy_events)
-            self._writer.submit(self._replace_reserve)
+            self._writer.submit(self._reserve_file.replace_if_due)
 
     def reclaim_space(self) -> bool:
         """Delete the reserve, and return whether a restarted nats-server would find space."""
-        self._delete_reserve()
+        self._reserve_file.delete()
         return _has_space(self.directory) or _has_space(self._store)
 
     def close(self) -> str | None:
@@ -117,11 +142,12 @@ class BrokerStorage:
         Return a warning if that fails.
         """
         working = self.directory
-        self._writer.submit(self._delete_reserve)
+        works_in_store = self._copy is None
+        self._writer.submit(self._reserve_file.delete)
         self._writer.submit(self._copy_events)
         has_finished = self._writer.flush(_FINAL_COPY_TIMEOUT)
         self._release()
-        if working == self._store:
+        if works_in_store:
             return None
 
         cause = self.copy_error if has_finished else "the file system is not responding"
@@ -173,8 +199,8 @@ class BrokerStorage:
                 return working
         return None
 
-    def _claim_store(self, working: Path) -> None:
-        """Record the working directory. Raise `OSError` if another broker has taken over."""
+    def _write_or_verify_pointer(self, working: Path) -> None:
+        """Write the pointer file once. Later, raise `OSError` if another broker has changed it."""
         if not self._has_written_pointer:
             with DurableFile(self._pointer_file, 0o600) as file:
                 file.write(os.fsencode(working))
@@ -189,29 +215,13 @@ class BrokerStorage:
             return
         try:
             if copy.is_outdated():
-                self._claim_store(copy.source)
+                self._write_or_verify_pointer(copy.source)
                 copy.update()
             self.copy_error = None
         except OSError as error:
             self.copy_error = error.strerror or str(error)
             if state_files.is_out_of_space(error):
-                self._delete_reserve()
-
-    def _delete_reserve(self) -> None:
-        self._reserve_due = time.monotonic() + _RESERVE_INTERVAL
-        with contextlib.suppress(OSError):
-            self._reserve.unlink()
-
-    def _replace_reserve(self) -> None:
-        if time.monotonic() < self._reserve_due:
-            return
-        self._reserve_due = time.monotonic() + _RESERVE_INTERVAL
-        # The reserve must not itself fill the file system.
-        if self._reserve.exists() or shutil.disk_usage(self._store).free < 2 * RESERVE_BYTES:
-            return
-        with DurableFile(self._reserve, 0o600) as file:
-            # A file system with compression would not store zeros.
-            file.write(os.urandom(RESERVE_BYTES))
+                self._reserve_file.delete()
 
 
 def _has_space(directory: Path) -> bool:
@@ -236,7 +246,9 @@ class _Contents:
 
 def _metadata_key(metadata_file: Path) -> tuple[bool, str]:
     """Return a key that also matches the file's counterpart in a new incarnation of its stream."""
-    return metadata_file.parent.name.startswith(LEDGER.prefix), metadata_file.name
+    # The directory's name changes with the incarnation, so identify only which stream it holds.
+    is_ledger = metadata_file.parent.name.startswith(LEDGER.prefix)
+    return is_ledger, metadata_file.name
 
 
 class LogCopy:

@@ -27,7 +27,7 @@ from .checkpoint import (
     CheckpointRestored,
 )
 from .common import (
-    Content,
+    DatasetFingerprint,
     Event,
     Evidence,
     EvidenceSource,

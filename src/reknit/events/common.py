@@ -34,7 +34,7 @@ class Part(msgspec.Struct, frozen=True, kw_only=True):
     """Base class of the records that are nested in events."""
 
 
-class Content(Part, frozen=True):
+class DatasetFingerprint(Part, frozen=True):
     """A fingerprint of a dataset, used to check that all workers train on the same data."""
 
     # Maps a few sample indices to the digests of those samples.
@@ -85,7 +85,7 @@ class Terms(Part, frozen=True):
     # Name of the all-reduce transport.
     transport: str = "tcp"
     # Fingerprint of the dataset.
-    content: Content = Content()
+    content: DatasetFingerprint = DatasetFingerprint()
     # Maps the user's source files to their digests. The script comes first.
     code: dict[str, str] = {}
     order: Order = "shuffled"

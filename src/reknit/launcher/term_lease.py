@@ -17,7 +17,7 @@ import socket
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 from urllib.parse import urlsplit
 
 from reknit._utils.errors import ReknitError, UsageError
@@ -242,7 +242,7 @@ class TermLease:
             self._renewal_due.clear()
             spec, event_log, state = self._observe()
             try:
-                is_superseded = await in_thread(self._renew, spec, event_log, state)
+                renewal = await in_thread(self._renew, spec, event_log, state)
             except (ReknitError, OSError) as error:
                 if not is_failing and self._claimed_event_log != event_log:
                     self._notify(
@@ -252,6 +252,7 @@ class TermLease:
                 is_failing = True
             else:
                 is_failing = False
+                is_superseded = renewal == "superseded"
                 # The run may have been continued in a later term while the storage was read.
                 self.is_superseded = is_superseded and self._observe().event_log == event_log
                 if self.is_superseded:
@@ -265,14 +266,38 @@ class TermLease:
         with contextlib.suppress(ReknitError, OSError):  # The lease then expires.
             await in_thread(self._remove, self._observe().spec)
 
-    def _renew(self, spec: JobSubmitted, event_log: str, state: LeaseState) -> bool:
-        """Renew the lease and claim the term. Return whether the run is superseded.
+    def _renew(
+        self, spec: JobSubmitted, event_log: str, state: LeaseState
+    ) -> Literal["held", "superseded", "no term"]:
+        """Renew the lease and claim the term, if this node takes part in one."""
+        records = RunRecords.of(spec, self._launch.job)
+        takes_part = self._ensure_marked(records, spec)
+        if spec.term is None or not takes_part:
+            return "no term"
+
+        standing = records.standing(spec, event_log)
+        if standing == "superseded":
+            records.release(spec.term, self._holder)
+            return "superseded"
+
+        self._renewals += 1
+        records.renew(
+            spec.term, self._holder, self._new_lease(renewals=self._renewals, state=state)
+        )
+        if standing == "held" and self._claimed_event_log == event_log:
+            return "held"
+        if not records.claim(spec, event_log):
+            return "superseded"
+        self._claimed_event_log = event_log
+        return "held"
+
+    def _ensure_marked(self, records: RunRecords, spec: JobSubmitted) -> bool:
+        """Restore the run's mark if necessary. Return whether this node takes part in its term.
 
         The submitting node has left a mark for the run in the checkpoint directory. Another node
         takes part in the term only if it sees that mark, which proves that the directory is shared.
         A run without a term needs only the mark.
         """
-        records = RunRecords.of(spec, self._launch.job)
         is_submitter = spec.run == self._launch.spec.run
         if spec.term is None:
             if is_submitter and not records.is_marked(spec.run, has_term=False):
@@ -285,22 +310,7 @@ class TermLease:
                 return False
             # The storage was full when the run was submitted, or a purge has removed the mark.
             records.mark(spec.run)
-
-        standing = records.standing(spec, event_log)
-        if standing == "superseded":
-            records.release(spec.term, self._holder)
-            return True
-
-        self._renewals += 1
-        records.renew(
-            spec.term, self._holder, self._new_lease(renewals=self._renewals, state=state)
-        )
-        if standing == "held" and self._claimed_event_log == event_log:
-            return False
-        if not records.claim(spec, event_log):
-            return True
-        self._claimed_event_log = event_log
-        return False
+        return True
 
     def _remove(self, spec: JobSubmitted) -> None:
         if spec.term is not None:

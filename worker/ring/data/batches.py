@@ -13,7 +13,7 @@ import torch
 from torch.utils.data import default_collate
 
 from reknit._utils.errors import UnsupportedInRingMode, UsageError
-from reknit.events import Content
+from reknit.events import DatasetFingerprint
 from reknit.job.sampling.drawn_order import EpochOrder
 from reknit.job.sampling.sample_order import SampleSchedule, slot_seed
 from reknit.job.sampling.stream_position import LaneNote
@@ -211,7 +211,7 @@ class Batches(abc.ABC):
     def close(self) -> None:  # noqa: B027 - It is optional.
         """Release the resources that load micro-batches, such as data loader processes."""
 
-    def fingerprint(self, seconds: float, /) -> Content:
+    def fingerprint(self, seconds: float, /) -> DatasetFingerprint:
         """Return a fingerprint of the dataset's content, within about ``seconds`` of CPU time."""
         return dataset_fingerprint.compute(
             self.dataset, self.schedule.samples, self.seeder.seed_data, seconds=seconds
@@ -449,9 +449,9 @@ class Draws(Batches):
         )
         super().__init__(None, schedule)
 
-    def fingerprint(self, _seconds: float, /) -> Content:
+    def fingerprint(self, _seconds: float, /) -> DatasetFingerprint:
         """Return an empty fingerprint, because there is no dataset to compare."""
-        return Content()
+        return DatasetFingerprint()
 
     def _load_slot(self, step: int, slot: int) -> Fetched:
         seed = slot_seed(self.schedule.seed, step, slot)

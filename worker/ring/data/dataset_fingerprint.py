@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from reknit.events import Content
+from reknit.events import DatasetFingerprint
 from reknit.job.sampling.dataset_content import CHECKSUM_SAMPLE_COUNTS, INDIVIDUAL_DIGESTS, combine
 from reknit.job.sampling.permutation import shuffled
 from reknit.job.sampling.sample_order import slot_seed
@@ -36,7 +36,7 @@ _CHUNK = 64
 
 def compute(
     dataset: Any, samples: int, seed: Callable[[int], None], *, seconds: float = CPU_BUDGET
-) -> Content:
+) -> DatasetFingerprint:
     """Fetch samples in a fixed pseudorandom order, and return their digests.
 
     Args:
@@ -68,9 +68,9 @@ def compute(
             sample, reseed=position < INDIVIDUAL_DIGESTS or position % _CHUNK == 0
         )
         if digest == 0:
-            return Content()  # The sample cannot be hashed.
+            return DatasetFingerprint()  # The sample cannot be hashed.
         if position == 0 and fetch_digest(sample, reseed=True) != digest:
-            return Content()  # The dataset is not deterministic.
+            return DatasetFingerprint()  # The dataset is not deterministic.
 
         digests.append((sample, digest))
         if len(digests) in tier_sizes:
@@ -78,7 +78,7 @@ def compute(
         if time.thread_time() > cpu_deadline or time.monotonic() > wall_deadline:
             break
 
-    return Content(
+    return DatasetFingerprint(
         samples={str(sample): digest for sample, digest in digests[:INDIVIDUAL_DIGESTS]}, sums=sums
     )
 

@@ -24,7 +24,7 @@ from torch.utils.data import DataLoader
 from reknit._compat import torch_internals
 from reknit._utils import msgpack_codec
 from reknit._utils.errors import UnsupportedInRingMode, UsageError, WireError
-from reknit.events import Content
+from reknit.events import DatasetFingerprint
 from reknit.job.sampling import stream_position
 from reknit.job.sampling.sample_order import SampleSchedule, slot_seed
 from reknit.job.sampling.stream_position import LaneNote, StreamLayout, StreamPosition
@@ -343,9 +343,9 @@ class StreamBatches(Batches):
 
     # Micro-batches
 
-    def fingerprint(self, _seconds: float, /) -> Content:
+    def fingerprint(self, _seconds: float, /) -> DatasetFingerprint:
         """Return an empty fingerprint, because an iterable dataset cannot be sampled by index."""
-        return Content()
+        return DatasetFingerprint()
 
     def auditable(self, step: int, /) -> bool:
         """Return whether a peer's micro-batch in ``step`` can be read cheaply to verify it."""

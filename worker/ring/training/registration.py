@@ -7,7 +7,7 @@ import os
 from pathlib import Path
 
 from reknit.bus.bus_thread import BusThread
-from reknit.events import Content, Terms, WorkerRegistered
+from reknit.events import DatasetFingerprint, Terms, WorkerRegistered
 from reknit.worker.process import script_snapshot
 from reknit.worker.process.preloading import recorder
 from reknit.worker.ring.data import dataset_fingerprint
@@ -42,7 +42,7 @@ class Registration:
         self._batches = batches
         self._bus = bus
         self._code: dict[str, str] = {}
-        self._content = Content()
+        self._content = DatasetFingerprint()
 
     def record_code_and_data(self) -> None:
         """Save the script's sources, stop recording its imports, and fingerprint the dataset."""

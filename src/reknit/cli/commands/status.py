@@ -23,7 +23,7 @@ from reknit.events import (
     WorkerRegistered,
     WorldChanged,
 )
-from reknit.job.status.nodes import nodes as rows_of
+from reknit.job.status.node_report import describe_nodes
 from reknit.job.status.reducer import apply_heartbeat
 from reknit.job.status.worker_counts import ADD_WORKERS_HINT, count_spares
 
@@ -304,7 +304,7 @@ async def _read_nodes(settings: Settings) -> list[dict[str, Any]]:
                     status = apply_heartbeat(status, heartbeat, time.monotonic())
                     live = True
     unix_time = time.time() if live else None
-    return rows_of(status, time.monotonic(), unix_time, live=live)
+    return describe_nodes(status, time.monotonic(), unix_time, live=live)
 
 
 def node_row(node: dict[str, Any], now: float) -> tuple[object, ...]:

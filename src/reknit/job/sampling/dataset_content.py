@@ -12,7 +12,7 @@ from collections.abc import Iterable
 
 import xxhash
 
-from reknit.events import Content
+from reknit.events import DatasetFingerprint
 
 # Number of samples whose digests are reported individually.
 INDIVIDUAL_DIGESTS = 8
@@ -36,12 +36,14 @@ def combine(digests: Iterable[tuple[int, int]], samples: int) -> tuple[int, ...]
     return tuple(sums)
 
 
-def is_same_data(ours: Content, theirs: Content) -> bool:
+def is_same_data(ours: DatasetFingerprint, theirs: DatasetFingerprint) -> bool:
     """Return whether two fingerprints agree on all samples that both cover."""
     return find_differences(ours, theirs) is None
 
 
-def find_differences(ours: Content, theirs: Content) -> tuple[int, ...] | None:
+def find_differences(
+    ours: DatasetFingerprint, theirs: DatasetFingerprint
+) -> tuple[int, ...] | None:
     """Compare two workers' dataset fingerprints, and return the indices of the samples that differ.
 
     Returns `()` if the differing samples cannot be located, and None if no difference is found.

@@ -12,7 +12,7 @@ from reknit.events import Alert, WorkerHeartbeat
 from reknit.job.leases.progress import progress_of
 
 from .alerts import silenced_until
-from .nodes import deferred_growth
+from .node_report import deferred_growth
 from .progress import metrics_of
 from .resume_checks import decisive_test, summarize_checks
 from .status import (

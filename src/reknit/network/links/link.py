@@ -138,7 +138,8 @@ class Link:
     ) -> int:
         """Send a frame without blocking, and return its sequence number (a ticket).
 
-        The payload must not be modified until `done` reaches that number.
+        The payload must not be modified until `done` reaches that number. The other arguments are
+        the fields of `frames.Header`.
         """
         view = memoryview(payload).cast("B") if len(payload) else memoryview(b"")
         shared = self._outgoing is not None and shared_memory.fits(view.nbytes)

@@ -8,7 +8,7 @@ import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reknit.events import Content
+from reknit.events import DatasetFingerprint
 from reknit.job.sampling.dataset_content import combine, find_differences
 
 # Import the strategy's module now. On Python 3.11, compiling it later can fail while other threads
@@ -16,8 +16,8 @@ from reknit.job.sampling.dataset_content import combine, find_differences
 st.randoms(use_true_random=False).validate()
 
 
-def content_of(digests: dict[int, int]) -> Content:
-    return Content(sums={str(len(digests)): combine(digests.items(), len(digests))})
+def content_of(digests: dict[int, int]) -> DatasetFingerprint:
+    return DatasetFingerprint(sums={str(len(digests)): combine(digests.items(), len(digests))})
 
 
 @given(samples=st.integers(2, 500), rng=st.randoms(use_true_random=False))
@@ -42,8 +42,8 @@ def test_no_samples_are_named_when_many_differ() -> None:
 
 
 def test_only_common_samples_are_compared() -> None:
-    few = Content(samples={"3": 5, "4": 6})
-    assert find_differences(few, Content()) is None
-    assert find_differences(few, Content(samples={"4": 6, "9": 1})) is None
-    assert find_differences(few, Content(samples={"4": 7, "9": 1})) == (4,)
-    assert msgspec.msgpack.decode(msgspec.msgpack.encode(few), type=Content) == few
+    few = DatasetFingerprint(samples={"3": 5, "4": 6})
+    assert find_differences(few, DatasetFingerprint()) is None
+    assert find_differences(few, DatasetFingerprint(samples={"4": 6, "9": 1})) is None
+    assert find_differences(few, DatasetFingerprint(samples={"4": 7, "9": 1})) == (4,)
+    assert msgspec.msgpack.decode(msgspec.msgpack.encode(few), type=DatasetFingerprint) == few

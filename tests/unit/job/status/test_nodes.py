@@ -21,7 +21,7 @@ from reknit.events import (
     WorkerStarted,
 )
 from reknit.job.status.json_report import report
-from reknit.job.status.nodes import nodes
+from reknit.job.status.node_report import describe_nodes
 from reknit.job.status.reducer import apply_event, apply_heartbeat
 from reknit.job.status.status import Status
 from support.services.history import member, registered, world
@@ -74,7 +74,7 @@ def test_node_counts_rejoins_and_worker_restarts() -> None:
         agent_joined("a"),
         agent_joined("a"),
     )
-    a, b = nodes(status)
+    a, b = describe_nodes(status)
     assert (a["node"], a["host"], a["state"], a["flaps"], a["restarts"]) == (
         "a",
         "host-a",
@@ -154,7 +154,7 @@ def test_expected_exits_do_not_count_as_restarts() -> None:
         status = status_after(
             JobSubmitted(run="r1", script="t.py"), agent_joined("a"), *before, end
         )
-        assert nodes(status)[0]["restarts"] == 0, before
+        assert describe_nodes(status)[0]["restarts"] == 0, before
 
 
 def test_quarantine_shows_reason_and_expiry() -> None:
@@ -163,20 +163,22 @@ def test_quarantine_shows_reason_and_expiry() -> None:
         agent_joined("a"),
         quarantined("a", "flapping", 2000.0),
     )
-    (a,) = nodes(status, wall=1990.0)
+    (a,) = describe_nodes(status, wall=1990.0)
     assert (a["state"], a["held_until"], a["reason"]) == ("quarantined", 2000.0, "node is flapping")
     assert node_row(a, 1990.0)[2] == "quarantined"
     assert "(10 s)" in str(node_row(a, 1990.0)[7])
     status = apply_event(status, quarantined("a", "failing", 3000.0), 9.0, 1009.0)
-    (a,) = nodes(status, wall=1990.0)
+    (a,) = describe_nodes(status, wall=1990.0)
     assert (a["state"], a["quarantined_until"], a["reason"]) == (
         "quarantined",
         3000.0,
         "node is failing",
     )
-    (a,) = nodes(status, wall=3000.0)
+    (a,) = describe_nodes(status, wall=3000.0)
     assert (a["state"], a["reason"], node_row(a, 3000.0)[7]) == ("up", "", "")
-    assert nodes(status)[0]["state"] == "up", "quarantine must not be shown without a current time"
+    assert describe_nodes(status)[0]["state"] == "up", (
+        "quarantine must not be shown without a current time"
+    )
 
 
 def test_departed_node_shows_reason_and_worker_count() -> None:
@@ -189,7 +191,7 @@ def test_departed_node_shows_reason_and_worker_count() -> None:
         world(1, member("a-0"), added=("a-0",)),
         AgentLeft(node="b", reason="drained: rack 3"),
     )
-    by = {n["node"]: n for n in nodes(status, 10.0, 10.0)}
+    by = {n["node"]: n for n in describe_nodes(status, 10.0, 10.0)}
     assert (by["b"]["state"], by["b"]["reason"], by["b"]["up"]) == (
         "gone",
         "drained: rack 3",
@@ -199,7 +201,7 @@ def test_departed_node_shows_reason_and_worker_count() -> None:
     assert by["b"]["gone_at"] == 1006.0
     assert str(node_row(by["b"], 10.0)[2]).startswith("gone since ")
     status = with_heartbeats(apply_event(status, agent_joined("b"), 9.0, 1009.0, 9), "b")
-    by = {n["node"]: n for n in nodes(status, 10.0, 10.0)}
+    by = {n["node"]: n for n in describe_nodes(status, 10.0, 10.0)}
     assert (by["b"]["state"], by["b"]["reason"], by["b"]["flaps"], by["b"]["gone_at"]) == (
         "up",
         "",
@@ -218,24 +220,24 @@ def test_node_without_heartbeats_is_not_up() -> None:
         ),
         "b",
     )
-    a, b = nodes(status, 11.0, 1500.0)
+    a, b = describe_nodes(status, 11.0, 1500.0)
     assert (a["state"], b["state"]) == ("unresponsive", "quarantined")
     assert "no heartbeat from its agent" in a["reason"]
-    a, b = nodes(status, 14.0, 1500.0)
+    a, b = describe_nodes(status, 14.0, 1500.0)
     assert (b["state"], b["silent"]) == ("unresponsive", 4.0)
     assert "until" not in str(node_row(b, 1500.0)[2]), "the expiry belongs in its own column"
     assert node_row(b, 1500.0)[7]
     status = with_heartbeats(status, "a", "b", now=15.0)
-    assert [n["state"] for n in nodes(status, 15.0, 1500.0)] == ["up", "quarantined"]
+    assert [n["state"] for n in describe_nodes(status, 15.0, 1500.0)] == ["up", "quarantined"]
 
 
 def test_node_is_gone_when_job_is_not_live() -> None:
     status = status_after(JobSubmitted(run="r1", script="t.py"), agent_joined("a"))
-    (a,) = nodes(status, 99.0, live=False)
+    (a,) = describe_nodes(status, 99.0, live=False)
     assert (a["state"], a["gone_at"]) == ("gone", 1001.0)
     assert "did not report leaving" in a["reason"]
     status = apply_event(status, JobFinished(run="r1", outcome="completed"), 3.0, 1003.0, 3)
-    (a,) = nodes(status, 99.0, live=False)
+    (a,) = describe_nodes(status, 99.0, live=False)
     assert (a["state"], a["reason"]) == ("gone", "the run has finished")
 
 
@@ -245,20 +247,20 @@ def test_late_events_about_previous_agent_are_ignored() -> None:
         JobSubmitted(run="r1", script="t.py"), agent_joined("a"), agent_joined("a")
     )
     for late in (AgentLeft(node="a", lost_join_seq=2), AgentLeft(node="a", own_join_seq=2)):
-        assert nodes(apply_event(initial, late, 4.0, 1004.0, 4))[0]["state"] == "up", late
+        assert describe_nodes(apply_event(initial, late, 4.0, 1004.0, 4))[0]["state"] == "up", late
     for end in (
         AgentLeft(node="a", lost_join_seq=3, reason="lost"),
         AgentLeft(node="a", own_join_seq=3),
         AgentLeft(node="a"),
     ):
-        (a,) = nodes(apply_event(initial, end, 4.0, 1004.0, 4))
+        (a,) = describe_nodes(apply_event(initial, end, 4.0, 1004.0, 4))
         assert (a["state"], a["gone_at"]) == ("gone", 1004.0)
         assert a["seen"] == (1002.0 if end.lost_join_seq else 1004.0), (
             "an event from another publisher must not update the last-seen time"
         )
     working = apply_event(initial, started("a"), 4.0, 1004.0, 4)
     end = AgentLeft(node="a", lost_join_seq=3)
-    assert nodes(apply_event(working, end, 5.0, 1005.0, 5))[0]["state"] == "up", (
+    assert describe_nodes(apply_event(working, end, 5.0, 1005.0, 5))[0]["state"] == "up", (
         "a running worker shows that the node is back"
     )
 
@@ -267,10 +269,10 @@ def test_lost_node_with_starting_worker_is_gone_until_the_worker_registers() -> 
     run = [JobSubmitted(run="r1", script="t.py"), agent_joined("a"), started("a")]
     run += [AgentLeft(node="a", lost_join_seq=2, lost=True)]
     lost = status_after(*run)
-    assert (nodes(lost)[0]["state"], lost.workers["a-0"].state) == ("gone", "dead")
+    assert (describe_nodes(lost)[0]["state"], lost.workers["a-0"].state) == ("gone", "dead")
     registration = msgspec.structs.replace(registered("a-0", TERMS), node="a")
     found = status_after(*run, registration)
-    assert (nodes(found)[0]["state"], found.workers["a-0"].state) == ("up", "ready")
+    assert (describe_nodes(found)[0]["state"], found.workers["a-0"].state) == ("up", "ready")
 
 
 def test_last_heartbeat_age_is_shown() -> None:
@@ -279,17 +281,19 @@ def test_last_heartbeat_age_is_shown() -> None:
         NodeHeartbeat(node="a", load=1.5),
         7.0,
     )
-    (a,) = nodes(status, 9.0)
+    (a,) = describe_nodes(status, 9.0)
     assert (a["silent"], a["load"]) == (2.0, 1.5)
     assert node_row(a, 0.0)[8] == "2.0 s ago"
-    (a,) = nodes(status_after(JobSubmitted(run="r1", script="t.py"), agent_joined("a")), 9.0)
+    (a,) = describe_nodes(
+        status_after(JobSubmitted(run="r1", script="t.py"), agent_joined("a")), 9.0
+    )
     at = time.strftime("%T", time.localtime(1001.0))
     assert (a["state"], a["silent"], node_row(a, 0.0)[8]) == (
         "unresponsive",
         None,
         f"last event {at}",
     ), "an event must not count as a heartbeat"
-    (a,) = nodes(
+    (a,) = describe_nodes(
         status_after(JobSubmitted(run="r1", script="t.py"), agent_joined("a")), 9.0, live=False
     )
     assert node_row(a, 0.0)[2] == "gone", "the time of departure is unknown"
@@ -304,5 +308,5 @@ def test_new_run_resets_node_counters() -> None:
     )
     status = Status("j", nodes=status.nodes)
     status = apply_event(status, JobSubmitted(run="r2", script="t.py"), 5.0, 1005.0)
-    (a,) = nodes(status, wall=0.0)
+    (a,) = describe_nodes(status, wall=0.0)
     assert (a["flaps"], a["state"]) == (0, "up")

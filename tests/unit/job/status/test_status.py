@@ -36,7 +36,7 @@ from reknit.events import (
 from reknit.job.sampling.micro_batch_assignment import split
 from reknit.job.status.exit_status import describe_worker_exit, failure_line
 from reknit.job.status.json_report import report
-from reknit.job.status.nodes import nodes
+from reknit.job.status.node_report import describe_nodes
 from reknit.job.status.reducer import apply_event, apply_heartbeat
 from reknit.job.status.status import MAX_LOSS_POINTS, Status
 from support.services.history import member, random_history, registered, world
@@ -503,7 +503,7 @@ def test_listed_hosts_show_which_nodes_are_on_them() -> None:
     assert gone[0]["nodes"] == []
     assert report(status_after(*events, HostsListed(run="another", hosts=())))["hosts"] == hosts
     assert report(status_after(*start_events()))["hosts"] == []
-    labels = {n["node"]: n["labels"] for n in nodes(status_after(*events))}
+    labels = {n["node"]: n["labels"] for n in describe_nodes(status_after(*events))}
     assert labels == {"a": {}, "b": {"hostname": "h2"}, "c": {}}
 
 

@@ -38,7 +38,7 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.job.status.json_report import report
-from reknit.job.status.nodes import nodes
+from reknit.job.status.node_report import describe_nodes
 from reknit.launcher.outcome import Failures
 from reknit.launcher.summary import RunSummary, final_summary
 from reknit.services.monitor.decide import decide
@@ -241,14 +241,14 @@ def test_failed_health_check_raises_an_alert_with_the_output_until_the_node_is_r
     job.tick()
     (alert,) = (alert for alert in job.events(Alert) if alert.alert == "node-quarantined")
     assert (alert.subject, alert.details) == ("b", "GPU 5 is lost")
-    assert nodes(job.state.status)[-1]["state"] == "quarantined"
+    assert describe_nodes(job.state.status)[-1]["state"] == "quarantined"
     job.publish(NodeReady(node="b", run="r", members=(), checked_generation=1))
     job.tick()
     assert [alert.state for alert in job.events(Alert) if alert.alert == "node-quarantined"] == [
         "raised",
         "cleared",
     ]
-    assert nodes(job.state.status)[-1]["state"] == "up"
+    assert describe_nodes(job.state.status)[-1]["state"] == "up"
 
 
 def test_unresponsive_node_raises_one_alert_and_its_time_counts_from_its_arrival() -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from reknit.events import Content, JobInexact, Terms, WorkerRefused
+from reknit.events import DatasetFingerprint, JobInexact, Terms, WorkerRefused
 from reknit.job.sampling.dataset_content import combine
 from reknit.services.membership.participants import Worker
 from reknit.services.membership.ring.compatibility import minority_datasets
@@ -19,8 +19,8 @@ ROWS = {n: 1000 + n for n in range(50)}
 SWAPPED = {**ROWS, 7: ROWS[31], 31: ROWS[7]}
 
 
-def content_of(rows: dict[int, int]) -> Content:
-    return Content(samples={"3": rows[3]}, sums={"50": combine(rows.items(), 50)})
+def content_of(rows: dict[int, int]) -> DatasetFingerprint:
+    return DatasetFingerprint(samples={"3": rows[3]}, sums={"50": combine(rows.items(), 50)})
 
 
 @pytest.mark.parametrize(

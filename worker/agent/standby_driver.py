@@ -1,0 +1,112 @@
+"""Connects a node's standbys to the agent's reducer and to its ranks."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import time
+from collections.abc import Callable
+from contextlib import suppress
+
+from reknit._utils.errors import UsageError
+from reknit._utils.periodic import until_next_period
+from reknit.config.child_process_env import AgentContext
+from reknit.events import (
+    WorldChanged,
+)
+from reknit.worker.process.memory import total_memory
+
+from .decision.inputs import (
+    Input,
+    Preloaded,
+    StandbysChecked,
+)
+from .decision.standbys import needs_standby
+from .decision.state import AgentState
+from .forkserver import Forkserver
+from .local_workers import LocalWorkers
+from .node_reporter import NodeReporter
+from .node_resources import available_memory
+from .ranks import Ranks
+from .standbys import Standbys
+
+_PREPARING_CHECK_SECONDS = 0.25
+_STANDBY_CHECK_SECONDS = 1.0
+
+
+class StandbyDriver:
+    """Selects the standbys that the node will need, and reports when they are ready."""
+
+    def __init__(
+        self,
+        context: AgentContext,
+        standbys: Standbys,
+        *,
+        ranks: Ranks,
+        workers: LocalWorkers,
+        forkserver: Forkserver,
+        dispatch: Callable[[Input], None],
+    ) -> None:
+        self._context = context
+        self._standbys = standbys
+        self._ranks = ranks
+        self._workers = workers
+        self._forkserver = forkserver
+        self._dispatch = dispatch
+
+    async def maintain(self, get_state: Callable[[], AgentState], reporter: NodeReporter) -> None:
+        """Keep the standbys up to date until the agent starts to exit.
+
+        This is not part of a tick, because a fork may wait for an import of torch.
+        """
+        total = self._context.memory_bytes or total_memory()
+
+        def free_bytes() -> int:
+            if self._standbys.status == "ready":
+                # No standby has changed, so the measurement of the last tick is valid.
+                return reporter.free_memory
+            return available_memory(self._workers.pids().values(), self._context.memory_bytes)
+
+        while get_state().phase == "running":
+            self._standbys.keep_only(functools.partial(needs_standby, get_state()))
+            await self._standbys.maintain(free_bytes, total)
+            self.dispatch_status()
+            if not get_state().in_attempt and self._are_idle_processes_outdated():
+                self._dispatch(Preloaded(time.monotonic()))
+            is_preparing = self._standbys.status == "preparing"
+            interval = _PREPARING_CHECK_SECONDS if is_preparing else _STANDBY_CHECK_SECONDS
+            await asyncio.sleep(until_next_period(time.monotonic(), interval))
+        self._standbys.close()
+
+    def _are_idle_processes_outdated(self) -> bool:
+        """Return whether a new process would inherit other modules than the idle ones have."""
+        shared = self._standbys.shared_modules
+        is_outdated = any(process.shared != shared for process in self._workers.forked.values())
+        return is_outdated and self._forkserver.has_shared(shared, ready=True)
+
+    def dispatch_status(self) -> None:
+        """In restart mode, report to the reducer whether the standbys are ready."""
+        if self._context.mode != "ring":
+            are_ready = self._standbys.status != "preparing"
+            self._dispatch(
+                StandbysChecked(time.monotonic(), self._standbys.depends_on_rank, are_ready)
+            )
+
+    def prepare(self, nodes: tuple[str, ...], workers: tuple[str, ...]) -> None:
+        """Prepare standbys for this node's ranks after a planned resize."""
+        with suppress(UsageError):  # Starting the ranks reports that there are too few devices.
+            self._standbys.plan_roles(self._ranks.roles(nodes, workers) or None)
+
+    def record_imports(self, world: WorldChanged) -> None:
+        """Record the imports of the ranks that are about to start, for their standbys."""
+        if not self._context.preload:
+            return
+        nodes = [member.node for member in world.members]
+        workers = [member.worker for member in world.members if member.node == self._context.node]
+        # A node without its own record preloads the imports that the first and the last node have
+        # in common. That excludes modules that only rank 0 imports, such as a logging client.
+        publish = self._context.node in (nodes[0], nodes[-1])
+        for worker, role in self._ranks.roles(nodes, workers).items():
+            self._standbys.start_recording(
+                worker, role, self._workers.forked[worker].imports, publish=publish
+            )
